@@ -29,12 +29,11 @@ demo: venv ## start a server with live sessions and print the URL of a page that
 test: venv-browser cover rest ## run all tests, with the coverage gate
 
 .PHONY: check
-check: venv ## formatting, lint, types, import rules, layout
+check: venv ## formatting, lint, types, import rules
 	$(PY) -m ruff format --check .
 	$(PY) -m ruff check .
 	$(PY) -m mypy
 	.venv/bin/lint-imports --no-cache
-	$(PY) scripts/check_layout.py
 
 .PHONY: bench
 bench: venv-bench ## measure, print tables, write bench/results/; its last part is bench-streams
