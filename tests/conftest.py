@@ -1,19 +1,66 @@
-"""What every test may use."""
+"""Settings and fixtures shared by all tests. Servers start on first use."""
 
+import os
 import signal
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-# How fast inputs come says how busy the machine is, not how good they are.
+# Hypothesis's timing checks would fail on a busy machine.
 settings.register_profile("shared", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("shared")
 
-# What a shell starts in the background ignores Ctrl-C, and so would all that the tests start.
+# A shell's background job ignores SIGINT, and the servers under test would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Debian installs nginx here, which is not on an ordinary user's PATH.
+os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])
 
 
 @pytest.fixture(scope="session")
 def anyio_backend():
-    """Everything asynchronous in Tidegate stands on asyncio."""
     return "asyncio"
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    """A shared PostgreSQL server. A test that stops it must start it again."""
+    from tests.databases import postgres_server
+
+    with postgres_server() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def mariadb():
+    """A shared MariaDB server, for tests marked `backends`."""
+    from tests.databases import mariadb_server
+
+    with mariadb_server() as server:
+        yield server
+
+
+@pytest.fixture
+def postgres_url(postgres):
+    """The URL of an empty PostgreSQL database."""
+    return postgres.create_database()
+
+
+@pytest.fixture(
+    params=["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.backends)]
+)
+def database_url(request, tmp_path):
+    """The URL of an empty database of each kind. Parametrize indirectly to select kinds."""
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path / 'database.db'}"
+    server = {"postgresql": "postgres", "mariadb": "mariadb"}[request.param]
+    return request.getfixturevalue(server).create_database()
+
+
+@pytest.fixture
+def redis_url():
+    """The URL of a Redis server started for this test."""
+    from tests.redis_servers import redis_server
+
+    with redis_server() as server:
+        yield server.url
