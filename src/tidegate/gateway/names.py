@@ -12,11 +12,11 @@ __all__ = ["DEFAULT_NAMESPACE", "checked_name", "is_channel_name", "namespace_of
 DEFAULT_NAMESPACE: Final = "default"
 """The namespace of a name without ``:``."""
 
-_NAME = re.compile(r"[A-Za-z0-9._~:@-]{1,200}", re.ASCII)
+_NAME = re.compile(r"[A-Za-z0-9._~:@|+=-]{1,200}", re.ASCII)
 
 
 def is_channel_name(name: object) -> bool:
-    """Tell whether it is 1 to 200 of ``A-Z a-z 0-9 . _ ~ : @ -``, and not ``.`` or ``..``."""
+    """Check for 1 to 200 of ``A-Z a-z 0-9 . _ ~ : @ | + = -``, other than ``.`` or ``..``."""
     return isinstance(name, str) and _NAME.fullmatch(name) is not None and name not in {".", ".."}
 
 

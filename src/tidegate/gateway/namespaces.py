@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from tidegate.channel.options import checked_integer
 from tidegate.errors import UnknownNamespace
-from tidegate.gateway.brokers.base import HistoryPolicy
+from tidegate.gateway.brokers.base import SNAPSHOT_TTL, HistoryPolicy
 from tidegate.gateway.names import DEFAULT_NAMESPACE, namespace_of
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ SnapshotProvider = Callable[[str], Awaitable[Any] | Any]
 ``(state, position)``, or the state alone: then it takes account of all events that were published
 before the call. A state that is itself a tuple, or ``None``, is given as ``(state,)``."""
 
-_NAME = re.compile(r"[A-Za-z0-9._~@-]{1,200}", re.ASCII)
+_NAME = re.compile(r"[A-Za-z0-9._~@|+=-]{1,200}", re.ASCII)
 _MAX_HISTORY: Final = 10_000_000
 
 
@@ -49,6 +49,7 @@ class Namespace:
         anonymous: who has no credentials may read, where others need some.
         publish_from_client: users who may read a channel may publish to it.
         snapshot: ``None``, ``"stored"``, the URL of a webhook, or a `SnapshotProvider`.
+        snapshot_ttl: minimum seconds that an unused channel keeps its stored snapshot and version.
 
     Raises:
         TypeError: an option has the wrong type.
@@ -65,6 +66,7 @@ class Namespace:
     anonymous: bool = False
     publish_from_client: bool = False
     snapshot: str | SnapshotProvider | None = None
+    snapshot_ttl: float = SNAPSHOT_TTL
 
     def __post_init__(self) -> None:
         """Refuse what makes no sense."""
@@ -72,12 +74,14 @@ class Namespace:
             raise TypeError(f"a namespace's name is a string, not {type(self.name).__name__}")
         if _NAME.fullmatch(self.name) is None:
             raise ValueError(
-                f"a namespace's name is 1 to 200 of A-Z a-z 0-9 . _ ~ @ -, not {self.name[:80]!a}"
+                "a namespace's name is 1 to 200 of A-Z a-z 0-9 . _ ~ @ | + = -, "
+                f"not {self.name[:80]!a}"
             )
         checked_integer("history_size", self.history_size, 0)
         if self.history_size > _MAX_HISTORY:
             raise ValueError(f"history_size is at most {_MAX_HISTORY}, not {self.history_size}")
         _check_seconds("history_ttl", self.history_ttl)
+        _check_seconds("snapshot_ttl", self.snapshot_ttl)
         if self.idempotency_ttl is not None:
             _check_seconds("idempotency_ttl", self.idempotency_ttl)
         _check_choice("recovery", self.recovery, ("all", "latest"))
@@ -98,6 +102,7 @@ class Namespace:
             idempotency_ttl=(
                 self.history_ttl if self.idempotency_ttl is None else self.idempotency_ttl
             ),
+            snapshot_ttl=self.snapshot_ttl,
         )
 
     @property

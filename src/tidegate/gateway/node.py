@@ -25,7 +25,14 @@ from tidegate.gateway.subscription import StreamRequest, Subscription
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
 
-    from tidegate.gateway.brokers.base import Broker, Head, Publication, PublishRequest, Snapshot
+    from tidegate.gateway.brokers.base import (
+        Broker,
+        Head,
+        HistoryPolicy,
+        Publication,
+        PublishRequest,
+        Snapshot,
+    )
     from tidegate.gateway.counts import NodeStatistics
     from tidegate.gateway.cursor import ParsedCursor, Slot
     from tidegate.gateway.local import LocalChannel
@@ -76,12 +83,18 @@ class Node:
         self.broker = broker
         self.namespaces = namespaces
         self.name = secrets.token_hex(4) if name is None else name
+        self._named_in_pid = os.getpid() if name is None else None
         self._clock = clock
         self._monotonic = monotonic
         self._rng = rng
-        self._hub = Hub(
-            self, unsubscribe_delay=unsubscribe_delay, clock=monotonic, options_of=namespaces.of
+        self._create_hub = partial(
+            Hub,
+            self,
+            unsubscribe_delay=unsubscribe_delay,
+            clock=monotonic,
+            options_of=namespaces.of,
         )
+        self._hub = self._create_hub()
         self._streams: dict[Subscription, None] = {}
         self._sharing = 0
         self._moved: dict[Subscription, None] = {}
@@ -98,11 +111,18 @@ class Node:
     # -- life ------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start the broker and the node's own work.
+        """Start the broker and housekeeping. A stopped node can start again, on any event loop.
 
         Raises:
             BrokerUnavailable: the broker cannot be started.
         """
+        if self._named_in_pid not in {None, os.getpid()}:
+            # Workers forked from a preloaded application must not share a generated name.
+            self.name, self._named_in_pid = secrets.token_hex(4), os.getpid()
+        if self._stopped:
+            self._hub = self._create_hub()
+            self._has_moved = asyncio.Event()
+            self._stopped = self._checking = self._available = False
         await self.broker.start(self)
         self._available = True
         self._housekeeper = self.start_task(self._keep_house, "housekeeper")
@@ -122,6 +142,22 @@ class Node:
     def available(self) -> bool:
         """Whether the broker can be reached, as far as is known."""
         return self._available
+
+    @property
+    def healthy(self) -> bool:
+        """Whether the broker is reachable and accepts writes.
+
+        A broker that can only read, for example on a full disk, sets its optional `writable`
+        attribute to false.
+        """
+        return self._available and getattr(self.broker, "writable", True)
+
+    def history_policy(self, channel: str) -> HistoryPolicy | None:
+        """Return a channel's retention policy, or `None` if its namespace is not configured."""
+        try:
+            return self.namespaces.policy_of(channel)
+        except UnknownNamespace:
+            return None
 
     def start_task(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
         """Run something in a task that the node ends with itself; a failure is logged."""

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 __all__ = [
     "HISTORY_LIMIT",
     "PAGE_BYTES",
+    "SNAPSHOT_TTL",
     "Broker",
     "BrokerCapabilities",
     "BrokerSink",
@@ -27,6 +28,7 @@ __all__ = [
     "PublishRequest",
     "PublishResult",
     "Snapshot",
+    "lookup_policy",
 ]
 
 HISTORY_LIMIT: Final = 1000
@@ -34,6 +36,9 @@ HISTORY_LIMIT: Final = 1000
 
 PAGE_BYTES: Final = 4 * 1024 * 1024
 """A page ends behind the event with which its payloads reach as many bytes."""
+
+SNAPSHOT_TTL: Final = 30 * 86_400.0
+"""The default of `HistoryPolicy.snapshot_ttl`."""
 
 
 class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,11 +61,14 @@ class HistoryPolicy(msgspec.Struct, frozen=True, kw_only=True):
         ttl: seconds after the channel's last publish when all its events are dropped. The
             epoch and the last position stay: a client that missed nothing resumes all the same.
         idempotency_ttl: seconds that an idempotency key is remembered.
+        snapshot_ttl: minimum seconds that an unused channel is kept if it has a stored snapshot
+            or a version. Its epoch and head are kept with them.
     """
 
     size: int = 1000
     ttl: float = 3600.0
     idempotency_ttl: float = 3600.0
+    snapshot_ttl: float = SNAPSHOT_TTL
 
 
 class PublishRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -214,6 +222,15 @@ class BrokerSink(Protocol):
         """Messages come again, of all subscribed channels; heads are to be compared."""
 
 
+def lookup_policy(sink: BrokerSink | None, channel: str) -> HistoryPolicy | None:
+    """Return a channel's policy for calls that carry none, such as `Broker.put_snapshot`.
+
+    A sink that knows the namespaces, as a node does, provides `history_policy(channel)`.
+    """
+    lookup = getattr(sink, "history_policy", None)
+    return None if lookup is None else lookup(channel)
+
+
 class Broker(Protocol):
     """Where a channel's history and the delivery between nodes live.
 
@@ -227,10 +244,10 @@ class Broker(Protocol):
         """What this broker can do."""
 
     async def start(self, sink: BrokerSink) -> None:
-        """Connect, and tell ``sink`` from now on. Once in a broker's life."""
+        """Connect and start notifying ``sink``. May be called again after `stop`."""
 
     async def stop(self) -> None:
-        """Let go of everything. Idempotent, also before or after a failed `start`."""
+        """Close all connections. Idempotent, also before or after a failed `start`."""
 
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Append events and deliver them, each atomically; one result for each, in order.
