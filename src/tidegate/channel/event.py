@@ -4,36 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
-import msgspec
-
 from tidegate.channel.names import EVENT_UNSERIALIZABLE, escape_type
+from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 __all__ = ["ChannelEvent", "EventOwner", "encode_json", "stamped_meta"]
 
-
-def _plain(value: object) -> object:
-    """Turn an object that msgspec does not know into one that it does."""
-    # numpy's float64 is a float, many a library's string a str: by value.
-    if isinstance(value, str):
-        return str.__str__(value)
-    if isinstance(value, int):
-        return int.__int__(value)
-    if isinstance(value, float):
-        return float.__float__(value)
-    # pydantic models by their own method: importing pydantic to ask would make
-    # it a dependency.
-    dump = getattr(value, "model_dump", None)
-    if callable(dump) and not isinstance(value, type):
-        return dump(mode="json")
-    raise TypeError(f"objects of type {type(value).__name__} cannot be encoded as JSON")
-
-
 _MAX_TIME: Final = 1e300
-
-_encode = msgspec.json.Encoder(enc_hook=_plain).encode
 
 
 def encode_json(value: object) -> bytes:
@@ -45,12 +24,12 @@ def encode_json(value: object) -> bytes:
         ValueError: it is not expressible in JSON.
     """
     try:
-        return _encode(value)
+        return dump_json(value)
     except (KeyboardInterrupt, SystemExit):
         raise
     except RecursionError:
         raise ValueError("it is nested too deeply, or holds itself") from None
-    except BaseException as error:  # unknown objects, lone surrogates, a panic in Rust
+    except BaseException as error:  # unknown objects, a panic in Rust
         raise ValueError(str(error) or type(error).__name__) from error
 
 
@@ -160,7 +139,7 @@ class ChannelEvent:
                 envelope = self._envelope(self.type, self.data, self.meta)
                 if self.originator_client_id is not None:
                     envelope["originatorClientId"] = self.originator_client_id
-                return _encode(envelope)
+                return dump_json(envelope)
             except (KeyboardInterrupt, SystemExit):
                 raise
             except BaseException:  # noqa: BLE001 - cycles, depth, unknown objects, a panic in Rust
@@ -168,7 +147,7 @@ class ChannelEvent:
                 self._reported = False
         # Nothing of the publisher's but the time goes into the replacement: any
         # part of the original may be what could not be encoded.
-        return _encode(
+        return dump_json(
             self._envelope(
                 EVENT_UNSERIALIZABLE,
                 {"type": escape_type(self.type)},

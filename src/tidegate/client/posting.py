@@ -25,6 +25,7 @@ from tidegate.client.transport import (
     unusable,
 )
 from tidegate.errors import ClientError, PublishRefused
+from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -117,11 +118,10 @@ class Poster:
 
         Raises:
             TypeError: the body cannot be written as JSON.
-            ValueError: likewise, a text with a lone surrogate.
             PublishRefused: the server said no.
             ClientError: no answer came, or not in time, or 5xx, or it is none.
         """
-        content = msgspec.json.encode(body)
+        content = dump_json(body)
         clock = asyncio.get_running_loop().time
         end = clock() + deadline
         attempt = 0

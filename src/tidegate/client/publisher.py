@@ -151,7 +151,6 @@ class SessionPublisher:
 
         Raises:
             TypeError: an event cannot be written as JSON.
-            ValueError: likewise, a text with a lone surrogate.
             PublishRefused: the server said no; nothing was published.
             ClientError: no answer came, or not in time, or 5xx: they may have been published.
         """

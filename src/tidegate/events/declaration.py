@@ -15,6 +15,7 @@ import msgspec
 from tidegate.errors import InvalidEventClass, UnknownPayload
 from tidegate.events.envelope import check_type
 from tidegate.events.lossless import check_body, check_fields, is_plain
+from tidegate.serialization import dump_json, to_builtins
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,11 +54,11 @@ class RawEvent(msgspec.Struct, frozen=True):
             UnknownPayload: a value in it cannot be written as JSON.
         """
         try:
-            body = msgspec.json.encode(self.data)
+            body = dump_json(self.data)
             if type(self.data) is msgspec.Raw:
                 msgspec.json.decode(body)  # it was taken as it is
             elif body.find(b"null") >= 0:
-                check_body(self.data, body, msgspec.json.decode, _plain)
+                check_body(self.data, body, msgspec.json.decode, to_builtins)
         except Exception as error:  # whatever an object of others raises
             raise _unwritable(self.type, error) from error
         return body
@@ -95,7 +96,7 @@ class Declaration:
         self._channels = [_Template(cls, names, one) for one in self.channel]
         self._encode: _Encode | None = None
         self._decode: _Decode | None = None
-        self._plain: _Plain = _plain
+        self._plain: _Plain = to_builtins
 
     def encode(self, event: Any) -> bytes:
         """The JSON of an event of this class.
@@ -309,21 +310,27 @@ def _is_model(cls: type) -> bool:
     return pydantic is not None and issubclass(cls, pydantic.BaseModel)
 
 
-def _plain(event: Any) -> Any:
-    """As lists, dicts and what they hold."""
-    return msgspec.to_builtins(event, enc_hook=msgspec.json.decode)  # for a Raw
-
-
 def _native(cls: type) -> tuple[_Encode, _Decode, _Plain]:
-    return msgspec.json.encode, msgspec.json.Decoder(cls).decode, _plain
+    return dump_json, msgspec.json.Decoder(cls).decode, to_builtins
 
 
 def _pydantic(cls: type) -> tuple[_Encode, _Decode, _Plain]:
     from pydantic import TypeAdapter  # noqa: PLC0415 - an event of it is at hand
 
     adapter: TypeAdapter[Any] = TypeAdapter(cls)
+
+    def encode(event: Any) -> bytes:
+        try:
+            return adapter.dump_json(event, by_alias=True, round_trip=True)
+        except ValueError:
+            # pydantic's encoder rejects lone surrogates and numpy values.
+            fields = adapter.dump_python(
+                event, mode="json", by_alias=True, round_trip=True, fallback=to_builtins
+            )
+            return dump_json(fields)
+
     return (
-        lambda event: adapter.dump_json(event, by_alias=True, round_trip=True),
+        encode,
         lambda body: adapter.validate_json(bytes(body)),
         lambda event: adapter.dump_python(event, by_alias=True, round_trip=True),
     )

@@ -5,9 +5,10 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
+
+from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -27,8 +28,6 @@ __all__ = [
 
 INTERNAL: Final = "the server failed; the reason is in its log"
 
-_encode = msgspec.json.Encoder().encode
-
 
 def json_answer(
     payload: object, status: int = 200, headers: Mapping[str, str] | None = None
@@ -40,7 +39,7 @@ def json_answer(
         status: the HTTP status.
         headers: further headers.
     """
-    return Response(_encode(payload), status, headers, "application/json")
+    return Response(dump_json(payload), status, headers, "application/json")
 
 
 def error_answer(

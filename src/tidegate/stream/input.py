@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
+from tidegate.serialization import repair_json
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
@@ -52,13 +54,21 @@ class BadInput(Exception):
 
 
 def decoded(decoder: msgspec.json.Decoder[T], body: bytes) -> T:
-    """Decode a body.
+    """Decode a request body, honouring a byte order mark and replacing lone surrogates.
 
     Raises:
         BadInput: ``invalid_json`` or ``invalid_body``.
     """
     try:
-        return decoder.decode(body)
+        try:
+            return decoder.decode(body)
+        except msgspec.ValidationError:
+            raise
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return decoder.decode(repair_json(body))
+    except UnicodeDecodeError as error:
+        problem = f"the body is not valid {error.encoding} at byte {error.start}; send UTF-8"
+        raise BadInput("invalid_json", problem) from None
     except msgspec.ValidationError as error:
         raise BadInput("invalid_body", f"the body does not fit: {error}") from None
     except msgspec.DecodeError as error:

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 __all__ = ["TraceContext", "Tracing", "current_trace", "untrusted_trace"]
 
 _FORM: Final = re.compile(
-    r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(?:-.*)?"
+    r"(?!ff|00.{54})"  # only versions after 00 may have more than four fields
+    r"[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(?:-.*)?"
 )
 _NAMES: Final = ("traceparent", "tracestate")
 _SAMPLED: Final = "01"

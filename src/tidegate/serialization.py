@@ -1,0 +1,103 @@
+"""JSON encoding of application data, shared by channels, the gateway, clients and the bus.
+
+A lone surrogate (half an emoji, common in model tokens and truncated JavaScript strings) becomes
+U+FFFD. It is not escaped, because msgspec and PostgreSQL's ``jsonb`` reject the escape.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+import sys
+from typing import Any, Final
+
+import msgspec
+
+__all__ = ["bom_encoding", "dump_json", "repair_json", "to_builtins"]
+
+# UTF-32 comes first: its little-endian mark starts with that of UTF-16.
+_BOMS: Final = (
+    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
+    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
+    ((codecs.BOM_UTF8,), "utf-8-sig"),
+)
+# Group 1 is a lone surrogate. The other branches skip escaped backslashes and complete pairs.
+_SURROGATE_ESCAPE: Final = re.compile(
+    rb"\\\\|\\u(?i:d[89ab][0-9a-f]{2})\\u(?i:d[c-f][0-9a-f]{2})|(\\u(?i:d[89a-f][0-9a-f]{2}))"
+)
+
+
+def dump_json(value: object) -> bytes:
+    """Encode `value` as compact UTF-8 JSON, with NaN and infinity as ``null``.
+
+    Accepts everything msgspec does, plus pydantic models and numpy scalars and arrays.
+
+    Raises:
+        TypeError: the value contains an unsupported type.
+        RecursionError: the value is circular or nested too deeply.
+    """
+    try:
+        return _encode(value)
+    except UnicodeEncodeError:
+        return _encode(_replace_surrogates(to_builtins(value)))
+
+
+def to_builtins(value: object) -> Any:
+    """Convert `value` to the lists, dicts and scalars that `dump_json` would write."""
+    return msgspec.to_builtins(value, enc_hook=_convert)
+
+
+def bom_encoding(data: bytes) -> str | None:
+    """Return the codec that decodes `data` and strips its byte order mark, if it has one."""
+    return next((name for marks, name in _BOMS if data.startswith(marks)), None)
+
+
+def repair_json(document: bytes) -> bytes:
+    """Convert a JSON document to UTF-8 without a byte order mark or lone surrogate escapes.
+
+    Raises:
+        UnicodeDecodeError: the bytes are invalid in the marked encoding, or in UTF-8 if unmarked.
+    """
+    utf8 = document.decode(bom_encoding(document) or "utf-8").encode()
+    return _SURROGATE_ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], utf8)
+
+
+def _convert(value: Any) -> object:
+    """Convert an object that msgspec does not support, without importing its library."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, int):
+        return int.__int__(value)
+    if isinstance(value, float):
+        return float.__float__(value)
+    if isinstance(value, msgspec.Raw):
+        return msgspec.json.decode(value)
+    dump = getattr(value, "model_dump", None)
+    if callable(dump) and not isinstance(value, type):
+        try:
+            return dump(mode="json")
+        except ValueError:
+            # pydantic rejects numpy values in untyped fields.
+            return dump(mode="json", fallback=_convert)
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and isinstance(value, numpy.generic | numpy.ndarray):
+        kind = value.dtype.kind
+        if kind == "M":  # tolist() would turn nanosecond timestamps into integers
+            return numpy.where(numpy.isnat(value), None, numpy.datetime_as_string(value)).tolist()
+        if kind in "biufOU":
+            return (value.astype(float) if kind == "f" else value).tolist()
+    raise TypeError(f"objects of type {type(value).__name__} cannot be encoded as JSON")
+
+
+_encode: Final = msgspec.json.Encoder(enc_hook=_convert).encode
+
+
+def _replace_surrogates(value: object) -> object:
+    if isinstance(value, str):
+        # The round trip also joins two adjacent halves into one character.
+        return value.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    if isinstance(value, dict):
+        return {_replace_surrogates(key): _replace_surrogates(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_replace_surrogates(item) for item in value]
+    return value

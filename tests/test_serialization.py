@@ -1,0 +1,68 @@
+"""Application data is encoded the same way by channels, the gateway and the bus."""
+
+import dataclasses
+import json
+from typing import Any
+
+import msgspec
+import numpy as np
+import pydantic
+import pytest
+
+from tidegate import Channel
+from tidegate.events import RawEvent, event
+from tidegate.events.declaration import declaration_of
+from tidegate.gateway.payloads import PublishBody
+from tidegate.stream.input import BadInput, decoded
+
+
+@event("serialization.model")
+class Model(pydantic.BaseModel):
+    value: Any
+
+
+@event("serialization.struct")
+class Struct(msgspec.Struct):
+    value: Any
+
+
+@event("serialization.dataclass")
+@dataclasses.dataclass
+class Dataclass:
+    value: Any
+
+
+VALUES = [
+    ("well done \ud83c", "well done \ufffd"),
+    ("\udf89 and \ud83c!", "\ufffd and \ufffd!"),
+    ("\ud83c\udf89", "🎉"),
+    (np.float32(0.5), 0.5),
+    (np.longdouble(0.5), 0.5),
+    (np.uint64(2**63), 2**63),
+    (np.True_, True),
+    ({np.int64(3): ["\ud83c", np.int8(1)]}, {"3": ["\ufffd", 1]}),
+    (np.array([[1, 2], [3, 4]]), [[1, 2], [3, 4]]),
+    (np.datetime64("2024-05-01T10:00", "ns"), "2024-05-01T10:00:00.000000000"),
+    (np.datetime64("NaT", "s"), None),
+]
+
+
+@pytest.mark.parametrize("holder", [dict, Model, Struct, Dataclass])
+@pytest.mark.parametrize(("value", "expected"), VALUES, ids=range(len(VALUES)))
+def test_surrogates_and_numpy_values_are_delivered(holder, value, expected):
+    data = holder(value=value)
+    assert json.loads(Channel().publish("a", data).to_json())["data"] == {"value": expected}
+    body = RawEvent("a", data).encode() if holder is dict else declaration_of(holder).encode(data)
+    assert json.loads(body) == {"value": expected}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le"])
+def test_a_request_body_may_have_a_bom_and_lone_surrogates(encoding):
+    text = r'{"channel":"c","type":"a","data":"Zoë \ud83c\udf89 \\ud83c \uD83C"}'
+    body = decoded(msgspec.json.Decoder(PublishBody), ("\ufeff" + text).encode(encoding))
+    assert body.data == "Zoë 🎉 \\ud83c \ufffd"
+
+
+def test_a_request_body_in_a_legacy_encoding_is_rejected_with_the_cause():
+    with pytest.raises(BadInput, match="not valid utf-8 at byte 3; send UTF-8"):
+        decoded(msgspec.json.Decoder(), '"Zoë"'.encode("cp1252"))
