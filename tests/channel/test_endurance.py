@@ -7,10 +7,13 @@ import pytest
 
 from tidegate.channel import Channel
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.parametrize("events", [10_000, pytest.param(100_000, marks=pytest.mark.long)]),
+    pytest.mark.timeout(300),
+]
 
 
-async def test_a_thousand_joins_at_random_cursors_see_no_gap_and_no_repetition():
+async def test_joins_at_random_cursors_see_no_gap_and_no_repetition(events):
     rng = random.Random(20_261)
     channel = Channel(ring_size=2_000, max_subscribers=1_000, max_queued=100_000)
     checks = []
@@ -38,7 +41,7 @@ async def test_a_thousand_joins_at_random_cursors_see_no_gap_and_no_repetition()
         checks.append(len(seen))
 
     tasks = []
-    for i in range(100_000):
+    for i in range(events):
         if i % 100 == 50:
             head = channel.last_event_id
             cursors = [rng.randint(max(0, head - 2_500), head) for _ in range(1)]
@@ -49,19 +52,19 @@ async def test_a_thousand_joins_at_random_cursors_see_no_gap_and_no_repetition()
     channel.close()
     async with asyncio.timeout(60):
         await asyncio.gather(*tasks)
-    assert len(checks) == 1_000
-    assert channel.last_event_id == 100_000
+    assert len(checks) == events // 100
+    assert channel.last_event_id == events
     assert channel.statistics().evicted == 0
 
 
-async def test_a_stalled_consumer_is_bounded_warned_evicted_and_harms_nobody():
+async def test_a_stalled_consumer_is_bounded_warned_evicted_and_harms_nobody(events):
     seen = []
     channel = Channel(on_diagnostic=lambda kind, data: seen.append((kind, data)))
     stalled = channel.subscribe()
     quick = [channel.subscribe() for _ in range(3)]
     got = [0] * len(quick)
     peak = 0
-    for i in range(100_000):
+    for i in range(events):
         channel.publish("t", {"i": i})
         statistics = stalled.statistics()
         peak = max(peak, statistics.queued_frames)
@@ -71,7 +74,7 @@ async def test_a_stalled_consumer_is_bounded_warned_evicted_and_harms_nobody():
             assert [f.id for f in frames] == [i + 1]
             got[n] += 1
     assert peak == 256
-    assert got == [100_000] * 3
+    assert got == [events] * 3
     assert [kind for kind, _ in seen] == ["slow_client_warning", "client_evicted"]
     size_192 = sum(len(e.to_json()) for e in channel_events(256)[:192])
     size_256 = sum(len(e.to_json()) for e in channel_events(256))

@@ -354,5 +354,5 @@ class ChannelMachine(RuleBasedStateMachine):
         self.loop.close()
 
 
-TestChannelMachine = pytest.mark.slow(pytest.mark.timeout(300)(ChannelMachine.TestCase))
-TestChannelMachine.settings = settings(max_examples=150, stateful_step_count=50, deadline=None)
+TestChannelMachine = pytest.mark.timeout(300)(ChannelMachine.TestCase)
+TestChannelMachine.settings = settings(stateful_step_count=50, deadline=None)

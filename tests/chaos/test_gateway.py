@@ -16,11 +16,13 @@ from tidegate.gateway.member import Member
 
 
 def seeds(default):
+    """Return a range of seeds, all but the first marked `long`."""
     first, _, last = os.environ.get("TIDEGATE_CHAOS_SEEDS", default).partition("-")
-    return range(int(first), int(last or first) + 1)
+    rest = range(int(first) + 1, int(last or first) + 1)
+    return [int(first), *(pytest.param(seed, marks=pytest.mark.long) for seed in rest)]
 
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 
 @pytest.mark.parametrize("seed", seeds("0-19"))
@@ -50,6 +52,7 @@ def test_lost_late_doubled_and_reordered_messages_are_healed_unnoticed(seed):
     assert outcome.healed > 100, str(outcome)
 
 
+@pytest.mark.long
 def test_a_seed_is_the_same_run_again():
     first, again, other = Chaos(7).run(), Chaos(7).run(), Chaos(8).run()
     assert first.digest == again.digest
@@ -60,11 +63,14 @@ def test_a_seed_is_the_same_run_again():
 # -- faults in the gateway itself are caught -----------------------------------------------------
 
 
+DETECTION_SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))]
+
+
 def caught(seed, **options):
     return Chaos(seed, settle_seconds=0.0, **options).run().problems
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", DETECTION_SEEDS)
 def test_positions_without_a_random_part_are_caught(seed):
     rng = random.Random(seed)
     problems = caught(
@@ -75,7 +81,7 @@ def test_positions_without_a_random_part_are_caught(seed):
     assert not any("as the one before it" in problem for problem in problems)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", DETECTION_SEEDS)
 def test_a_ring_that_is_kept_after_a_resync_is_caught(seed, monkeypatch):
     reset = Chain.reset
 
@@ -88,13 +94,13 @@ def test_a_ring_that_is_kept_after_a_resync_is_caught(seed, monkeypatch):
     assert any("a silent gap" in problem for problem in caught(seed))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", DETECTION_SEEDS)
 def test_a_join_that_checks_nothing_is_caught(seed, monkeypatch):
     monkeypatch.setattr(Member, "_next", Member._join)
     assert any("a silent gap" in problem for problem in caught(seed))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", DETECTION_SEEDS)
 def test_messages_that_are_believed_unlinked_are_caught(seed, monkeypatch):
     """Dropping what sorts before the head, as if it were old, hides a lost tail."""
     offer = Chain.offer

@@ -613,7 +613,7 @@ class Server:
         return [frame(n, epoch=f"e{self.epoch}") for n in range(known + 1, self.events + 1)]
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=2 * settings().max_examples, deadline=None)
 @given(st.integers(0, 30), st.lists(st.integers(1, 400), max_size=40), st.data())
 def test_cut_anywhere_each_event_comes_exactly_once(events, cuts, data):
     server = Server(events)

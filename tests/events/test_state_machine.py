@@ -217,4 +217,4 @@ class BusMachine(RuleBasedStateMachine):
 
 
 TestBus = BusMachine.TestCase
-TestBus.settings = settings(max_examples=60, stateful_step_count=20)
+TestBus.settings = settings(stateful_step_count=20)

@@ -403,13 +403,13 @@ def test_no_single_character_can_be_another():
     assert [one for one in changed if parse_cursor(one) is not None] == []
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("cases", [10_000, pytest.param(1_000_000, marks=pytest.mark.long)])
 @pytest.mark.timeout(300)
-def test_of_a_million_damaged_cursors_none_passes_for_another():
+def test_a_damaged_cursor_never_parses_as_another(cases):
     rng = random.Random(20260101)
     passed = []
     for _ in range(10):
-        for text, other, result in damaged(rng, 100_000, pool_of(rng)):
+        for text, other, result in damaged(rng, cases // 10, pool_of(rng)):
             if parse_cursor(result) is None:
                 continue
             # Unharmed, or its slots in another order: the same cursor.

@@ -98,7 +98,7 @@ def test_there_are_as_many_cases_as_there_were():
     assert (len(STREAMS), len(RETRIES)) == (24, 9)
 
 
-@settings(max_examples=10_000, deadline=None)
+@settings(max_examples=40 * settings().max_examples, deadline=None)
 @given(CHUNKS)
 def test_cutting_the_bytes_otherwise_changes_nothing(chunks):
     stream = b"".join(chunks)
@@ -107,7 +107,7 @@ def test_cutting_the_bytes_otherwise_changes_nothing(chunks):
     assert decode(bytewise(stream)) == whole
 
 
-@settings(max_examples=2_000, deadline=None)
+@settings(max_examples=8 * settings().max_examples, deadline=None)
 @given(CHUNKS)
 def test_it_agrees_with_the_standard_read_step_by_step(chunks):
     source = whatwg.parse(b"".join(chunks))
@@ -151,7 +151,7 @@ def bounded(stream, max_line_bytes, max_event_bytes):
         done = at
 
 
-@settings(max_examples=1_000, deadline=None)
+@settings(max_examples=4 * settings().max_examples, deadline=None)
 @given(CHUNKS, st.integers(1, 12), st.integers(1, 12))
 @example([b"data: x\n\n", b"data: 123456\n", b"data: 1234567890123456789"], 16, 5)
 def test_a_bound_is_passed_at_the_same_byte_however_they_are_cut(cut_as_drawn, line, event):

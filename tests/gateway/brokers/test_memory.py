@@ -24,7 +24,7 @@ class MemoryMachine(StoreMachine):
 
 # A disk or a machine that stands still for a while is no failure of a store.
 TestMemoryStore = pytest.mark.timeout(300)(MemoryMachine.TestCase)
-TestMemoryStore.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+TestMemoryStore.settings = settings(stateful_step_count=40, deadline=None)
 
 
 def published(store, count, now=1000.0, **options):

@@ -92,7 +92,7 @@ class SqliteMachine(StoreMachine):
 
 # A disk or a machine that stands still for a while is no failure of a store.
 TestSqliteStore = pytest.mark.timeout(300)(SqliteMachine.TestCase)
-TestSqliteStore.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestSqliteStore.settings = settings(stateful_step_count=40, deadline=None)
 
 
 @contextmanager
