@@ -87,6 +87,7 @@ async def protocol_of(tab):
     return await tab.evaluate("performance.getEntriesByType('navigation')[0].nextHopProtocol")
 
 
+@pytest.mark.backends
 async def test_over_http_2_seven_tabs_of_one_site_are_live(node, proxy, tabs):
     pages = [Watched(tab, TYPES) for tab in tabs]
     for page in pages:
@@ -121,6 +122,7 @@ async def test_a_node_that_speaks_http_2_itself_serves_seven_tabs(tabs, tmp_path
             await page.until_tick(1)
 
 
+@pytest.mark.backends
 async def test_over_http_1_1_the_seventh_tab_waits_until_another_goes(node, tabs, tmp_path):
     with run_proxy("nginx/tidegate.conf", tmp_path, node.address) as proxy:
         pages = [Watched(tab, TYPES) for tab in tabs]
@@ -142,6 +144,7 @@ async def test_over_http_1_1_the_seventh_tab_waits_until_another_goes(node, tabs
         await seventh.until_type("stream_open")
 
 
+@pytest.mark.backends
 async def test_through_restarts_of_proxy_and_node_each_event_comes_once(node, proxy, tabs, request):
     page = Watched(tabs[0], TYPES)
     await page.open(proxy.url, STREAM)
@@ -163,6 +166,7 @@ async def test_through_restarts_of_proxy_and_node_each_event_comes_once(node, pr
     assert not page.of_type("state_resync_required")
 
 
+@pytest.mark.backends
 async def test_short_configurations_turn_pages_away_for_good_while_no_node_answers(
     node, tabs, tmp_path
 ):

@@ -11,6 +11,7 @@ from tests.servers import serve_command, wait_until
 APP = "tests.integration.drained_app:app"
 
 
+@pytest.mark.backends
 def test_over_http_2_streams_go_through_asgi():
     port = free_port()
     command = [sys.executable, "-m", "hypercorn", APP, "-w", "0", "-b", f"127.0.0.1:{port}"]

@@ -18,7 +18,7 @@ from tests.integration.reverse_proxies import CONFIGURATIONS, PAGE, run_proxy
 from tests.servers import read_until, serve_app, serve_process, wait_until
 from tidegate.sse import Decoder
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.backends]
 
 COMPLETE = tuple(name for name in CONFIGURATIONS if "short" not in name)
 VERSIONS = {"HTTP/1.1": {"http1": True}, "HTTP/2": {"http1": False, "http2": True}}
