@@ -1,18 +1,31 @@
-# Every target makes .venv and installs what it needs by itself (scripts/bootstrap.sh).
+# Every target creates .venv and installs what it needs (scripts/bootstrap.sh).
 #
-#   PYTHON=/usr/bin/python3.12 make test    another interpreter (before .venv exists, or after make clean)
-#   ARGS="-k replay -x" make test-only      arguments for pytest, ports and such for the demo
+#   PYTHON=/usr/bin/python3.12   the interpreter for a new .venv
+#   ARGS="-k replay -x"          arguments for pytest, the demo or a benchmark
+#   WORKERS=4                    parallel test processes
+#   SEED=1                       fix the test order and Hypothesis's inputs
 
 PY := .venv/bin/python
 WORKERS ?= 2
 ARGS ?=
+SEED ?=
 
-# What its own tests must reach every branch of.
+SEED_OPTIONS := $(if $(SEED),--randomly-seed=$(SEED) --hypothesis-seed=$(SEED))
+# Distributing by file starts each file's servers and browser only once.
+PYTEST := -m pytest -n $(WORKERS) --dist loadfile $(SEED_OPTIONS)
+DEFAULT_TIER := -m "not backends and not long"
+
+# `make cover` requires 100 % branch coverage of these modules.
 EVENTS := src/tidegate/events
 GATED := src/tidegate/sse/*,src/tidegate/channel/*,$(EVENTS)/codec.py,$(EVENTS)/declaration.py,$(EVENTS)/dlq.py
 GATED := $(GATED),$(EVENTS)/envelope.py,$(EVENTS)/inspector.py,$(EVENTS)/lossless.py,$(EVENTS)/patterns.py
 GATED := $(GATED),$(EVENTS)/retry.py,$(EVENTS)/router.py,$(EVENTS)/scrub.py,$(EVENTS)/middleware/*
 GATED_TESTS := tests/sse tests/channel tests/events
+
+# Debian installs nginx here, which is not on an ordinary user's PATH.
+export PATH := $(PATH):/usr/sbin
+# Test processes start faster with a bytecode cache.
+unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
@@ -22,88 +35,94 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: demo
-demo: venv ## start a server with live sessions and print the URL of a page that shows them
+demo: venv ## start the demo and print its URL
 	@$(PY) -m examples.demo $(ARGS)
 
 .PHONY: test
-test: venv-browser cover rest ## run all tests, with the coverage gate
+test: venv-test ## test every feature on SQLite, Redis, PostgreSQL and Chromium
+	$(PY) $(PYTEST) $(DEFAULT_TIER) $(ARGS)
+
+.PHONY: test-backends
+test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, proxies and other ASGI servers
+	$(PY) $(PYTEST) -m "backends and not long" $(ARGS)
+
+.PHONY: test-long
+test-long: venv-backends ## run the full-size randomized, load and soak tests
+	$(PY) $(PYTEST) -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
+
+.PHONY: test-minimum
+test-minimum: venv-databases ## run a subset of the tests on the oldest supported dependencies
+	$(PY) scripts/check_minimum_versions.py $(SEED_OPTIONS) $(DEFAULT_TIER) $(ARGS)
 
 .PHONY: check
-check: venv ## formatting, lint, types, import rules
+check: venv ## check formatting, lint, types and import rules
 	$(PY) -m ruff format --check .
 	$(PY) -m ruff check .
 	$(PY) -m mypy
 	.venv/bin/lint-imports --no-cache
 
 .PHONY: bench
-bench: venv-bench ## measure, print tables, write bench/results/; its last part is bench-streams
+bench: venv-bench ## run all benchmarks and write bench/results/
 	$(PY) -m bench.run $(ARGS)
 
 .PHONY: bench-streams
-bench-streams: venv-bench ## streams beside other servers (50 minutes; ARGS="--only nchan" and such)
+bench-streams: venv-bench ## compare streaming with other servers (50 minutes; select with ARGS="--only nchan")
 	$(PY) -m bench.streams $(ARGS)
 
 .PHONY: bench-streams-quick
-bench-streams-quick: venv-bench ## the same with small numbers: does it run
+bench-streams-quick: venv-bench ## smoke-test the streaming benchmark
 	$(PY) -m bench.streams --quick $(ARGS)
 
 .PHONY: bench-quick
-bench-quick: venv-bench ## both with small numbers: does it run, not how fast
+bench-quick: venv-bench ## smoke-test all benchmarks
 	$(PY) -m bench.run --quick $(ARGS)
 
 .PHONY: storm
-storm: venv ## 5,000 clients of one channel come back together: what they get, and what it costs
+storm: venv ## measure 5,000 clients reconnecting at once
 	$(PY) scripts/check_storm.py $(ARGS)
 
 .PHONY: refused
-refused: venv ## 2,000 clients are refused at a limit: when they come back, and how often
+refused: venv ## measure the retries of 2,000 clients rejected at a limit
 	$(PY) scripts/check_refused.py $(ARGS)
 
 .PHONY: catch-up
-catch-up: venv ## a client on a slow link catches up with 100,000 events: what it gets and costs
+catch-up: venv ## measure a replay of 100,000 events over a slow link
 	$(PY) scripts/check_catch_up.py $(ARGS)
 
 .PHONY: churn
-churn: venv ## 500 streams a second come and go for ten minutes: what is left behind
+churn: venv ## look for leaks at 500 new streams per second for ten minutes
 	$(PY) scripts/check_churn.py $(ARGS)
 
 .PHONY: proxy-check
-proxy-check: venv-proxies ## streams behind nginx and Caddy: their first byte, and two idle minutes
+proxy-check: venv-proxies ## measure time to first byte and idle streams behind nginx and Caddy
 	$(PY) scripts/check_proxies.py $(ARGS)
 
 .PHONY: drain
-drain: venv ## a server with 10,000 streams is told to stop: when its clients are asked back
+drain: venv ## measure a graceful shutdown with 10,000 streams
 	$(PY) scripts/check_drain.py $(ARGS)
 
 .PHONY: slow-clients
-slow-clients: venv ## clients that keep a server waiting in every way: when it lets go of them
+slow-clients: venv ## measure when stalled clients are disconnected
 	$(PY) scripts/check_slow_clients.py $(ARGS)
 
 .PHONY: fmt
-fmt: venv ## format, and fix what ruff can fix
+fmt: venv ## format and apply ruff's fixes
 	$(PY) -m ruff format .
 	$(PY) -m ruff check --fix .
 
-# Without the slow ones, which measuring would make slower still and which reach nothing more.
 .PHONY: cover
-cover: venv ## the quick tests of sse, channel and events; fails under 100 % of the gated branches
+cover: venv-databases ## require 100 % branch coverage of sse, channel and the event bus core
 	@$(PY) -m coverage erase
-	$(PY) -m coverage run -m pytest -n $(WORKERS) -m "not slow" $(GATED_TESTS)
+	$(PY) -m coverage run $(PYTEST) $(DEFAULT_TIER) $(GATED_TESTS)
 	@$(PY) -m coverage combine --quiet
 	$(PY) -m coverage report --include='$(GATED)' --fail-under=100
 
-# By file: what a file starts once (a server, a browser) is started once.
-.PHONY: rest
-rest: venv-browser
-	$(PY) -m pytest -n $(WORKERS) -m slow $(GATED_TESTS)
-	$(PY) -m pytest -n $(WORKERS) --dist loadfile $(addprefix --ignore=,$(GATED_TESTS)) tests
-
 .PHONY: test-only
-test-only: venv-browser ## pytest with ARGS, no coverage
-	$(PY) -m pytest $(ARGS)
+test-only: venv-test ## run the tests selected by ARGS in one process
+	$(PY) -m pytest $(SEED_OPTIONS) $(DEFAULT_TIER) $(ARGS)
 
 .PHONY: mutants
-mutants: venv ## mutation testing of channel (slow); ends with the mutants that survived
+mutants: venv ## run mutation tests on the channel package (slow)
 	PATH="$(CURDIR)/.venv/bin:$$PATH" MYPYPATH=src $(PY) -m mutmut run $(ARGS)
 	$(PY) -m mutmut results
 
@@ -112,21 +131,27 @@ lock: venv ## pin the newest tools that pyproject.toml allows
 	scripts/lock.sh
 
 .PHONY: clean
-clean: ## remove .venv and everything else that was made here
+clean: ## remove .venv, caches and build output
 	rm -rf .venv tests/interop/node_modules .bootstrap.lock .coverage .coverage.* htmlcov mutants dist build
 	rm -f src/tidegate/stream/engine/*.so
 	rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench/results bench/streams/build
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: venv venv-browser venv-proxies venv-bench
+.PHONY: venv venv-databases venv-test venv-backends venv-proxies venv-bench
 venv:
 	@scripts/bootstrap.sh
 
-venv-browser:
-	@scripts/bootstrap.sh compiler browser curl proxies npm
+venv-databases:
+	@scripts/bootstrap.sh databases
+
+venv-test:
+	@scripts/bootstrap.sh compiler browser curl databases npm
+
+venv-backends:
+	@scripts/bootstrap.sh compiler browser curl databases backends proxies npm
 
 venv-proxies:
 	@scripts/bootstrap.sh proxies
 
 venv-bench:
-	@scripts/bootstrap.sh compiler bench
+	@scripts/bootstrap.sh compiler databases bench

@@ -1,21 +1,22 @@
 #!/bin/sh
-# Makes .venv and puts into it what the Makefile's targets need. Quick when nothing has changed.
+# Creates .venv and installs the named groups. Returns quickly when nothing has changed.
 #
-#   scripts/bootstrap.sh [compiler] [browser] [curl] [proxies] [npm] [bench]
+#   scripts/bootstrap.sh [GROUP...]
 #
-# The words name what a target needs beside Python. `browser`, `curl` and `proxies` (nginx and Caddy)
-# are the system's: on Debian and Ubuntu a missing one is installed by apt; elsewhere the script says
-# what is missing and ends with 1. So are gcc and the headers of Python that `compiler` stands for:
-# without it Tidegate's one part in C is compiled where it can be, and with it, it must be. `bench` is
-# what bench/streams needs: gcc and taskset, and iproute2 and nginx with nchan, without which it
-# measures less. `npm` are the packages that tests/interop/package-lock.json pins; node itself is a
-# Python package, so that it is the same one everywhere.
+#   compiler    gcc and Python's headers; makes the optional C extension required
+#   browser     Chromium
+#   curl        curl
+#   databases   PostgreSQL and Redis
+#   backends    MariaDB and PgBouncer
+#   proxies     nginx and Caddy
+#   npm         the JavaScript clients pinned in tests/interop/package-lock.json
+#   bench       taskset, and where available iproute2 and nginx with nchan
 #
-#   PYTHON=/path/to/python3   the interpreter to make .venv with (any CPython >= 3.11)
-#   TIDEGATE_NO_APT=1         install no system package, only say what is missing
+# On Debian and Ubuntu, apt installs missing system packages. Elsewhere the script names them and
+# exits with 1. pip and npm use their own index, proxy and certificate settings.
 #
-# pip and npm are left as they are configured: their index, proxies and certificates come from their
-# own configuration and environment.
+#   PYTHON=/path/to/python3   the interpreter for .venv (CPython >= 3.11)
+#   TIDEGATE_NO_APT=1         report missing system packages without installing them
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -65,7 +66,7 @@ apt_install() { # PACKAGE...
 
 chromium_found() {
     if [ -n "${TIDEGATE_CHROMIUM:-}" ]; then
-        [ -x "$TIDEGATE_CHROMIUM" ] || die "TIDEGATE_CHROMIUM=$TIDEGATE_CHROMIUM is no program"
+        [ -x "$TIDEGATE_CHROMIUM" ] || die "TIDEGATE_CHROMIUM=$TIDEGATE_CHROMIUM is not executable"
         return 0
     fi
     command -v chromium >/dev/null 2>&1
@@ -94,21 +95,27 @@ need_curl() {
     command -v curl >/dev/null 2>&1 || die "missing: curl; install it and run this again"
 }
 
-need_proxies() {
-    wanted=
-    command -v nginx >/dev/null 2>&1 || wanted=nginx
-    command -v caddy >/dev/null 2>&1 || wanted="$wanted caddy"
-    [ -z "$wanted" ] && return 0
-    if can_apt; then
-        say "the packages of nginx and Caddy may start them as services, which is not needed here"
-        # shellcheck disable=SC2086 # a list of words
-        apt_install $wanted
-        return 0
-    fi
-    die "missing, for the tests behind proxies: $wanted; install it and run this again"
+server_found() { # PROGRAM
+    # Debian keeps server programs off an ordinary user's PATH.
+    for directory in /usr/sbin /usr/lib/postgresql/*/bin; do
+        [ -x "$directory/$1" ] && return 0
+    done
+    command -v "$1" >/dev/null 2>&1
 }
 
-# nginx and nchan are separate servers to compare with: who has no apt does without.
+need_servers() { # PROGRAM:PACKAGE...
+    wanted=
+    for server in "$@"; do
+        server_found "${server%:*}" || wanted="$wanted ${server#*:}"
+    done
+    [ -z "$wanted" ] && return 0
+    can_apt || die "missing packages:$wanted; install them and run this again"
+    say "apt may start these as system services, which the tests do not use:$wanted"
+    # shellcheck disable=SC2086 # a list of words
+    apt_install $wanted
+}
+
+# nchan is only a comparison, so the benchmarks also run without it.
 need_bench() {
     wanted=
     command -v taskset >/dev/null 2>&1 || wanted=util-linux
@@ -231,7 +238,7 @@ install_python_side() {
     say "ready"
 }
 
-# --- clients of other makes ----------------------------------------------------------------------
+# --- JavaScript clients ------------------------------------------------------------------------
 
 interop_fingerprint() {
     cat "$INTEROP/package.json" "$INTEROP/package-lock.json" | cksum
@@ -249,7 +256,7 @@ install_interop() {
     mv "$INTEROP_STAMP.new" "$INTEROP_STAMP"
 }
 
-# --- what was asked for ------------------------------------------------------------------------
+# --- main --------------------------------------------------------------------------------------
 
 COMPILER=
 NPM=
@@ -264,10 +271,12 @@ for need in "$@"; do
             ;;
         browser) need_browser ;;
         curl) need_curl ;;
-        proxies) need_proxies ;;
+        databases) need_servers initdb:postgresql redis-server:redis-server ;;
+        backends) need_servers mariadbd:mariadb-server pgbouncer:pgbouncer ;;
+        proxies) need_servers nginx:nginx caddy:caddy ;;
         npm) NPM=1 ;;
         bench) need_bench ;;
-        *) die "unknown word: $need" ;;
+        *) die "unknown group: $need" ;;
     esac
 done
 

@@ -2,16 +2,27 @@
 
 import os
 import signal
+import sys
 
+import certifi
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.certificates import make_certificate
+
 # Hypothesis's timing checks would fail on a busy machine.
-settings.register_profile("shared", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "shared", max_examples=25, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.register_profile("long", settings.get_profile("shared"), max_examples=250)
 settings.load_profile("shared")
 
 # A shell's background job ignores SIGINT, and the servers under test would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Without a bytecode cache, each of hundreds of subprocesses would compile Tidegate again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 # Debian installs nginx here, which is not on an ordinary user's PATH.
 os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])
@@ -20,6 +31,18 @@ os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])
 @pytest.fixture(scope="session")
 def anyio_backend():
     return "asyncio"
+
+
+@pytest.fixture(scope="session", autouse=True)
+def small_trust_store(tmp_path_factory):
+    """Spare each httpx client 0.1 s of parsing public CA certificates that no test needs."""
+    certificate, _ = make_certificate(tmp_path_factory.mktemp("trust"))
+    with pytest.MonkeyPatch.context() as patch:
+        if "SSL_CERT_FILE" in os.environ and "PIP_CERT" not in os.environ:
+            patch.setenv("PIP_CERT", os.environ["SSL_CERT_FILE"])  # pip still needs the real one.
+        patch.setenv("SSL_CERT_FILE", str(certificate))
+        patch.setattr(certifi, "where", lambda: str(certificate))
+        yield
 
 
 @pytest.fixture(scope="session")

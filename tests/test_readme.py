@@ -28,7 +28,9 @@ from tidegate.client import connect_sync
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 SERVER = "http://127.0.0.1:8765"
-TIMEOUT = 30
+TIMEOUT = 120
+
+pytestmark = pytest.mark.timeout(300)
 
 
 @dataclass(frozen=True)
@@ -133,7 +135,9 @@ def test_a_script_prints_what_the_page_says(fence, expected, tmp_path, request):
 @pytest.mark.parametrize(("fence", "command"), TESTS)
 def test_the_tests_of_a_page_pass(fence, command, tmp_path):
     lay_out(fence.page, tmp_path)
-    shown = run(argv(command), tmp_path)
+    # Loading every pytest plugin in .venv takes far longer than the tests.
+    command = [*argv(command), "-p", "anyio"]
+    shown = run(command, tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
     count = len(re.findall(r"^(?:async )?def test_", fence.text, re.MULTILINE))
     assert f"{count} passed" in shown
 
