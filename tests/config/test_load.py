@@ -213,7 +213,7 @@ def test_namespaces_have_their_options_and_else_the_defaults(tmp_path):
 @pytest.mark.parametrize("name", ["", "a:b", "ä", "a b", "x" * 201])
 def test_a_namespace_that_no_channel_can_be_in_is_refused(tmp_path, name):
     told = refusal(tmp_path, f'[namespaces."{name}"]')
-    assert "a namespace's name is 1 to 200 of A-Z a-z 0-9 . _ ~ @ -" in told
+    assert "a namespace's name is 1 to 200 of A-Z a-z 0-9 . _ ~ @" in told
     assert "tidegate.toml: namespaces." in told
     assert len(told) < len(str(tmp_path)) + 400
 

@@ -83,13 +83,13 @@ def test_before_it_is_entered_it_has_no_streams():
         Gateway().channels()
 
 
-async def test_it_is_entered_once():
+async def test_it_can_be_entered_again_but_not_twice_at_once():
     gateway = Gateway()
     async with gateway:
         with pytest.raises(RuntimeError, match="entered before"):
             await gateway.__aenter__()
-    with pytest.raises(RuntimeError, match="entered before"):
-        await gateway.__aenter__()
+    async with gateway:
+        await gateway.publish("a", "m")
 
 
 async def test_a_broker_that_cannot_start_is_an_error_that_leaves_nothing():

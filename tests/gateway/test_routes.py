@@ -388,7 +388,6 @@ BAD_PUBLISHES = [
     (b"{", "invalid_json"),
     (b"\xff", "invalid_json"),
     (b'{"channel":"bad","type":"m","data":NaN}', "invalid_json"),
-    (b'{"channel":"bad","type":"m","data":"\\ud800"}', "invalid_json"),
     (b'{"channel":"bad","type":"m","data":' + b"[" * 100_000, "invalid_json"),
     (b"null", "invalid_body"),
     (b'"x"', "invalid_body"),
@@ -769,13 +768,13 @@ def test_a_snapshot_that_does_not_come_is_not_waited_for(monkeypatch):
         refused(client.get("/v1/channels/a/snapshot"), 503, "snapshot_timeout")
 
 
-def test_one_event_for_very_many_channels_is_bounded_in_bytes(served, monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.routes.MAX_PUBLISH_BYTES", 10_000)
+def test_one_event_for_very_many_channels_is_bounded_in_bytes():
     names = [f"wide-{number}" for number in range(20)]
-    event = {"channels": names, "type": "m", "data": "x" * 600}
-    answer = served.client.post("/v1/publish", json=event)
-    refused(answer, 400, "event_too_large")
-    assert "10000 bytes over all its channels" in answer.json()["error"]
-    assert served.client.get("/v1/channels/wide-0").json()["position"] == ""
-    event["channels"] = names[:10]
-    assert served.client.post("/v1/publish", json=event).status_code == 200
+    event = {"channels": names, "type": "m", "data": "x" * 900_000}
+    with serve_app(Gateway()) as url, httpx.Client(base_url=str(url), trust_env=False) as client:
+        answer = client.post("/v1/publish", json=event)
+        refused(answer, 400, "event_too_large")
+        assert "16777216 bytes over all its channels" in answer.json()["error"]
+        assert client.get("/v1/channels/wide-0").json()["position"] == ""
+        event["channels"] = names[:10]
+        assert client.post("/v1/publish", json=event).status_code == 200

@@ -9,6 +9,7 @@ import typer
 
 from tidegate.cli.console import CommandFailed, write_line
 from tidegate.config import load_config
+from tidegate.config.secrets import strip_file_artifacts
 from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra, ServeError
 
 __all__ = ["serve"]
@@ -144,7 +145,7 @@ def serve(
         "host": host,
         "port": port,
         "event_ring_size": event_ring_size,
-        "token": token,
+        "token": token and strip_file_artifacts(token),
         "dev": dev or None,
         "tls_cert": tls_cert,
         "tls_key": tls_key,

@@ -28,34 +28,34 @@ _TTL: Final = duration()
 def token(
     *,
     sub: Annotated[
-        str | None, typer.Option(metavar="USER", show_default=False, help="Whose it is.")
+        str | None, typer.Option(metavar="USER", show_default=False, help="The user id.")
     ] = None,
     subscribe: Annotated[
         list[str] | None,
         typer.Option(
             metavar="PATTERN",
             show_default=False,
-            help="What he may read, as 'room:*', 'user:{sub}' or 'session/*'; repeatable.",
+            help="Readable channels, such as 'room:*', 'user:{sub}' or 'session/*'; repeatable.",
         ),
     ] = None,
     publish: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="PATTERN", show_default=False, help="What he may publish to; repeatable."
+            metavar="PATTERN",
+            show_default=False,
+            help="Channels the user may publish to; repeatable.",
         ),
     ] = None,
     presence: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="PATTERN", show_default=False, help="Where he may see who is in; repeatable."
+            metavar="PATTERN",
+            show_default=False,
+            help="Channels whose presence the user may read; repeatable.",
         ),
     ] = None,
-    admin: Annotated[
-        bool, typer.Option("--admin", help="He may see and end what others do.")
-    ] = False,
-    ttl: Annotated[str, typer.Option(metavar="TIME", help="How long it counts, as 90s or 2d.")] = (
-        "1h"
-    ),
+    admin: Annotated[bool, typer.Option("--admin", help="Allow the admin routes.")] = False,
+    ttl: Annotated[str, typer.Option(metavar="TIME", help="Lifetime, such as 90s or 2d.")] = ("1h"),
     key: Annotated[
         str | None,
         typer.Option(
@@ -71,13 +71,13 @@ def token(
         typer.Option(
             metavar="FILE",
             show_default=False,
-            help="A tidegate.toml, of which the section [access] has the key, issuer and audience.",
+            help=r"A tidegate.toml whose \[access] section has the key, issuer and audience.",
         ),
     ] = None,
 ) -> None:
-    """Print a signed JSON Web Token, for tests and for back ends.
+    r"""Print a signed JSON Web Token, for tests and backends.
 
-    The server takes it if [access] jwt_key is the same shared secret, or this key's public one.
+    The server accepts it if \[access] jwt_key is the same secret or the matching public key.
     """
     seconds = _TTL.check(ttl)
     if seconds is None:
@@ -106,12 +106,13 @@ def token(
 
 
 def _signed(claims: dict[str, Any], access: AccessConfig) -> str:
-    if access.jwt_key is None:
+    if access.jwt_key is None and access.jwt_key_file is None:
         raise CommandFailed(
             "give the --key to sign with, or a --config that has [access] jwt_key", 2
         )
     try:
-        from tidegate.gateway.access.keys import key_of_text  # noqa: PLC0415 - an extra
+        from tidegate.gateway.access.configured import read_jwt_key  # noqa: PLC0415
+        from tidegate.gateway.access.keys import parse_key_forms  # noqa: PLC0415 - an extra
         from tidegate.gateway.access.tokens import sign  # noqa: PLC0415
     except ModuleNotFoundError as error:
         name = (error.name or "").partition(".")[0]
@@ -119,7 +120,7 @@ def _signed(claims: dict[str, Any], access: AccessConfig) -> str:
             raise
         raise MissingExtra(name, "server") from None
     try:
-        key = key_of_text(access.jwt_key)
+        key = parse_key_forms(read_jwt_key(access) or "")[0]
     except ConfigError as error:
         raise CommandFailed(str(error), 2) from None
     if key.signing is None:

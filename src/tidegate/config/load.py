@@ -12,7 +12,14 @@ from msgspec import Struct
 from tidegate.config.events import EventsConfig
 from tidegate.config.section import kinds_of
 from tidegate.config.sections import AccessConfig, Config, GatewayConfig, ServerConfig
-from tidegate.config.sources import SECTIONS, Setting, from_environ, from_mapping, read_file
+from tidegate.config.sources import (
+    SECTIONS,
+    Setting,
+    clean_variable,
+    from_environ,
+    from_mapping,
+    read_file,
+)
 from tidegate.errors import ConfigError
 from tidegate.gateway.namespaces import Namespace
 
@@ -27,7 +34,9 @@ _Nested = TypeVar("_Nested", bound=Struct)
 
 _BROKER: Final = ("gateway", "broker")
 _DATA: Final = ("gateway", "data")
-_PATHS: Final = (_DATA, ("server", "tls_cert"), ("server", "tls_key"))
+_KEY: Final = ("access", "jwt_key")
+_KEY_FILE: Final = ("access", "jwt_key_file")
+_PATHS: Final = (_DATA, _KEY_FILE, ("server", "tls_cert"), ("server", "tls_key"))
 _FROM_ENVIRON: Final = "env:"
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
@@ -42,8 +51,7 @@ def load_config(
 
     Args:
         path: a ``tidegate.toml``; ``None`` for no file. A relative path in it (``data``,
-            ``tls_cert``, ``tls_key``) is meant from its folder, so that it is the same one wherever
-            the process is started.
+            ``jwt_key_file``, ``tls_cert``, ``tls_key``) is resolved against its directory.
         environ: the environment, by default the process's; a setting is ``TIDEGATE__SECTION__KEY``.
         overrides: settings that go before all others, such as those of flags: by section and key,
             as in the file. ``None`` as a value is as good as no such key.
@@ -80,17 +88,22 @@ def load_config(
 def _add(settings: dict[tuple[str, ...], Setting], more: Iterable[Setting]) -> None:
     """Put the settings of one source over those of the sources before."""
     layer = {setting.path: setting for setting in more}
-    if _BROKER in layer and _DATA in layer:
-        raise ConfigError(f"{layer[_DATA].where}: give broker or data, not both")
-    # The two are one setting: each takes the place of the other.
-    if _BROKER in layer:
-        settings.pop(_DATA, None)
-    if _DATA in layer:
-        settings.pop(_BROKER, None)
+    # Each pair is one setting with two spellings, so either overrides the other.
+    for one, other in ((_BROKER, _DATA), (_KEY, _KEY_FILE)):
+        if one in layer and other in layer:
+            raise ConfigError(f"{layer[other].where}: give {one[1]} or {other[1]}, not both")
+        if one in layer or other in layer:
+            settings.pop(one, None)
+            settings.pop(other, None)
     settings.update(layer)
 
 
 def _take_from(folder: Path, settings: dict[tuple[str, ...], Setting]) -> None:
+    key = settings.get(_KEY)
+    if key is not None and os.path.isfile(folder / key.value):  # noqa: PTH113 - long names raise
+        raise ConfigError(
+            f"{key.where} is a file path. Use access.jwt_key_file to load a key from a file."
+        )
     for path in _PATHS:
         given = settings.get(path)
         if given is not None:
@@ -105,20 +118,20 @@ def _resolve_secrets(settings: dict[tuple[str, ...], Setting], environ: Mapping[
             continue
         several = isinstance(given.value, tuple)
         texts = given.value if several else (given.value,)
-        found = [_resolved(text, given.where, kind, environ, several=several) for text in texts]
+        found = [_resolved(text, given, kind, environ, several=several) for text in texts]
         settings[path] = Setting(path, tuple(found) if several else found[0], given.where)
 
 
 def _resolved(
-    text: str, where: str, kind: Kind, environ: Mapping[str, str], *, several: bool
+    text: str, given: Setting, kind: Kind, environ: Mapping[str, str], *, several: bool
 ) -> str:
     if not text.startswith(_FROM_ENVIRON):
         return text
-    name = text.removeprefix(_FROM_ENVIRON)
+    name, where = text.removeprefix(_FROM_ENVIRON).rstrip("\r"), given.where
     if _VARIABLE.fullmatch(name) is None:
         # Not shown: it may be a secret that only looks like it.
         raise ConfigError(f"{where}: what follows {_FROM_ENVIRON} is no variable's name")
-    found = environ.get(name)
+    found = clean_variable(given.path[-1], environ.get(name, ""))
     if not found:
         raise ConfigError(f"{where}: the environment variable {name} is not set")
     if kind.check([found] if several else found) is None:

@@ -44,6 +44,8 @@ class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The address to bind."""
     port: Annotated[int, whole(0, 65535)] = 8765
     """The port to bind; 0 takes a free one."""
+    workers: Annotated[int, whole(1, 256)] = 1
+    """The number of worker processes."""
     token: Annotated[
         str | None,
         string(
@@ -122,6 +124,8 @@ class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Whose ``X-Forwarded-For`` says where a client is."""
     max_backlog_bytes: Annotated[int, whole(_MIB)] = 512 * _MIB
     """Bytes that may wait for all streams together."""
+    max_history_bytes: Annotated[int | None, whole(_MIB)] = None
+    """The process's budget for in-memory history; ``None`` keeps the default of 256 MiB."""
     unsubscribe_delay: Annotated[float, duration(zero=True)] = 1.0
     """How long a channel is followed after its last subscriber left."""
 
@@ -141,13 +145,18 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     jwt_key: Annotated[
         str | None,
         string(
-            'a shared secret of at least 32 characters, a key in PEM, or "env:NAME"',
+            'a shared secret of at least 32 characters, a key in PEM, or "env:NAME" '
+            "(use jwt_key_file for a path, jwks_url for a URL)",
             r"env:.{1,256}|[\t\r\n -~]{32,65536}",
             secret=True,
             from_environ=True,
         ),
     ] = None
-    """What verifies tokens."""
+    """The key that verifies JWTs."""
+    jwt_key_file: Annotated[
+        str | None, string("the path of a file", r"[^\0\n]{1,4096}", secret=True)
+    ] = None
+    """A file containing that key, instead of ``jwt_key``."""
     jwks_url: Annotated[
         str | None, string("an http URL", r"https?://[!-~]{1,2048}", secret=True)
     ] = None
@@ -192,7 +201,9 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     @property
     def is_set(self) -> bool:
         """Whether it says who may do anything."""
-        return bool(self.jwt_key or self.jwks_url or self.api_keys or self.webhook)
+        return bool(
+            self.jwt_key or self.jwt_key_file or self.jwks_url or self.api_keys or self.webhook
+        )
 
 
 class NamespaceOptions(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -217,6 +228,10 @@ class NamespaceOptions(Section, frozen=True, kw_only=True, forbid_unknown_fields
     """Who has no credentials may read, too."""
     publish_from_client: Annotated[bool, boolean()] = False
     """Users who may read may publish."""
+    presence: Annotated[bool, boolean()] = False
+    """Whether to track the streams subscribed to each channel."""
+    join_leave: Annotated[bool, boolean()] = False
+    """Whether to also publish an event when a stream joins or leaves."""
     snapshot: Annotated[
         str | None,
         string(
@@ -224,6 +239,8 @@ class NamespaceOptions(Section, frozen=True, kw_only=True, forbid_unknown_fields
         ),
     ] = None
     """Where a channel's state comes from."""
+    snapshot_ttl: Annotated[float, duration()] = 30 * 86400.0
+    """How long an unused channel keeps its stored snapshot and last version."""
 
 
 class Config(Struct, frozen=True, kw_only=True):

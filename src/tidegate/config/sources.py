@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,6 +10,7 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.config.events import EventsConfig
+from tidegate.config.secrets import strip_file_artifacts
 from tidegate.config.section import kinds_of, sections_in
 from tidegate.config.sections import AccessConfig, GatewayConfig, NamespaceOptions, ServerConfig
 from tidegate.errors import ConfigError
@@ -26,9 +28,11 @@ __all__ = [
     "PREFIX",
     "SECTIONS",
     "Setting",
+    "clean_variable",
     "from_environ",
     "from_mapping",
     "read_file",
+    "read_text",
 ]
 
 PREFIX: Final = "TIDEGATE__"
@@ -66,14 +70,12 @@ class Setting:
     where: str
 
 
-def read_file(path: Path) -> dict[str, Any]:
-    """Read a TOML file.
+def read_text(path: Path) -> str:
+    """Read a configuration or key file: UTF-8, or the encoding its BOM declares.
 
     Raises:
-        ConfigError: there is none, it cannot be read, or it is no TOML. The message has none of
-            its content.
+        ConfigError: the file is missing or unreadable. The message never quotes its content.
     """
-    # None of these errors is chained: the one of TOML holds the whole text.
     try:
         with path.open("rb") as file:
             raw = file.read(MAX_FILE_BYTES + 1)
@@ -84,11 +86,37 @@ def read_file(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path}: it cannot be read: {problem}") from None
     if len(raw) > MAX_FILE_BYTES:
         raise ConfigError(f"{path}: it is larger than {MAX_FILE_BYTES} bytes")
+    encoding = "UTF-8"
+    if raw.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        encoding = "UTF-32"
+    elif raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        encoding = "UTF-16"
     try:
-        return tomllib.loads(raw.decode("utf-8-sig"))
+        text = raw.decode(encoding).lstrip("\ufeff")
     except UnicodeDecodeError as error:
         line = raw.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path}: line {line} is not UTF-8") from None
+        raise ConfigError(f"{path}: line {line} is not {encoding}") from None
+    if "\0" in text:
+        raise ConfigError(f"{path}: the file is binary, or UTF-16 without a BOM. Save it as UTF-8.")
+    return text
+
+
+def clean_variable(key: str, text: str) -> str:
+    """Remove from an environment variable what a Windows ``.env`` or secret file added."""
+    # An issuer may sign with the line break included, so the verifier tries both forms.
+    return text.removeprefix("\ufeff") if key == "jwt_key" else strip_file_artifacts(text)
+
+
+def read_file(path: Path) -> dict[str, Any]:
+    """Read a TOML file.
+
+    Raises:
+        ConfigError: as `read_text`, or the file is not valid TOML.
+    """
+    text = read_text(path)
+    # Not chained: the TOML error holds the whole text, including secrets.
+    try:
+        return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: it is no TOML: {error}") from None
     except (ValueError, RecursionError):
@@ -163,7 +191,7 @@ def from_environ(environ: Mapping[str, str], namespaces: Iterable[str] = ()) -> 
         if path in seen:
             raise ConfigError(f"{where}: {seen[path]} is the same setting; leave one away")
         seen[path] = where
-        kind, text = kinds[key], environ[variable]
+        kind, text = kinds[key], clean_variable(key, environ[variable])
         yield Setting(path, _checked(kind.from_text(text), text, kind, where), where)
 
 
@@ -203,7 +231,9 @@ def _of_table(
             raise ConfigError(f"{where}: {_unknown('key', key, [*kinds, *inner])}")
         if value is not None:
             name = f"{where}.{key}"
-            yield Setting((*path, key), _checked(value, value, kinds[key], name), name)
+            secret = kinds[key].from_environ and isinstance(value, str)
+            given = clean_variable(key, value) if secret else value
+            yield Setting((*path, key), _checked(given, value, kinds[key], name), name)
 
 
 def _checked_table(value: Any, where: str) -> Mapping[str, Any]:

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import random
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from tidegate.channel.budget import history_budget
 from tidegate.channel.event import encode_json
 from tidegate.channel.options import checked_integer
 from tidegate.config import AccessConfig, Config, load_config
 from tidegate.errors import BrokerUnavailable, InvalidEvent
 from tidegate.gateway.access.access import is_own_origin
 from tidegate.gateway.access.configured import access_of
+from tidegate.gateway.access.grant import id_to_text
 from tidegate.gateway.addresses import LOOPBACK, Proxies
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.cursor import MAX_SLOTS
@@ -37,10 +40,12 @@ from tidegate.gateway.streams import StreamSubscription
 from tidegate.gateway.subscription import StreamRequest
 from tidegate.stream import STATE_KEY, Drain
 from tidegate.stream.engine import MAX_BACKLOG_BYTES, engine_of_loop
+from tidegate.workers import warn_if_several_workers
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
     from pathlib import Path
+    from uuid import UUID
 
     from starlette.requests import Request
     from starlette.routing import Route
@@ -65,6 +70,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Gateway"]
 
+_log = logging.getLogger("tidegate.gateway")
+
 _MIB: Final = 1024 * 1024
 _DRAIN_SECONDS: Final = 10.0
 _LIMITS: Final = StreamLimits()
@@ -75,7 +82,7 @@ class Gateway:
 
     Enter it in your application's lifespan, and mount it as an ASGI app or add its ``routes``
     to yours; served by itself, it enters itself. Leaving it ends all streams and stops the
-    broker. All of it belongs to one event loop.
+    broker. It can be entered again afterwards, also on another event loop.
 
     Args:
         broker: a URL, or a `Broker` that has not been started; the gateway starts and stops it.
@@ -95,11 +102,14 @@ class Gateway:
         trusted_proxies: whose ``X-Forwarded-For`` says where a client is: networks or addresses.
         max_backlog_bytes: how much may wait for all streams of the event loop together; over it
             those for whom most waits are cut.
+        max_history_bytes: sets the process-wide budget for in-memory history on start.
         unsubscribe_delay: seconds that a channel is kept after its last stream has ended.
         open_to_all: serve unknown namespaces too, with the defaults.
         authorize: an async callable that gets the request and the names of its channels, and
             returns the client's `Grant`; ``None``: it is not known who that is. Without it, and
             without ``access``, everybody who reaches the routes may use them.
+        allow_unauthenticated: confirms that running without ``authorize`` and ``access`` is
+            intended. Otherwise the first unauthenticated request logs a warning.
         allow_origins: of other servers, whose pages may change something here by a cookie that
             ``authorize`` goes by; such as ``https://app.example``.
         access: says the same by tokens, keys or a webhook, as `from_config` makes it.
@@ -131,9 +141,11 @@ class Gateway:
         limits: StreamLimits = _LIMITS,
         trusted_proxies: Iterable[str] = LOOPBACK,
         max_backlog_bytes: int = MAX_BACKLOG_BYTES,
+        max_history_bytes: int | None = None,
         unsubscribe_delay: float = 1.0,
         open_to_all: bool = False,
         authorize: Authorize | None = None,
+        allow_unauthenticated: bool = False,
         allow_origins: Iterable[str] = (),
         access: Access | None = None,
         stream_inspector: StreamInspector | None = None,
@@ -160,6 +172,7 @@ class Gateway:
             if access is None
             else access
         )
+        self.access.warn_if_open = not allow_unauthenticated
         self._broker = _broker_of(broker)
         self.namespaces = Namespaces(namespaces, open_to_all=open_to_all)
         self.node = Node(
@@ -186,15 +199,20 @@ class Gateway:
         )
         self._proxies = Proxies(trusted_proxies)
         self._max_backlog_bytes = checked_integer("max_backlog_bytes", max_backlog_bytes, 1)
+        if max_history_bytes is not None:
+            checked_integer("max_history_bytes", max_history_bytes, 1)
+        self._max_history_bytes = max_history_bytes
         self._max_event_bytes = max_event_bytes
         self._clock = clock
         self._pacer = Pacer()
         self._stack: AsyncExitStack | None = None
+        self._entered = False
         self._running = False
         self._http = GatewayRoutes(
             self,
             access=self.access,
             max_body_bytes=max_body_bytes,
+            max_event_bytes=max_event_bytes,
             max_channels=max_channels,
             stream_options={
                 "heartbeat": heartbeat,
@@ -250,6 +268,7 @@ class Gateway:
             ),
             "trusted_proxies": gateway.trusted_proxies,
             "max_backlog_bytes": gateway.max_backlog_bytes,
+            "max_history_bytes": gateway.max_history_bytes,
             "unsubscribe_delay": gateway.unsubscribe_delay,
         }
         if "access" not in options:
@@ -299,9 +318,16 @@ class Gateway:
         Raises:
             BrokerUnavailable: the broker cannot be started.
         """
-        if self._stack is not None:
-            raise RuntimeError("this Gateway was entered before; make a new one")
+        if self._entered:
+            raise RuntimeError("this Gateway was entered before and is still running")
+        if not self._broker.capabilities.shared:
+            warn_if_several_workers(
+                _log, "the Gateway's broker", 'Use Gateway("redis://...") or run one worker.'
+            )
+        self._entered = True
+        self._pacer = Pacer()
         async with AsyncExitStack() as stack:
+            stack.callback(self._mark_stopped)
             stack.push_async_callback(self._broker.stop)
             stack.push_async_callback(self.node.stop)
             await stack.enter_async_context(self.access)
@@ -309,16 +335,18 @@ class Gateway:
             if self._owns_drain:
                 await stack.enter_async_context(self.drain)
             engine_of_loop().pressure.max_backlog_bytes = self._max_backlog_bytes
+            if self._max_history_bytes is not None:
+                history_budget.max_bytes = self._max_history_bytes
             self._running = True
             self._stack = stack.pop_all()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         assert self._stack is not None  # noqa: S101 - entered
-        try:
-            await self._stack.aclose()
-        finally:
-            self._running = False
+        await self._stack.aclose()
+
+    def _mark_stopped(self) -> None:
+        self._entered = self._running = False
 
     def _check_running(self) -> None:
         if not self._running:
@@ -482,7 +510,9 @@ class Gateway:
         address = self._proxies.client(None if client is None else client[0], forwarded)
         return OpenStream(self.open_streams, grant, address, channels)
 
-    async def disconnect(self, *, stream_id: str | None = None, user: str | None = None) -> int:
+    async def disconnect(
+        self, *, stream_id: str | None = None, user: str | int | UUID | None = None
+    ) -> int:
         """End a stream of this node, or all of a user; their clients may come back, and resume.
 
         Returns within a second, when they have ended.
@@ -497,12 +527,16 @@ class Gateway:
         if (stream_id is None) == (user is None):
             raise ValueError("give either stream_id or user")
         if user is not None:
-            return await self.open_streams.disconnect(self.open_streams.of_user(user))
+            return await self.open_streams.disconnect(self.open_streams.of_user(str(user)))
         found = self.open_streams.get(stream_id or "")
         return await self.open_streams.disconnect([] if found is None else [found])
 
     async def revoke(
-        self, *, token_id: str | None = None, user: str | None = None, until: float | None = None
+        self,
+        *,
+        token_id: str | int | UUID | None = None,
+        user: str | int | UUID | None = None,
+        until: float | None = None,
     ) -> int:
         """Let a token, or all that a user has, count no more, and end the streams of this node.
 
@@ -518,8 +552,11 @@ class Gateway:
         Returns:
             How many streams there were.
         """
+        token_id, user = id_to_text(token_id), id_to_text(user)
         self.revocations.revoke(
-            token_id=token_id, user=user, until=math.inf if until is None else until
+            token_id=token_id,
+            user=user,
+            until=math.inf if until is None else until + self.access.leeway,
         )
         streams = self.open_streams
         found = streams.of_token(token_id) if token_id is not None else streams.of_user(user or "")

@@ -9,7 +9,6 @@ import random
 import time
 from typing import TYPE_CHECKING, Final
 
-from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.limits import Limits, StreamLimits
 from tidegate.stream import farewells
 from tidegate.stream.frames import jittered
@@ -19,6 +18,7 @@ from tidegate.stream.refusal import REVOKED
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from tidegate.gateway.access.grant import Grant
     from tidegate.gateway.access.revocation import Revocations
     from tidegate.stream.place import PlacedStream
 
@@ -239,9 +239,7 @@ class OpenStreams:
             stream.stream.farewell(self._revoked(), _FAREWELL_SECONDS)
 
     def _is_revoked(self, stream: OpenStream) -> bool:
-        if stream.user is None and stream.token_id is None:
-            return False
-        return self._revocations.is_revoked(Grant(user=stream.user, token_id=stream.token_id))
+        return self._revocations.covers(stream.token_id, stream.user)
 
     def _come_back(self) -> bytes:
         return farewells.come_back(jittered(0.8 * self._retry_ms, 1.2 * self._retry_ms, self._rng))

@@ -59,7 +59,7 @@ _SHAPES: Final = (
     TicketBody,
 )
 
-_NAME_PATTERN: Final = "^[A-Za-z0-9._~:@-]{1,200}$"
+_NAME_PATTERN: Final = "^[A-Za-z0-9._~:@|+=-]{1,200}$"
 _LIMIT: Final = {"type": "integer", "minimum": 1, "maximum": HISTORY_LIMIT, "default": 100}
 _POSITION_PATTERN: Final = "^([0-9A-Z_a-z~]{16})?$"
 _TYPE_PATTERN: Final = "^[A-Za-z0-9._:-]{1,128}$"

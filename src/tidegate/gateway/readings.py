@@ -54,7 +54,7 @@ class GatewayReadings:
             "resync": {(reason,): times for reason, times in now.resyncs.items()},
             "gaps_healed": now.gaps_healed,
             "history_reads": {("ring",): now.ring_reads, ("broker",): now.history_reads},
-            "broker_up": int(self._node.available),
+            "broker_up": int(self._node.healthy),
             "broker_reconnects": now.reconnects,
             "drain_active": int(self._drain.draining),
         }

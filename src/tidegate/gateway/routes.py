@@ -102,6 +102,7 @@ class GatewayRoutes:
         gateway: whose.
         access: says who may use them.
         max_body_bytes: how large a request's body may be.
+        max_event_bytes: the size limit of one event.
         max_channels: how many channels a stream may have.
         stream_options: for every `EventStream`.
         lifespan: entered where the app is served by itself, not mounted.
@@ -114,6 +115,7 @@ class GatewayRoutes:
         *,
         access: Access,
         max_body_bytes: int,
+        max_event_bytes: int,
         max_channels: int,
         stream_options: dict[str, Any],
         lifespan: Callable[[Any], AbstractAsyncContextManager[dict[str, Any]]],
@@ -123,6 +125,7 @@ class GatewayRoutes:
         self._access = access
         self._door = Door(access, gateway.namespaces)
         self._max_body_bytes = max_body_bytes
+        self._max_publish_bytes = max(MAX_PUBLISH_BYTES, max_event_bytes, 2 * max_body_bytes)
         self._max_channels = max_channels
         self._stream_options = stream_options
         # The clients of a page ask for the same; reading it takes 15 µs.
@@ -350,12 +353,12 @@ class GatewayRoutes:
             except InvalidChannelName as bad:
                 raise BadInput("invalid_channel", f"{where}{bad}") from None
         size = sum(len(one.payload) for one in requests)
-        if size > MAX_PUBLISH_BYTES:
+        if size > self._max_publish_bytes and len(requests) > 1:
             # An event for many channels is stored once for each of them.
             raise BadInput(
                 "event_too_large",
-                f"one request publishes at most {MAX_PUBLISH_BYTES} bytes over all its channels, "
-                f"not {size}",
+                f"one request publishes at most {self._max_publish_bytes} bytes over all its "
+                f"channels, not {size}",
             )
         results = await self._publish_granted(grant, names, requests)
         failures = [result for result in results if isinstance(result, PublishError)]

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from tidegate.channel.event import encode_json
-from tidegate.errors import MissingExtra
+from tidegate.gateway.access.fetch import Fetcher
 from tidegate.gateway.brokers.base import Snapshot
 from tidegate.gateway.position import is_position
+from tidegate.serialization import repair_json
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
@@ -119,24 +121,12 @@ class _Answer(msgspec.Struct):
 
 async def _from_webhook(url: str, channel: str, head: Head) -> Snapshot | None:
     """POST ``{"channel", "epoch", "position"}`` to ``url``; it answers 200 and a state, or 204."""
-    try:
-        import httpx  # noqa: PLC0415 - only for those who have a webhook
-    except ImportError as error:
-        raise MissingExtra("httpx", "client") from error
     question = {"channel": channel, "epoch": head.epoch, "position": head.position}
-    async with (
-        httpx.AsyncClient(timeout=_WEBHOOK_SECONDS) as client,
-        client.stream("POST", url, json=question) as response,
-    ):
-        if response.status_code == 204:
-            return None
-        response.raise_for_status()
-        body = bytearray()
-        async for chunk in response.aiter_bytes():
-            body += chunk
-            if len(body) > _MAX_BYTES:
-                raise ValueError(f"the webhook's answer has more than {_MAX_BYTES} bytes")
-    answer = msgspec.json.decode(bytes(body), type=_Answer)
+    async with aclosing(Fetcher(url, seconds=_WEBHOOK_SECONDS, max_bytes=_MAX_BYTES)) as fetcher:
+        status, body = await fetcher.ask("POST", question, statuses=range(200, 300))
+    if status == 204:
+        return None
+    answer = msgspec.json.decode(repair_json(body), type=_Answer)
     return Snapshot(
         # Encoded again: what stands on one line of a stream must have no line breaks.
         state=msgspec.json.encode(msgspec.json.decode(answer.state)),

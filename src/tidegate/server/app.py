@@ -31,7 +31,7 @@ from tidegate.sessions.repeated import Repeated
 from tidegate.stream import EXPOSED_HEADERS, STATE_KEY
 from tidegate.stream.answers import by_method, error_answer, json_answer, json_errors
 from tidegate.stream.bodies import BodyError, body_error_answer, read_body
-from tidegate.stream.input import GRANT
+from tidegate.stream.input import GRANT, BadInput, decoded
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -78,6 +78,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         refusal=settings.refusal,
         drain_seconds=settings.drain_seconds,
         open_to_all=settings.dev,
+        allow_unauthenticated=True,
         access=access,
         **options,
     )
@@ -100,6 +101,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         stream_options=options_of,
         drain=drain,
         visible=may_see,
+        allow_unauthenticated=True,
     )
     token = None if settings.token is None else TokenCheck(settings.token)
     digest = EvictionDigest(lambda: gateway.node.statistics().evictions, sessions.evictions)
@@ -145,8 +147,10 @@ def _routes(gateway: Gateway, drain: Drain, token: TokenCheck | None) -> list[Ro
     async def readyz(_: Request) -> Response:
         if drain.draining:
             return error_answer(503, "draining", "the server is shutting down")
-        if not gateway.node.available:
-            return error_answer(503, "broker_unavailable", "the broker cannot be reached")
+        if not gateway.node.healthy:
+            return error_answer(
+                503, "broker_unavailable", "the broker is unreachable or cannot write"
+            )
         return json_answer({"status": "ready"})
 
     async def login_form(_: Request) -> Response:
@@ -173,8 +177,8 @@ class _Login(msgspec.Struct, forbid_unknown_fields=True):
 
 async def _log_in(request: Request, token: TokenCheck) -> Response:
     try:
-        given = msgspec.json.decode(await read_body(request, _LOGIN_BYTES), type=_Login).token
-    except (msgspec.DecodeError, RecursionError):
+        given = decoded(msgspec.json.Decoder(_Login), await read_body(request, _LOGIN_BYTES)).token
+    except BadInput:
         return error_answer(400, "invalid_body", 'the body must be {"token": "..."}')
     except BodyError as error:
         return body_error_answer(error)
@@ -222,6 +226,7 @@ def _cors(settings: ServerSettings) -> dict[str, Any] | None:
             "Last-Event-ID",
             "Tidegate-Client-Id",
             "Tidegate-Epoch",
+            "X-Qwen-Event-Epoch",
         ],
         # A cookie never opens the server to every origin.
         "allow_credentials": not everyone,

@@ -36,6 +36,8 @@ class ServerSettings:
     """The address to bind."""
     port: int = 8765
     """The port to bind; 0 takes a free one."""
+    workers: int = 1
+    """The number of worker processes."""
     event_ring_size: int = 8000
     """Events that each session keeps for replay; more than 1,000,000 becomes that."""
     token: str | None = field(default=None, repr=False)

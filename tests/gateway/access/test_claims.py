@@ -55,7 +55,7 @@ def test_the_clocks_of_others_may_be_wrong_by_the_leeway():
         ({"nbf": math.nan}, "unauthorized"),
         ({"exp": "never"}, "unauthorized"),
         ({"exp": True}, "unauthorized"),
-        ({"sub": 5}, "unauthorized"),
+        ({"sub": [7]}, "unauthorized"),
         ({"tidegate": None}, "unauthorized"),
         ({"tidegate": []}, "unauthorized"),
         ({"tidegate": {"subscribe": "room:1"}}, "unauthorized"),

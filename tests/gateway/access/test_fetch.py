@@ -66,3 +66,25 @@ async def test_who_is_not_there_is_told_without_the_url():
         port = gone.getsockname()[1]
     told = await refusal(Fetcher(f"http://u:s3cret@127.0.0.1:{port}/", seconds=10), "GET")
     assert told == "no answer: ConnectError"
+
+
+async def test_cookies_are_not_replayed():
+    there = Answering(
+        lambda request, body: JSONResponse(request.cookies, headers={"set-cookie": "session=ada"})
+    )
+    with serve_app(there.app) as url:
+        fetcher = Fetcher(f"{url}/", seconds=10)
+        assert [await fetcher.ask("GET") for _ in range(2)] == [(200, b"{}")] * 2
+        await fetcher.aclose()
+
+
+@pytest.mark.parametrize("scheme", ["http", "socks5"])
+async def test_loopback_requests_bypass_the_proxy(monkeypatch, scheme):
+    there = Answering(lambda request, body: Response("direct"))
+    with serve_app(there.app) as url, socket.create_server(("127.0.0.1", 0)) as proxy:
+        for name in ("NO_PROXY", "no_proxy"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setenv("http_proxy", f"{scheme}://127.0.0.1:{proxy.getsockname()[1]}")
+        fetcher = Fetcher(f"{url}/", seconds=10)
+        assert await fetcher.ask("GET") == (200, b"direct")
+        await fetcher.aclose()

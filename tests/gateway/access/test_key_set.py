@@ -2,12 +2,15 @@ import asyncio
 
 import msgspec
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed448 import Ed448PrivateKey
+from jwt.algorithms import OKPAlgorithm
 
-from tests.gateway.access.support import jwk, private_key
+from tests.gateway.access.support import jwk, private_key, token
 from tests.servers import eventually
 from tidegate.errors import AccessDenied
 from tidegate.gateway.access.fetch import FetchFailed
 from tidegate.gateway.access.key_set import KeySet
+from tidegate.gateway.access.tokens import TokenVerifier
 
 
 class Issuer:
@@ -188,3 +191,34 @@ async def test_it_tells_when_its_keys_have_changed():
         issuer.set.find_now(None)
         await settle(issuer)
         assert issuer.set.changes == changes
+
+
+async def test_a_cached_token_is_refused_once_its_key_is_withdrawn():
+    issuer = Issuer(named("a"))
+    verifier = TokenVerifier(issuer.set)
+    signed = token(private_key("Ed25519", 0), "EdDSA", headers={"kid": "a"})
+    for _ in range(2):
+        await verifier.grant(signed)
+    issuer.keys = [named("b", 1)]
+    issuer.now += 600
+    await verifier.grant(signed)
+    await settle(issuer)
+    with pytest.raises(AccessDenied, match="no key of the issuer"):
+        await verifier.grant(signed)
+
+
+async def test_an_unknown_key_is_retryable_only_during_an_outage():
+    issuer = Issuer(named("a"))
+    await issuer.set.find("a")
+    issuer.away = True
+    for _ in range(2):
+        assert await refusal(issuer.set, "b") == (503, "access_unavailable")
+    issuer.away = False
+    issuer.now += 10
+    assert await refusal(issuer.set, "b") == (401, "unauthorized")
+
+
+async def test_ed448_keys_verify():
+    key = Ed448PrivateKey.generate()
+    issuer = Issuer(OKPAlgorithm.to_jwk(key.public_key(), as_dict=True))
+    assert (await TokenVerifier(issuer.set).grant(token(key, "EdDSA"))).user == "ada"

@@ -82,7 +82,9 @@ class Access:
         clock: the time in seconds since 1970.
 
     Attributes:
-        revocations: what no longer counts.
+        revocations: the revoked tokens and users.
+        leeway: seconds for which a token is still accepted after its ``exp``.
+        warn_if_open: log a warning on the next request that is admitted without credentials.
     """
 
     def __init__(
@@ -109,6 +111,8 @@ class Access:
         self._clock = clock
         self._knows_bearers = api_keys is not None and authorize is None and webhook is None
         self.revocations = Revocations(clock=clock)
+        self.leeway = 0.0 if tokens is None else tokens.leeway
+        self.warn_if_open = False
 
     async def __aenter__(self) -> Self:
         return self
@@ -186,6 +190,14 @@ class Access:
                 return None
             return None if channels is None else self._webhook.grant_now(scope, channels)
         if self._everyone:
+            if self.warn_if_open:
+                self.warn_if_open = False
+                _log.warning(
+                    "SECURITY: this Gateway has no authorization. Anyone who can reach its routes "
+                    "can read, publish, delete history and revoke users. Pass authorize=... or "
+                    "configure [access], or pass allow_unauthenticated=True if your application "
+                    "protects the routes itself."
+                )
             return _EVERYTHING
         raise NoCredentials
 

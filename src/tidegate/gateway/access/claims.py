@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 
 from tidegate.errors import AccessDenied
-from tidegate.gateway.access.grant import Grant
+from tidegate.gateway.access.grant import Grant, id_to_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,8 +33,8 @@ class _Rights(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _Claims(msgspec.Struct):
-    sub: str | None = None
-    jti: str | None = None
+    sub: str | int | None = None
+    jti: str | int | None = None
     exp: float | None = None
     nbf: float | None = None
     tidegate: _Rights = msgspec.field(default_factory=_Rights)
@@ -72,12 +72,12 @@ def grant_of_claims(
         raise AccessDenied(401, "unauthorized", "the credentials do not count yet")
     rights = given.tidegate
     return Grant(
-        user=given.sub or None,
+        user=id_to_text(given.sub) or None,
         subscribe=rights.subscribe,
         publish=rights.publish,
         presence=rights.presence,
         admin=rights.admin,
         tags=rights.tags or None,
         expires=None if expires is None or math.isinf(expires) else expires,
-        token_id=given.jti or token_id,
+        token_id=id_to_text(given.jti) or token_id,
     )

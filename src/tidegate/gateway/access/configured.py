@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import secrets
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from tidegate.config.secrets import looks_like_path, looks_like_url
+from tidegate.config.sources import read_text
 from tidegate.errors import ConfigError, MissingExtra
 from tidegate.gateway.access.access import Access
 from tidegate.gateway.access.api_keys import ApiKeys
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.access import Authorize, MayCall
     from tidegate.gateway.access.tokens import TokenVerifier
 
-__all__ = ["access_of"]
+__all__ = ["access_of", "read_jwt_key"]
 
 
 def access_of(
@@ -53,9 +56,10 @@ def access_of(
     if config.webhook is not None:
         fetcher = Fetcher(config.webhook, seconds=config.webhook_timeout)
         webhook = Webhook(fetcher, ttl=config.webhook_ttl, clock=clock)
+    key = read_jwt_key(config)
     return Access(
-        Tickets(_ticket_key(config, secret, everyone=everyone)),
-        tokens=_tokens_of(config, clock),
+        Tickets(_ticket_key(config, key, secret, everyone=everyone)),
+        tokens=_tokens_of(config, key, clock),
         api_keys=ApiKeys(config.api_keys) if config.api_keys else None,
         authorize=authorize,
         webhook=webhook,
@@ -66,23 +70,42 @@ def access_of(
     )
 
 
-def _tokens_of(config: AccessConfig, clock: Callable[[], float]) -> TokenVerifier | None:
-    if config.jwt_key is None and config.jwks_url is None:
+def read_jwt_key(config: AccessConfig) -> str | None:
+    """Return ``jwt_key``, or the content of ``jwt_key_file``.
+
+    Raises:
+        ConfigError: both are set, or the file cannot be read.
+    """
+    if config.jwt_key_file is None:
+        return config.jwt_key and config.jwt_key.removeprefix("\ufeff")
+    if config.jwt_key is not None:
+        raise ConfigError("access: give jwt_key or jwt_key_file, not both")
+    try:
+        return read_text(Path(config.jwt_key_file))
+    except ConfigError as error:
+        raise ConfigError(f"access.jwt_key_file: {error}") from None
+
+
+def _tokens_of(
+    config: AccessConfig, key: str | None, clock: Callable[[], float]
+) -> TokenVerifier | None:
+    if key is None and config.jwks_url is None:
         return None
-    if config.jwt_key is not None and config.jwks_url is not None:
-        raise ConfigError("access: give jwt_key or jwks_url, not both")
+    setting = "jwt_key" if config.jwt_key_file is None else "jwt_key_file"
+    if key is not None and config.jwks_url is not None:
+        raise ConfigError(f"access: give {setting} or jwks_url, not both")
     try:
         from tidegate.gateway.access import tokens  # noqa: PLC0415 - PyJWT is an extra
         from tidegate.gateway.access.key_set import KeySet  # noqa: PLC0415
-        from tidegate.gateway.access.keys import FixedKey, key_of_text  # noqa: PLC0415
+        from tidegate.gateway.access.keys import FixedKey, parse_key_forms  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise MissingExtra(error.name or "jwt", "server") from None
     keys: FixedKey | KeySet
-    if config.jwt_key is not None:
+    if key is not None:
         try:
-            keys = FixedKey(key_of_text(config.jwt_key))
+            keys = FixedKey(*parse_key_forms(key))
         except ConfigError as error:
-            raise ConfigError(f"access.jwt_key: {error}") from None
+            raise ConfigError(f"access.{setting}: {error}") from None
     else:
         assert config.jwks_url is not None  # noqa: S101 - one of them is given
         keys = KeySet(Fetcher(config.jwks_url, seconds=5.0))
@@ -91,11 +114,17 @@ def _tokens_of(config: AccessConfig, clock: Callable[[], float]) -> TokenVerifie
     )
 
 
-def _ticket_key(config: AccessConfig, secret: str | None, *, everyone: bool) -> bytes:
+def _ticket_key(
+    config: AccessConfig, key: str | None, secret: str | None, *, everyone: bool
+) -> bytes:
     """Find what tickets are signed with: the same after a restart, wherever that can be."""
     if config.ticket_key is not None:
+        if looks_like_path(config.ticket_key) or looks_like_url(config.ticket_key):
+            raise ConfigError(
+                "access.ticket_key looks like a file path or URL. Set it to the secret itself, "
+                'or to "env:NAME".'
+            )
         return config.ticket_key.encode()
-    key = config.jwt_key
     # A public key is no secret.
     if key is not None and ("-----BEGIN " not in key or "PRIVATE KEY-----" in key):
         return key.encode()

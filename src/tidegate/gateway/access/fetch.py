@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
+import ipaddress
+from http.cookiejar import CookieJar, DefaultCookiePolicy
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+from urllib.request import proxy_bypass
 
 from tidegate.errors import MissingExtra
 
@@ -46,7 +51,7 @@ class Fetcher:
         self._limits = httpx.Limits(
             max_connections=_CONNECTIONS, max_keepalive_connections=_CONNECTIONS
         )
-        self._make = httpx.AsyncClient
+        self._httpx = httpx
         self._client: httpx.AsyncClient | None = None
 
     async def ask(
@@ -63,7 +68,7 @@ class Fetcher:
             FetchFailed: no answer, or not in time, or a too large one, or another status.
         """
         if self._client is None:
-            self._client = self._make(timeout=self._seconds, limits=self._limits)
+            self._client = self._create_client()
         try:
             async with (
                 asyncio.timeout(self._seconds),
@@ -76,15 +81,41 @@ class Fetcher:
                     answer += chunk
                     if len(answer) > self._max_bytes:
                         raise FetchFailed(f"the answer has more than {self._max_bytes} bytes")
-                return response.status_code, bytes(answer)
+                return response.status_code, bytes(answer).removeprefix(codecs.BOM_UTF8)
         except TimeoutError:
             raise FetchFailed(f"no answer within {self._seconds:g} s") from None
         except self._errors as error:
             # Its text may hold the URL.
             raise FetchFailed(f"no answer: {type(error).__name__}") from None
 
+    def _create_client(self) -> httpx.AsyncClient:
+        try:
+            # An explicit transport disables the proxy variables but still honours SSL_CERT_FILE.
+            direct = _bypasses_proxy(urlsplit(self._url).hostname or "")
+            return self._httpx.AsyncClient(
+                timeout=self._seconds,
+                limits=self._limits,
+                transport=self._httpx.AsyncHTTPTransport(limits=self._limits) if direct else None,
+                # Requests are made on behalf of different users, so no cookie may be stored.
+                cookies=CookieJar(DefaultCookiePolicy(allowed_domains=())),
+            )
+        except (ImportError, ValueError, OSError, self._httpx.InvalidURL) as error:
+            raise FetchFailed(
+                f"cannot create the HTTP client ({type(error).__name__}); check the URL, "
+                "SSL_CERT_FILE and the *_PROXY variables (a SOCKS proxy needs httpx[socks])"
+            ) from None
+
     async def aclose(self) -> None:
         """Close the connections."""
         client, self._client = self._client, None
         if client is not None:
             await client.aclose()
+
+
+def _bypasses_proxy(host: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host)
+        local = address.is_loopback or address.is_unspecified
+    except ValueError:
+        local = f".{host}".rstrip(".").endswith(".localhost")
+    return local or bool(proxy_bypass(host))

@@ -10,7 +10,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-__all__ = ["EVERYTHING", "SESSION", "Grant", "Right", "matches"]
+__all__ = ["EVERYTHING", "SESSION", "Grant", "Right", "id_to_text", "matches"]
 
 Right = Literal["subscribe", "publish", "presence"]
 """What may be done with a channel or session; all else is ``admin``."""
@@ -30,7 +30,7 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
     ``{sub}`` for the user. Sessions are called ``session/ID``, as on the command line.
 
     Attributes:
-        user: who it is; limits count by it. ``None``: nobody in particular.
+        user: the user id, or ``None`` if anonymous. An integer or UUID is converted to a string.
         subscribe: patterns of what may be read; ``publish`` and ``presence`` likewise.
         admin: it may see and end what others do.
         tags: events without all of these are not for it.
@@ -47,6 +47,15 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
     expires: float | None = None
     token_id: str | None = None
 
+    def __post_init__(self) -> None:
+        """Convert ids to strings, the form in which patterns and revocations compare them."""
+        msgspec.structs.force_setattr(self, "user", id_to_text(self.user))
+        msgspec.structs.force_setattr(self, "token_id", id_to_text(self.token_id))
+        for right in ("subscribe", "publish", "presence"):
+            # ("room:*") without a comma would be read as characters, and "*" grants too much.
+            if isinstance(patterns := getattr(self, right), str):
+                msgspec.structs.force_setattr(self, right, (patterns,))
+
     @classmethod
     def everything(cls, **more: Any) -> Self:
         """Return a grant of all there is; ``more`` are further attributes."""
@@ -61,6 +70,11 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
     def denied(self, right: Right, names: Iterable[str]) -> list[str]:
         """Return those of some names with which it may not be done."""
         return [name for name in names if not self.allows(right, name)]
+
+
+def id_to_text(value: object) -> str | None:
+    """Convert a user or token id, such as an integer or a UUID, to a string."""
+    return value if value is None or isinstance(value, str) else str(value)
 
 
 def matches(pattern: str, name: str, user: str | None) -> bool:

@@ -58,6 +58,7 @@ class KeySet:
         self._rested = float("-inf")
         self._task: asyncio.Task[None] | None = None
         self._body = b""
+        self._fetch_failed = False
         self.changes = 0
 
     def find_now(self, key_id: str | None) -> Sequence[Key] | None:
@@ -99,7 +100,7 @@ class KeySet:
         return [key for keys in self._keys.values() for key in keys]
 
     def _missing(self, now: float) -> AccessDenied:
-        if now >= self._fetched + _STALE_SECONDS:
+        if self._fetch_failed or now >= self._fetched + _STALE_SECONDS:
             return AccessDenied(
                 503, "access_unavailable", "tokens cannot be verified for now; come back later"
             )
@@ -122,7 +123,9 @@ class KeySet:
         except FetchFailed as error:
             _log.warning("the keys of [access] jwks_url could not be fetched: %s", error)
             self._rested = self._now() + _AT_ONCE * _PAUSE_SECONDS
+            self._fetch_failed = True
             return
+        self._fetch_failed = False
         if body != self._body:
             self._body = body
             self.changes += 1

@@ -1,4 +1,4 @@
-"""Keys that verify tokens, each with the algorithms that it is for. Pure.
+"""Keys that verify tokens, each with the algorithms that it is for.
 
 The algorithm is never the token's to choose: a public key that is taken for a shared secret would
 let everybody sign who can read it.
@@ -6,6 +6,9 @@ let everybody sign who can read it.
 
 from __future__ import annotations
 
+import base64
+import re
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -18,14 +21,29 @@ from cryptography.hazmat.primitives.asymmetric.ec import (
 from cryptography.hazmat.primitives.asymmetric.ed448 import Ed448PrivateKey, Ed448PublicKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPublicKey
-from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_pem_public_key
+from cryptography.hazmat.primitives.serialization import (
+    load_der_public_key,
+    load_pem_private_key,
+    load_pem_public_key,
+)
+from cryptography.x509 import load_der_x509_certificate
 
+from tidegate.config.secrets import looks_like_path, looks_like_url
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["MIN_SECRET", "FixedKey", "Key", "Keys", "is_pem", "key_of_jwk", "key_of_text"]
+__all__ = [
+    "MIN_SECRET",
+    "FixedKey",
+    "Key",
+    "Keys",
+    "is_pem",
+    "key_of_jwk",
+    "key_of_text",
+    "parse_key_forms",
+]
 
 MIN_SECRET: Final = 32
 """Bytes that a shared secret has at least; a shorter one can be found by trying."""
@@ -33,6 +51,10 @@ MIN_SECRET: Final = 32
 _HMAC: Final = {"HS256": MIN_SECRET, "HS384": 48, "HS512": 64}
 """How many bytes of a secret each needs."""
 
+_KEY_MARKERS: Final = re.compile(
+    rb"BEGIN [A-Z0-9 ]*(PUBLIC KEY|CERTIFICATE)|[\"']kty\\?[\"']|<RSAKeyValue>"
+    rb"|ssh-(rsa|ed25519)|ecdsa-sha2-"
+)
 _RSA_BITS: Final = 2048
 _RSA: Final = ("RS256", "RS384", "RS512")
 _CURVES: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
@@ -87,13 +109,14 @@ class FixedKey:
     """One key for all tokens, whatever ``kid`` they name.
 
     Args:
-        key: which.
+        key: the key.
+        alternatives: other forms of it, tried if the signature does not match.
     """
 
     are_named = False
 
-    def __init__(self, key: Key) -> None:
-        self._keys = (key,)
+    def __init__(self, key: Key, *alternatives: Key) -> None:
+        self._keys = (key, *alternatives)
         self.changes = 0
 
     def find_now(self, _: str | None) -> Sequence[Key]:
@@ -110,7 +133,18 @@ class FixedKey:
 
 def is_pem(text: str) -> bool:
     """Tell whether a text is meant as a key in PEM, not as a shared secret."""
-    return text.lstrip().startswith("-----BEGIN ")
+    return "-----BEGIN " in text
+
+
+def parse_key_forms(text: str) -> list[Key]:
+    """Parse a configured key into the forms that verify tokens. The first one signs.
+
+    A secret read from a file often ends in a line break, which the issuer may or may not strip.
+    """
+    key, stripped = key_of_text(text), text.strip()
+    if is_pem(text) or stripped == text or len(stripped) < MIN_SECRET:
+        return [key]
+    return [key_of_text(stripped), key]
 
 
 def key_of_text(text: str) -> Key:
@@ -120,6 +154,7 @@ def key_of_text(text: str) -> Key:
         ConfigError: it is none, or too short; the message shows nothing of it.
     """
     if not is_pem(text):
+        _reject_public_text(text)
         secret = text.encode()
         if len(secret) < MIN_SECRET:
             raise ConfigError(
@@ -128,7 +163,8 @@ def key_of_text(text: str) -> Key:
             )
         algorithms = tuple(name for name, least in _HMAC.items() if len(secret) >= least)
         return Key(secret, algorithms, secret)
-    pem = text.strip().encode()
+    # Environment files often hold a PEM on one line, with escaped line breaks.
+    pem = "\n".join(filter(None, map(str.strip, text.replace("\\n", "\n").splitlines()))).encode()
     # None of these errors is chained: they may say something of the key.
     try:
         if b"PRIVATE KEY-----" in pem:
@@ -143,6 +179,40 @@ def key_of_text(text: str) -> Key:
         ) from None
 
 
+def _reject_public_text(text: str) -> None:
+    """Refuse an HMAC secret that others can know. It is not quoted, in case it is a real one."""
+    if looks_like_url(text):
+        raise ConfigError(
+            "the key looks like a URL. Use access.jwks_url to fetch an issuer's keys."
+        )
+    if looks_like_path(text):
+        raise ConfigError(
+            "the key looks like a file path. Use access.jwt_key_file to load a key from a file."
+        )
+    if _is_public_key(text):
+        raise ConfigError(
+            "the key is a public key or certificate that is not in PEM format. Put it in "
+            "access.jwt_key or access.jwt_key_file as PEM (-----BEGIN PUBLIC KEY-----), "
+            "or use access.jwks_url."
+        )
+
+
+def _is_public_key(text: str) -> bool:
+    forms = [text.encode()]
+    with suppress(ValueError):
+        forms.append(base64.urlsafe_b64decode(text.replace("\\n", "") + "=="))
+    with suppress(ValueError):
+        forms.append(bytes.fromhex(text))
+    for form in forms:
+        if _KEY_MARKERS.search(form):
+            return True
+        for load in (load_der_public_key, load_der_x509_certificate):
+            with suppress(ValueError, UnsupportedAlgorithm):
+                load(form)
+                return True
+    return False
+
+
 def key_of_jwk(jwk: dict[str, Any]) -> Key | None:
     """Make a key of one in a JWKS; ``None`` if it is none that signs tokens.
 
@@ -153,7 +223,9 @@ def key_of_jwk(jwk: dict[str, Any]) -> Key | None:
     # The algorithm follows from the key; what it names is compared with that.
     named = jwk.get("alg")
     try:
-        made = jwt.PyJWK({name: value for name, value in jwk.items() if name != "alg"}).key
+        fields = {name: value for name, value in jwk.items() if name != "alg"}
+        # PyJWT infers EdDSA for Ed25519, but not for Ed448.
+        made = jwt.PyJWK(fields, "EdDSA" if jwk["kty"] == "OKP" else None).key
         if isinstance(made, _PRIVATE):
             made = made.public_key()
         key = _key_of(made)

@@ -6,6 +6,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from tidegate.channel.options import checked_integer
+from tidegate.gateway.access.grant import id_to_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,6 +50,7 @@ class Revocations:
         """
         if (token_id is None) == (user is None):
             raise ValueError("give either token_id or user")
+        token_id, user = id_to_text(token_id), id_to_text(user)
         key = ("user", user) if token_id is None else ("token", token_id)
         assert key[1] is not None  # noqa: S101 - one of them is given
         known = self._ends.pop((key[0], key[1]), until)
@@ -60,9 +62,11 @@ class Revocations:
 
     def is_revoked(self, grant: Grant) -> bool:
         """Tell whether what a grant was made of, or its user, is revoked."""
-        if not self._ends:
-            return False
-        return self._holds("token", grant.token_id) or self._holds("user", grant.user)
+        return self.covers(grant.token_id, grant.user)
+
+    def covers(self, token_id: str | None, user: str | None) -> bool:
+        """Return whether the token or the user is revoked."""
+        return bool(self._ends) and (self._holds("token", token_id) or self._holds("user", user))
 
     def _holds(self, kind: str, name: str | None) -> bool:
         if name is None:

@@ -26,8 +26,14 @@ _REMEMBERED: Final = 2048
 
 _NOT_ONE: Final = "it is no JSON Web Token"
 
-# The times are compared by `grant_of_claims`, which is given one.
-_OPTIONS: Final[Any] = {"verify_exp": False, "verify_nbf": False, "verify_iat": False}
+# `grant_of_claims` checks these: it uses the injected clock and accepts numeric ids.
+_OPTIONS: Final[Any] = {
+    "verify_exp": False,
+    "verify_nbf": False,
+    "verify_iat": False,
+    "verify_sub": False,
+    "verify_jti": False,
+}
 
 _PROBLEMS: Final[tuple[tuple[type[jwt.PyJWTError], str], ...]] = (
     (jwt.InvalidSignatureError, "its signature is wrong"),
@@ -60,9 +66,9 @@ class TokenVerifier:
     ) -> None:
         self._keys = keys
         self._expected: dict[str, Any] = {"issuer": issuer, "audience": audience}
-        self._leeway = leeway
+        self.leeway = leeway
         self._clock = clock
-        self._seen: Remembered[Grant] = Remembered(_REMEMBERED)
+        self._seen: Remembered[tuple[Grant, str | None]] = Remembered(_REMEMBERED)
         self._changes = 0
 
     def grant_now(self, token: str) -> Grant | None:
@@ -78,9 +84,12 @@ class TokenVerifier:
         digest = _digest_of(token)
         seen = self._seen.get(digest, self._clock())
         if seen is not None:
-            return seen
-        keys = self._keys.find_now(self._key_id_of(token))
-        return None if keys is None else self._verified(token, digest, keys)
+            # The lookup refreshes stale keys, which is how a withdrawn key is noticed.
+            grant, key_id = seen
+            return None if self._keys.find_now(key_id) is None else grant
+        key_id = self._key_id_of(token)
+        keys = self._keys.find_now(key_id)
+        return None if keys is None else self._verified(token, digest, key_id, keys)
 
     async def grant(self, token: str) -> Grant:
         """Return what the bearer of a token may do; bounded in time.
@@ -91,8 +100,9 @@ class TokenVerifier:
         found = self.grant_now(token)
         if found is not None:
             return found
-        keys = await self._keys.find(self._key_id_of(token))
-        return self._verified(token, _digest_of(token), keys)
+        key_id = self._key_id_of(token)
+        keys = await self._keys.find(key_id)
+        return self._verified(token, _digest_of(token), key_id, keys)
 
     async def aclose(self) -> None:
         """Let go of what the keys hold."""
@@ -110,13 +120,15 @@ class TokenVerifier:
             raise _unfit(error) from None
         return key_id if isinstance(key_id, str) else None
 
-    def _verified(self, token: str, digest: bytes, keys: Sequence[Key]) -> Grant:
+    def _verified(
+        self, token: str, digest: bytes, key_id: str | None, keys: Sequence[Key]
+    ) -> Grant:
         claims = self._claims_of(token, keys)
         # Without the signature, which can be written in several ways.
         signed = _digest_of(token.rpartition(".")[0]).hex()
-        grant = grant_of_claims(claims, now=self._clock(), leeway=self._leeway, token_id=signed)
+        grant = grant_of_claims(claims, now=self._clock(), leeway=self.leeway, token_id=signed)
         until = float("inf") if grant.expires is None else grant.expires
-        self._seen.put(digest, grant, until)
+        self._seen.put(digest, (grant, key_id), until)
         return grant
 
     def _claims_of(self, token: str, keys: Sequence[Key]) -> Mapping[str, Any]:
