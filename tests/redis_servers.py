@@ -250,6 +250,17 @@ class RedisCluster(_Deployment):
         super().restart()
         self._wait_until_ready()
 
+    @contextmanager
+    def replica_of(self, primary: RedisServer) -> Iterator[RedisServer]:
+        """Add a replica, which ``CLUSTER FAILOVER`` can promote."""
+        with redis_server("cluster-enabled yes", f"cluster-port {free_port()}") as replica:
+            self._introduce(replica, self.primaries)
+            primary_id = primary.command("CLUSTER", "MYID")
+            _wait(lambda: replica.command("CLUSTER", "REPLICATE", primary_id), "the handshake")
+            _wait(lambda: b"state:ok" in replica.command("CLUSTER", "INFO"), "the replica to join")
+            primary.wait_for_replica()
+            yield replica
+
     def owner(self, slot: int) -> RedisServer:
         ranges = self.primaries[0].command("CLUSTER", "SLOTS")
         port = next(entry[2][1] for entry in ranges if entry[0] <= slot <= entry[1])

@@ -11,7 +11,7 @@ from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra
 
 try:
     from redis import exceptions
-    from redis.asyncio import Redis
+    from redis.asyncio import Connection, Redis, SSLConnection, UnixDomainSocketConnection
     from redis.asyncio.cluster import ClusterNode, RedisCluster
     from redis.asyncio.retry import Retry
     from redis.asyncio.sentinel import Sentinel, SentinelConnectionPool
@@ -19,7 +19,15 @@ try:
 except ImportError as error:
     raise MissingExtra("redis", "redis") from error
 
-__all__ = ["REDIS_ERRORS", "Address", "RedisUrl", "check_server", "create_client"]
+__all__ = [
+    "REDIS_ERRORS",
+    "Address",
+    "RedisUrl",
+    "check_server",
+    "create_client",
+    "create_connection",
+    "is_permission_error",
+]
 
 Address = tuple[str, int]
 """A host and port, or a Unix socket path and 0."""
@@ -223,6 +231,31 @@ def create_client(url: RedisUrl, *, timeout: float = 5.0) -> Redis:
         sentinel = Sentinel(url.addresses, sentinel_kwargs=discovery, **options)
         return cast("Redis", sentinel.master_for(url.service, connection_pool_class=_SentinelPool))
     return _direct_client(url.addresses[0], options)
+
+
+def create_connection(
+    url: RedisUrl, address: Address, *, sentinel: bool = False
+) -> Connection | UnixDomainSocketConnection:
+    """Create an unconnected RESP2 connection to one server. The caller enforces timeouts."""
+    host, port = address
+    options: dict[str, Any] = {
+        **(url.sentinel_credentials if sentinel else url.credentials),
+        **url.tls,
+        "db": 0 if sentinel else url.db,
+        "protocol": 2,
+        "driver_info": None,
+        "socket_timeout": None,
+        "socket_connect_timeout": None,
+    }
+    if not port:
+        return UnixDomainSocketConnection(path=host, **options)
+    connection_class = SSLConnection if options.pop("ssl", False) else Connection
+    return connection_class(host=host, port=port, **options)
+
+
+def is_permission_error(error: BaseException | None) -> bool:
+    """Tell whether the user's ACL denied a command."""
+    return isinstance(error, exceptions.NoPermissionError)
 
 
 async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[str, Any]:

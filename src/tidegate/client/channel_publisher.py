@@ -61,7 +61,7 @@ class Publisher:
 
     Args:
         url: the server, ``http://HOST:PORT``, with the path that a gateway is mounted below; or
-            the URL of a broker, such as ``sqlite:///PATH``.
+            the URL of a broker, such as ``redis://HOST:PORT``.
         broker: in place of it, the broker: its URL, or an object that was not started; it is
             started at entering and stopped at leaving.
         namespaces: with a broker: the same that the nodes have. They say how much is kept.
@@ -175,7 +175,6 @@ class Publisher:
         Raises:
             InvalidChannelName: the channel's name is none; a ``ValueError``.
             TypeError: the event cannot be written as JSON.
-            ValueError: likewise, a text with a lone surrogate.
             PublishRefused: the server said no; nothing was published.
             InvalidEvent: straight to a broker: the event is none that channels take.
             UnknownNamespace: straight to a broker: the channel's namespace is not configured.

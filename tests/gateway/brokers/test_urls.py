@@ -45,9 +45,9 @@ async def test_the_option_reaches_the_file(tmp_path):
 @pytest.mark.parametrize(
     ("url", "words"),
     [
-        ("", "memory: or sqlite:///PATH"),
-        ("memory", "memory: or sqlite:///PATH"),
-        ("kafka://x", "memory: or sqlite:///PATH"),
+        ("", "memory:, sqlite:///PATH or redis://"),
+        ("memory", "memory:, sqlite:///PATH or redis://"),
+        ("kafka://x", "memory:, sqlite:///PATH or redis://"),
         ("memory:x", "nothing behind the colon"),
         ("sqlite:", "sqlite:///PATH"),
         ("sqlite:history.db", "sqlite:///PATH"),
@@ -71,7 +71,7 @@ def test_what_names_no_broker_is_refused_with_what_does(url, words):
     assert words in str(refused.value)
 
 
-@pytest.mark.parametrize("scheme", ["redis", "rediss", "redis+sentinel", "redis+cluster", "nats"])
+@pytest.mark.parametrize("scheme", ["nats", "tls"])
 def test_brokers_that_are_yet_to_come_are_named_without_their_password(scheme):
     with pytest.raises(ConfigError, match="this version") as refused:
         broker_from_url(f"{scheme}://user:secret@host:1/x")

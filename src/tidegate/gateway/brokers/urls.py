@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from tidegate.errors import ConfigError
@@ -13,21 +13,20 @@ if TYPE_CHECKING:
 
 __all__ = ["broker_from_url"]
 
-_LATER = {"redis", "rediss", "redis+sentinel", "redis+cluster", "nats", "tls"}
+_FORMS = "memory:, sqlite:///PATH or redis://HOST:PORT"
 
 
 def broker_from_url(url: str) -> Broker:
-    """Make the broker that a URL names; it is not started.
+    """Create the broker for a URL, without starting it.
 
-    ==============================  ========================================================
-    ``memory:``                     `tidegate.gateway.brokers.memory.MemoryBroker`
-    ``sqlite:///PATH``              `tidegate.gateway.brokers.sqlite.SqliteBroker`; ``PATH`` is
-                                    relative, ``sqlite:////PATH`` is absolute. Option:
-                                    ``?synchronous=full`` (the default) or ``normal``
-    ==============================  ========================================================
+    - ``memory:``
+    - ``sqlite:///PATH``, or ``sqlite:////PATH`` for an absolute path, optionally with
+      ``?synchronous=normal``
+    - ``redis://HOST:PORT`` and the other forms of `tidegate.backends.redis.RedisUrl.parse`
 
     Raises:
-        ConfigError: it names none. The message never repeats a URL that may hold a password.
+        ConfigError: the URL is invalid. The message never contains a password.
+        MissingExtra: the broker's client library is not installed.
     """
     scheme, colon, rest = url.partition(":")
     scheme = scheme.lower()
@@ -37,12 +36,13 @@ def broker_from_url(url: str) -> Broker:
         return MemoryBroker()
     if scheme == "sqlite" and colon:
         return _sqlite(url)
-    if scheme in _LATER:
-        raise ConfigError(
-            f"this version of Tidegate has no broker for {scheme} URLs; "
-            "use memory: or sqlite:///PATH"
-        )
-    raise ConfigError("a broker's URL is memory: or sqlite:///PATH")
+    if scheme.partition("+")[0] in {"redis", "rediss", "unix"}:
+        from tidegate.gateway.brokers.redis import RedisBroker  # noqa: PLC0415 - optional extra
+
+        return RedisBroker(url)
+    if scheme in {"nats", "tls"}:
+        raise ConfigError(f"this version of Tidegate has no broker for {scheme} URLs; use {_FORMS}")
+    raise ConfigError(f"a broker's URL is {_FORMS}")
 
 
 def _sqlite(url: str) -> Broker:
@@ -69,6 +69,5 @@ def _sqlite(url: str) -> Broker:
         synchronous = value
     # Not above: where there is no SQLite, there is still memory.
     from tidegate.gateway.brokers.sqlite import SqliteBroker  # noqa: PLC0415
-    from tidegate.gateway.brokers.sqlite_schema import checked_synchronous  # noqa: PLC0415
 
-    return SqliteBroker(path, synchronous=checked_synchronous(synchronous))
+    return SqliteBroker(path, synchronous=cast("Any", synchronous))

@@ -1,0 +1,233 @@
+"""`RedisBroker`: the `Broker` protocol on standalone Redis, Sentinel and Cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tidegate.backends.redis import RedisUrl, check_server, is_permission_error
+from tidegate.errors import BrokerUnavailable, ConfigError, SnapshotAhead
+from tidegate.gateway.brokers.base import (
+    HISTORY_LIMIT,
+    PAGE_BYTES,
+    BrokerCapabilities,
+    Head,
+    HistoryPage,
+    HistoryPolicy,
+    Snapshot,
+    lookup_policy,
+)
+from tidegate.gateway.brokers.redis.layout import (
+    decode_entry,
+    encode_policy,
+    to_position,
+    to_stream_id,
+)
+from tidegate.gateway.brokers.redis.publisher import BatchPublisher, unavailable
+from tidegate.gateway.brokers.redis.router import Router, gather_all
+from tidegate.gateway.brokers.redis.subscriber import Subscriber
+from tidegate.gateway.position import NONE, ZERO, is_position
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from tidegate.gateway.brokers.base import (
+        BrokerSink,
+        PublishError,
+        PublishRequest,
+        PublishResult,
+    )
+    from tidegate.gateway.brokers.redis.layout import Partition
+
+__all__ = ["RedisBroker"]
+
+_log = logging.getLogger("tidegate.gateway")
+
+_NOT_RUNNING: Final = "the broker is not running"
+_CONCURRENT_PAGES: Final = 64
+"""Bounds the replies that Redis buffers for one node when many clients resume at once."""
+
+
+class _Running(NamedTuple):
+    sink: BrokerSink
+    router: Router
+    publisher: BatchPublisher
+    subscriber: Subscriber
+    pages: asyncio.Semaphore
+
+
+class RedisBroker:
+    """A broker that any number of nodes share. Needs Redis 7.0 or later, or Valkey.
+
+    Args:
+        url: see `tidegate.backends.redis.RedisUrl.parse`.
+        timeout: seconds without a response after which a server is considered unavailable.
+
+    Raises:
+        ConfigError: the URL or the timeout is invalid.
+    """
+
+    capabilities: Final = BrokerCapabilities(durable=True, shared=True)
+
+    def __init__(self, url: str, *, timeout: float = 5.0) -> None:
+        if not timeout > 0:
+            raise ConfigError(f"timeout must be a positive number of seconds, not {timeout!r}")
+        self.url = RedisUrl.parse(url)
+        self._timeout = timeout
+        self._state: _Running | None = None
+
+    @property
+    def _running(self) -> _Running:
+        if self._state is None:
+            raise BrokerUnavailable(_NOT_RUNNING)
+        return self._state
+
+    async def start(self, sink: BrokerSink) -> None:
+        """Check the server and connect.
+
+        Raises:
+            BrokerUnavailable: Redis does not respond.
+            ConfigError: the credentials, ACL, server version or stored format are unsuitable.
+            RuntimeError: the broker is already running.
+        """
+        if self._state is not None:
+            raise RuntimeError("the broker is already running")
+        router = Router(self.url, self._timeout)
+        subscriber = Subscriber(router, sink)
+        pages = asyncio.Semaphore(_CONCURRENT_PAGES)
+        self._state = _Running(sink, router, BatchPublisher(router), subscriber, pages)
+        try:
+            info = await check_server(self.url, connect_timeout=self._timeout)
+            await router.start()
+            await self._set_up(router)
+        except BaseException:
+            await self.stop()
+            await router.close()  # A concurrent stop() may have preceded router.start().
+            raise
+        router.spawn(subscriber.supervise())
+        if (policy := info.get("maxmemory_policy", "noeviction")) != "noeviction":
+            _log.warning(
+                "Redis at %s has maxmemory-policy %s. Evictions force clients to resync and "
+                "drop idempotency keys and revocations. Set it to noeviction.",
+                self.url,
+                policy,
+            )
+
+    async def _set_up(self, router: Router) -> None:
+        partition, prefix = router.layout.partitions[0], self.url.prefix
+        try:
+            problem = await router.run_script(partition, "setup", [f"{partition.prefix}format"])
+        except BrokerUnavailable as error:
+            if not is_permission_error(error.__cause__):
+                raise
+            raise ConfigError(
+                f"Redis at {self.url} denied access ({error.__cause__}). "
+                f"Grant the user: ~{prefix}* &{prefix}* +@all -@dangerous +info"
+            ) from None
+        if problem:
+            raise ConfigError(
+                f"Redis at {self.url} {problem.decode()}. Upgrade Tidegate or use another ?prefix=."
+            )
+
+    async def stop(self) -> None:
+        """Close all connections and fail pending calls. Idempotent."""
+        state, self._state = self._state, None
+        if state is not None:
+            state.publisher.close()
+            await state.router.close()
+
+    async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
+        """Append and deliver events; see `Broker.publish`."""
+        if self._state is None:
+            return [unavailable(request, _NOT_RUNNING) for request in batch]
+        submit = self._state.publisher.submit
+        if len(batch) == 1:
+            return [await submit(batch[0])]
+        results = [submit(request) for request in batch]
+        return [await result for result in results]
+
+    async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
+        """Subscribe first and read the heads second, so that no event falls in between."""
+        names = list(channels)
+        await self._running.subscriber.subscribe(names)
+        return await self.heads(names)
+
+    async def unsubscribe(self, channels: Iterable[str]) -> None:
+        """Stop delivery. Also succeeds while Redis is unavailable."""
+        self._running.subscriber.unsubscribe(channels)
+
+    async def heads(self, channels: Iterable[str]) -> dict[str, Head]:
+        """Return the channels' heads. Without channels, check that a primary responds."""
+        router = self._running.router
+        heads: dict[str, Head] = {}
+
+        async def read(partition: Partition, names: list[str]) -> None:
+            keys = [key for name in names for key in partition.channel_keys(name)]
+            rows = await router.run_script(partition, "heads", keys)
+            for name, (epoch, head) in zip(names, rows, strict=True):
+                heads[name] = Head(epoch.decode(), to_position(head))
+
+        groups = router.layout.group(channels) or {router.layout.partitions[0]: []}
+        await gather_all(read(partition, names) for partition, names in groups.items())
+        return heads
+
+    async def history(
+        self,
+        channel: str,
+        *,
+        after: str | None = None,
+        limit: int = HISTORY_LIMIT,
+        newest_first: bool = False,
+    ) -> HistoryPage:
+        """Read a page and the head atomically; see `Broker.history`."""
+        router = self._running.router
+        partition = router.layout.locate(channel)
+        command, start, end = ("XREVRANGE", b"+", b"-") if newest_first else ("XRANGE", b"-", b"+")
+        if after is not None:
+            start = b"(" + to_stream_id(after) if after > ZERO else b"-"
+        keys = partition.channel_keys(channel)
+        async with self._running.pages:
+            raw_epoch, head, complete, entries = await router.run_script(
+                partition, "history", keys, command, start, end, max(limit, 0), PAGE_BYTES
+            )
+        epoch = raw_epoch.decode()
+        return HistoryPage(
+            publications=[decode_entry(epoch, *entry) for entry in entries],
+            head=Head(epoch, to_position(head)),
+            complete=bool(complete),
+        )
+
+    async def remove_history(self, channel: str) -> Head:
+        """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
+        router = self._running.router
+        partition = router.layout.locate(channel)
+        keys, topic = partition.channel_keys(channel), partition.topic_prefix + channel
+        epoch = await router.run_script(partition, "remove_history", keys, topic, write=True)
+        return Head(epoch.decode(), NONE)
+
+    async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
+        """Store the state at ``position``; see `Broker.put_snapshot`."""
+        if not is_position(position):
+            raise SnapshotAhead(position, (await self.heads([channel]))[channel].position)
+        router = self._running.router
+        partition = router.layout.locate(channel)
+        keys = partition.channel_keys(channel)
+        policy = encode_policy(lookup_policy(self._running.sink, channel) or HistoryPolicy())
+        stored, epoch, head = await router.run_script(
+            partition, "put_snapshot", keys, to_stream_id(position), state, policy, write=True
+        )
+        if not stored:
+            raise SnapshotAhead(position, to_position(head))
+        return Snapshot(state=state, position=position, epoch=epoch.decode())
+
+    async def get_snapshot(self, channel: str) -> Snapshot | None:
+        """Return the stored state, if there is one."""
+        router = self._running.router
+        partition = router.layout.locate(channel)
+        meta_key, _ = partition.channel_keys(channel)
+        async with self._running.pages:
+            state, stream_id, epoch = await router.run_script(partition, "get_snapshot", [meta_key])
+        if state is None:
+            return None
+        return Snapshot(state=state, position=to_position(stream_id), epoch=epoch.decode())

@@ -1,0 +1,13 @@
+#!lua
+-- KEYS: metadata, stream. ARGV: seed, ID, state, policy as JSON.
+-- Returns {stored, epoch, head}.
+
+local meta, id = load_meta(KEYS[1], KEYS[2]), ARGV[2]
+local reached = id == '' or (is_before(meta.since, id) and not is_before(meta.head, id))
+if not reached or is_before(id, meta.snapshot_id or '') then
+  return {0, meta.epoch, meta.head}
+end
+meta.keep = math.max(meta.keep, tonumber(cjson.decode(ARGV[4]).keep_state))
+redis.call('HSET', KEYS[1], 'snapshot', ARGV[3], 'snapshot_id', id, 'keep', meta.keep)
+keep_alive(meta, KEYS[1])
+return {1, meta.epoch, meta.head}

@@ -1,0 +1,7 @@
+#!lua flags=allow-oom
+-- KEYS: metadata, stream. ARGV: seed, topic. Returns the new epoch.
+
+local old = load_meta(KEYS[1], KEYS[2])
+local new = start_epoch(KEYS[1], KEYS[2], old.head == '' and old.since or old.head)
+redis.call('SPUBLISH', ARGV[2], table.concat({FORMAT, new.epoch, ''}, '\n'))
+return new.epoch

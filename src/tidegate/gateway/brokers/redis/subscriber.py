@@ -1,0 +1,165 @@
+"""Sharded pub/sub subscriptions that survive lost connections, failovers and slot moves."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.brokers.base import Head
+from tidegate.gateway.brokers.redis.layout import decode_message
+from tidegate.gateway.brokers.redis.router import gather_all
+from tidegate.gateway.pacing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.position import NONE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from tidegate.gateway.brokers.base import BrokerSink
+    from tidegate.gateway.brokers.redis.connection import PipelinedConnection
+    from tidegate.gateway.brokers.redis.layout import Partition
+    from tidegate.gateway.brokers.redis.router import Router
+
+__all__ = ["Subscriber"]
+
+_log = logging.getLogger("tidegate.gateway")
+
+_PROBE_INTERVAL: Final = 2.0
+_RETRY_PAUSE: Final = 0.25
+_TOPICS_PER_COMMAND: Final = 512
+
+
+class Subscriber:
+    """Delivers the events of subscribed channels to the sink.
+
+    Each partition in use also subscribes to a private probe topic. Messages to it show that
+    delivery works, and Redis unsubscribes it when the partition's slot moves.
+    """
+
+    def __init__(self, router: Router, sink: BrokerSink) -> None:
+        self._router = router
+        self._sink = sink
+        self._on_burst = getattr(sink, "on_burst", None)
+        self._probe_name = f"probe:{secrets.token_hex(8)}"
+        self._by_tag = {p.prefix.removesuffix("}:"): p for p in router.layout.partitions}
+        self._channels: dict[Partition, set[str]] = {}
+        self._connections: dict[Partition, PipelinedConnection] = {}
+        self._interrupted = asyncio.Event()
+        self._turn_events = self._turn_bytes = 0
+
+    async def subscribe(self, channels: Iterable[str]) -> None:
+        """Subscribe, and wait until Redis has confirmed it."""
+        groups = self._router.layout.group(channels)
+        for partition, names in groups.items():
+            self._channels.setdefault(partition, set()).update(names)
+        await gather_all(self._attach(partition, names) for partition, names in groups.items())
+
+    def unsubscribe(self, channels: Iterable[str]) -> None:
+        """Unsubscribe without waiting for Redis."""
+        for partition, names in self._router.layout.group(channels).items():
+            self._channels.get(partition, set()).difference_update(names)
+            if connection := self._get_connection(partition):
+                _send_batched(connection, "SUNSUBSCRIBE", partition, names)
+
+    async def supervise(self) -> None:
+        """Probe the connections and restore lost subscriptions, until cancelled."""
+        connected = True
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_PROBE_INTERVAL if connected else 0):
+                    await self._interrupted.wait()
+            missed_messages = self._interrupted.is_set() or not connected
+            self._interrupted.clear()
+            try:
+                await self._restore_and_probe()
+            except BrokerUnavailable as error:
+                if connected:
+                    _log.warning("%s; reconnecting", str(error).rstrip("."))
+                    self._sink.on_disconnected()
+                connected = False
+            else:
+                if missed_messages:
+                    _log.info("Redis subscriptions restored")
+                    self._sink.on_reconnected()
+                connected = True
+            await asyncio.sleep(_RETRY_PAUSE)
+
+    async def on_push(self, connection: PipelinedConnection, push: list[Any]) -> None:
+        """Deliver a message, or note that a slot has moved."""
+        kind, topic = push[0], push[1].decode()
+        tag, _, name = topic.partition("}:")
+        partition = self._by_tag[tag]
+        if name != self._probe_name:
+            if kind == b"smessage":
+                await self._deliver(topic.removeprefix(partition.topic_prefix), push[2])
+        elif kind == b"sunsubscribe" and self._connections.get(partition) is connection:
+            del self._connections[partition]
+            self._interrupted.set()
+
+    def on_closed(self) -> None:
+        """Start restoring the subscriptions of a closed connection."""
+        self._interrupted.set()
+
+    async def _deliver(self, channel: str, message: bytes) -> None:
+        decoded = decode_message(message)
+        if decoded is None:
+            _log.warning("channel %s: ignored a pub/sub message in an unknown format", channel)
+            return
+        epoch, publications = decoded
+        if not publications:
+            self._sink.on_reset(channel, Head(epoch, NONE))
+        for publication in publications:
+            if self._on_burst and (publication is publications[0] or not self._turn_events):
+                self._on_burst(channel, len(publications))
+            self._sink.on_publication(channel, publication)
+            self._turn_events += 1
+            self._turn_bytes += len(publication.payload)
+            if self._turn_events >= TURN_EVENTS // 2 or self._turn_bytes >= TURN_BYTES // 2:
+                # Let streams write, or a burst would overflow the backlog of even a fast client.
+                self._turn_events = self._turn_bytes = 0
+                await asyncio.sleep(0)
+
+    def _get_connection(self, partition: Partition) -> PipelinedConnection | None:
+        connection = self._connections.get(partition)
+        return connection if connection and connection.error is None else None
+
+    async def _attach(self, partition: Partition, added: Sequence[str] = ()) -> None:
+        """Subscribe to ``added``, or to all of the partition's channels on a new connection."""
+
+        async def subscribe(candidate: PipelinedConnection) -> None:
+            await candidate.wait_connected()
+            names = self._channels[partition]
+            if connection := self._get_connection(partition):
+                names = names.intersection(added)
+            else:
+                connection = self._connections[partition] = candidate
+                connection.send("SSUBSCRIBE", partition.prefix + self._probe_name)
+            _send_batched(connection, "SSUBSCRIBE", partition, names)
+            await connection.call("PING")  # Its reply follows all confirmations.
+
+        if self._get_connection(partition) is None:
+            # Follow redirects first: an error would close the shared pub/sub connection.
+            await self._publish_probe(partition)
+        await self._router.execute(partition, "pubsub", subscribe, self)
+
+    async def _restore_and_probe(self) -> None:
+        lost = [partition for partition in self._channels if not self._get_connection(partition)]
+        probed = {c: partition for partition, c in self._connections.items() if c.error is None}
+        for connection in probed:
+            connection.expect_push()
+        await gather_all([*map(self._attach, lost), *map(self._publish_probe, probed.values())])
+
+    async def _publish_probe(self, partition: Partition) -> None:
+        topic = partition.prefix + self._probe_name
+        await self._router.execute(partition, "read", lambda c: c.call("SPUBLISH", topic, ""))
+
+
+def _send_batched(
+    connection: PipelinedConnection, command: str, partition: Partition, channels: Iterable[str]
+) -> None:
+    topics = [partition.topic_prefix + channel for channel in channels]
+    for start in range(0, len(topics), _TOPICS_PER_COMMAND):
+        connection.send(command, *topics[start : start + _TOPICS_PER_COMMAND])
