@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import httpx
+import pytest
 
 from tests.integration.test_drain import free_port
 from tests.servers import serve_command, wait_until
