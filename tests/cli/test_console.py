@@ -82,7 +82,7 @@ def test_nothing_in_a_message_commands_the_terminal(capsys, raw, shown):
         ("<&- >&- 2>&-", 0, ""),
     ],
 )
-@pytest.mark.parametrize("option", ["--version", "--help"])
+@pytest.mark.parametrize("option", [pytest.param("--version", marks=pytest.mark.long), "--help"])
 def test_help_that_cannot_be_written(option, redirections, status, stderr):
     done = redirected(redirections, option)
     assert (done.returncode, done.stdout, done.stderr) == (status, "", stderr)

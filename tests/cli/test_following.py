@@ -134,7 +134,9 @@ def publish(url, channel, numbers):
     return answer.json()["results"]
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize(
+    "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
+)
 def test_with_data_nothing_is_lost_or_repeated_over_a_restart(port, tmp_path, number):
     serve = partial(serve_process, "--dev", "--data", tmp_path / "data", port=port)
     url = f"http://127.0.0.1:{port}"

@@ -201,7 +201,9 @@ async def test_a_restart_with_a_durable_broker_loses_nothing_and_repeats_nothing
         assert of == {"a": [1, 2, 3, 4], "b": [1, 2, 3]}
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 3))]
+)
 async def test_cut_anywhere_each_event_comes_exactly_once_in_order(seed):
     drawn = random.Random(seed)
     sizes = [drawn.randrange(200, 6000) for _ in range(40)]

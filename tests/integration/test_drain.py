@@ -39,6 +39,15 @@ SERVERS = {
 }
 
 
+def parametrize_servers(servers):
+    """Keep uvicorn, with and without DetachProtocol, in the default tier."""
+    default = {"uvicorn", "uvicorn's own protocol"}
+    return [
+        pytest.param(arguments, id=name, marks=() if name in default else pytest.mark.backends)
+        for name, arguments in servers.items()
+    ]
+
+
 def free_port():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return listener.getsockname()[1]
@@ -64,7 +73,7 @@ def open_streams(url, paths=BOTH):
         yield streams
 
 
-@pytest.mark.parametrize("arguments", SERVERS.values(), ids=SERVERS)
+@pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
 def test_streams_get_their_farewell_and_the_process_ends(arguments):
     with serve(arguments) as url, open_streams(url) as streams:
         url.process.terminate()
@@ -95,7 +104,7 @@ def is_over(stream):
         stream.settimeout(20)
 
 
-@pytest.mark.parametrize("arguments", SERVERS.values(), ids=SERVERS)
+@pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
 def test_a_drain_takes_its_time_and_each_stream_gets_its_farewell(arguments):
     with serve(arguments, DRAIN_SECONDS="1") as url, open_streams(url) as streams:
         url.process.terminate()
@@ -106,7 +115,7 @@ def test_a_drain_takes_its_time_and_each_stream_gets_its_farewell(arguments):
         assert "Traceback" not in url.output
 
 
-@pytest.mark.parametrize("arguments", SERVERS.values(), ids=SERVERS)
+@pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
 def test_during_a_long_drain_new_streams_are_refused_and_open_ones_go_on(arguments):
     with serve(arguments, DRAIN_SECONDS="1000") as url, open_streams(url) as streams:
         url.process.terminate()
@@ -120,7 +129,7 @@ def test_during_a_long_drain_new_streams_are_refused_and_open_ones_go_on(argumen
         assert "Traceback" not in url.output
 
 
-@pytest.mark.parametrize("arguments", SERVERS.values(), ids=SERVERS)
+@pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
 def test_a_second_signal_ends_a_long_drain_at_once(arguments):
     with serve(arguments, DRAIN_SECONDS="1000") as url, open_streams(url) as streams:
         url.process.terminate()
@@ -146,7 +155,7 @@ ONE_PROCESS = {
 }
 
 
-@pytest.mark.parametrize("arguments", ONE_PROCESS.values(), ids=ONE_PROCESS)
+@pytest.mark.parametrize("arguments", parametrize_servers(ONE_PROCESS))
 def test_a_client_that_leaves_an_idle_stream_is_released(arguments):
     with serve(arguments) as url, open_streams(url) as streams:
         for stream in streams:
@@ -179,6 +188,7 @@ def test_a_client_that_does_not_read_holds_nothing_up(app):
             assert not received.endswith(b"0\r\n\r\n")
 
 
+@pytest.mark.backends
 def test_hypercorns_workers_which_no_signal_reaches_end_in_their_own_time():
     arguments = ["hypercorn", APP, "-b", "127.0.0.1:{port}"]
     with serve(arguments) as url, open_streams(url) as streams:

@@ -222,7 +222,9 @@ async def test_a_new_epoch_is_a_resync_for_all_of_a_group(engine, add):
             await client.until(lambda c: numbers(c, "a")[-1] == 4)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 3))]
+)
 async def test_whoever_comes_goes_and_stalls_gets_each_event_once_in_order(engine, add, seed):
     rng = random.Random(seed)
     names = ("a", "b", "c")

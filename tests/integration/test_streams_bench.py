@@ -233,6 +233,7 @@ def test_the_table_of_ratios_has_the_bound():
 # -- the load client -----------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @needs_tools
 @pytest.mark.parametrize(
     ("template", "becomes"),
@@ -250,6 +251,7 @@ def test_a_template_replaces_what_it_knows_and_leaves_other_braces(template, bec
     assert done.stdout == becomes + "\n"
 
 
+@pytest.mark.long
 @needs_tools
 def test_the_floor_is_measured_and_every_delivery_counted():
     floor = competitors(built(), 1024)["floor"]
@@ -334,6 +336,7 @@ async def checked(fault, *words):
 FAULTS = ("lost", "gaps", "dup", "closed")
 
 
+@pytest.mark.long
 @needs_tools
 @pytest.mark.parametrize(
     ("fault", "seen"),
@@ -350,6 +353,7 @@ async def test_the_load_client_sees_what_goes_wrong(fault, seen):
     assert {name: run[name] for name in FAULTS} == dict.fromkeys(FAULTS, 0) | seen
 
 
+@pytest.mark.long
 @needs_tools
 async def test_an_event_for_one_stream_that_others_get_is_seen():
     run = (await checked("none", "--private"))[-1]
@@ -359,6 +363,7 @@ async def test_an_event_for_one_stream_that_others_get_is_seen():
     assert run["misrouted"] == 6 * 4
 
 
+@pytest.mark.long
 @needs_tools
 async def test_a_stream_without_the_header_that_is_asked_for_is_seen():
     assert (await checked("none", "--expect", "x-app: one"))[0]["headless"] == 0

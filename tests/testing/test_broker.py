@@ -46,7 +46,6 @@ async def test_without_a_clock_it_waits_where_it_can():
     assert report.skipped == {"a_key_is_remembered_for_its_time": "make_broker takes no clock"}
 
 
-@pytest.mark.slow
 async def test_the_sqlite_broker_passes(tmp_path):
     file = tmp_path / "history.db"
     report = await check_broker(lambda clock: SqliteBroker(file, clock=clock))

@@ -172,7 +172,9 @@ async def test_different_forms_of_the_body_are_different_groups(engine, add):
         await client.until(lambda c: c.ids == [1])
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 4))]
+)
 async def test_streams_that_come_and_go_during_sweeps_get_each_event_once(engine, add, seed):
     rng = random.Random(seed)
     channel = filled(max_queued=10_000)

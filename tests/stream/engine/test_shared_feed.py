@@ -158,7 +158,9 @@ async def test_who_is_ended_leaves_the_group_as_it_is(engine, act):
     assert channel.statistics().subscribers == 0
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 4))]
+)
 async def test_readers_that_come_go_and_pause_at_random_get_each_event_once(
     engine, seed, monkeypatch
 ):
