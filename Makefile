@@ -77,6 +77,10 @@ bench-streams-quick: venv-bench ## smoke-test the streaming benchmark
 bench-quick: venv-bench ## smoke-test all benchmarks
 	$(PY) -m bench.run --quick $(ARGS)
 
+.PHONY: chaos
+chaos: venv-databases ## inject faults into real nodes and Redis servers (ARGS="--seed 2")
+	$(PY) -m tests.chaos.cluster_chaos $(ARGS)
+
 .PHONY: storm
 storm: venv ## measure 5,000 clients reconnecting at once
 	$(PY) scripts/check_storm.py $(ARGS)
