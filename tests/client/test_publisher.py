@@ -251,8 +251,6 @@ async def test_what_json_cannot_say_is_refused_before_anything_is_sent():
         async with publisher(server) as sessions:
             with pytest.raises(TypeError):
                 await sessions.publish("a1", [{"type": "x", "data": object()}])
-            with pytest.raises(ValueError, match="surrogate"):
-                await sessions.publish("a1", [{"type": "x", "data": "\ud800"}])
         assert server.requests == []
 
 

@@ -38,6 +38,7 @@ from tidegate.errors import (
     StreamUnavailable,
 )
 from tidegate.sse import Decoder, ServerSentEvent
+from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -49,6 +50,8 @@ __all__ = ["Step", "StreamCore"]
 _log = logging.getLogger("tidegate.client")
 
 _SHOWN: Final = 80
+_NO_ID: Final = "\0"
+"""No server can send this id, so "no id yet" differs from an empty ``id:`` line."""
 
 
 class Step(enum.Enum):
@@ -77,6 +80,7 @@ class StreamCore:
         plain: frames carry no envelope; nothing of Tidegate's is added to the query.
         retry: seconds to wait until the server has named its own time.
         max_attempts: failed attempts in a row before it gives up; ``None`` for no end.
+        max_event_bytes: the largest frame to accept.
         on_state: told of each phase.
         random: gives a number from 0 up to 1.
         now: the time in seconds since 1970.
@@ -105,11 +109,16 @@ class StreamCore:
         plain: bool = False,
         retry: float = DEFAULT_RETRY,
         max_attempts: int | None = None,
+        max_event_bytes: int = DEFAULT_MAX_BYTES,
         on_state: StateCallback | None = None,
         random: Callable[[], float] = random_module.random,
         now: Callable[[], float] = time.time,
     ) -> None:
-        for name, value in (("max_queued", max_queued), ("max_attempts", max_attempts)):
+        for name, value in (
+            ("max_queued", max_queued),
+            ("max_attempts", max_attempts),
+            ("max_event_bytes", max_event_bytes),
+        ):
             if value is not None and (isinstance(value, bool) or not isinstance(value, int)):
                 raise TypeError(f"{name} is an int, not {type(value).__name__}")
             if value is not None and value < 1:
@@ -121,6 +130,8 @@ class StreamCore:
         # An id of a stream of channels is the server's word; of another one it may be read.
         self._opaque = target.channels is not None and not plain
         self._read_cursor = Cursor.opaque if self._opaque else Cursor.read
+        if plain:
+            self._read_cursor = Cursor.foreign
         self._chains = None if plain else Chains()
         if max_queued is not None:
             target.preflight(token=None, headers={})
@@ -132,6 +143,7 @@ class StreamCore:
         self._headers = dict(headers or {})
         self._plain = plain
         self._max_attempts = max_attempts
+        self._max_event_bytes = max_event_bytes
         self._on_state = on_state
         self._random = random
         self._now = now
@@ -178,6 +190,14 @@ class StreamCore:
             TypeError: it is of the wrong type.
             ValueError: it is out of range.
         """
+        if self._plain and isinstance(last_event_id, str) and epoch is None:
+            cursor = Cursor.foreign(last_event_id)
+            if cursor is None:
+                raise ValueError(
+                    f"last_event_id {last_event_id[:_SHOWN]!a} cannot be sent in a header; "
+                    "it needs 1 to 65,536 characters and no control characters"
+                )
+            return cursor
         check = Cursor.given_opaque if self._opaque else Cursor.given
         return check(last_event_id, epoch)
 
@@ -400,7 +420,11 @@ class StreamCore:
         self._epoch = epoch_of(headers.get("tidegate-epoch"))
         self._start = self._read_cursor(headers.get("last-event-id", ""), self._epoch)
         self._finite = "content-length" in headers
-        self._decoder = Decoder()
+        self._decoder = Decoder(
+            last_event_id=_NO_ID,
+            max_line_bytes=self._max_event_bytes,
+            max_event_bytes=self._max_event_bytes,
+        )
         self._admitted = False
         self.step = Step.READ
         # A stream that has a name or a place is one. Without them it may yet be a refusal, which
@@ -458,6 +482,8 @@ class StreamCore:
         cursor = self._read_cursor(self._decoder.last_event_id, self._epoch)
         if cursor is not None:
             self._reconnect.moved(cursor)
+        elif self._plain and not self._decoder.last_event_id:
+            self._reconnect.restarted(None)  # an empty id clears the cursor, as in EventSource
         if self._session_closed:
             self._finish("session_closed")
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Self
 
 __all__ = ["MAX_NUMBER", "Cursor", "epoch_of"]
@@ -15,6 +15,7 @@ MAX_NUMBER: Final = 2**53 - 1
 _TEXT = re.compile(r"[A-Za-z0-9._~-]{1,4096}", re.ASCII)
 # 24 characters for each of up to 200 channels.
 _OPAQUE = re.compile(r"[A-Za-z0-9._~-]{1,8192}", re.ASCII)
+_FOREIGN = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]{1,65536}")
 _EPOCH = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
 _PLAIN = re.compile(r"[0-9]{1,16}", re.ASCII)
 _WITH_EPOCH = re.compile(r"([A-Za-z0-9._~-]+)-([0-9]{1,16})", re.ASCII)
@@ -76,6 +77,17 @@ class Cursor:
             The cursor; ``None`` for what no header could carry back, ``""`` included.
         """
         return None if _OPAQUE.fullmatch(text) is None else cls(text)
+
+    @classmethod
+    def foreign(cls, text: str, epoch: str | None = None) -> Self | None:
+        """Read any server's id, or return ``None`` if a header cannot carry it.
+
+        As with ``EventSource``, the latest id always wins, even if it is a smaller number.
+        """
+        text = text.strip(" \t")
+        if _FOREIGN.fullmatch(text) is None:
+            return None
+        return replace(cls.read(text, epoch) or cls(text), number=None)
 
     @classmethod
     def given_opaque(cls, last_event_id: int | str | None, epoch: str | None = None) -> Self | None:

@@ -13,14 +13,15 @@ from tidegate.errors import InvalidChannelName
 __all__ = ["Selection", "checked_channel"]
 
 # As the gateway has it; the client stands alone and checks before it asks.
-_NAME = re.compile(r"[A-Za-z0-9._~:@-]{1,200}", re.ASCII)
+_NAME = re.compile(r"[A-Za-z0-9._~:@|+=-]{1,200}", re.ASCII)
 
 
 def checked_channel(name: object) -> str:
     """Return ``name`` if it is that of a channel.
 
     Raises:
-        InvalidChannelName: it is not 1 to 200 of ``A-Z a-z 0-9 . _ ~ : @ -``, or ``.`` or ``..``.
+        InvalidChannelName: it is not 1 to 200 of ``A-Z a-z 0-9 . _ ~ : @ | + = -``,
+            or it is ``.`` or ``..``.
     """
     if not isinstance(name, str) or _NAME.fullmatch(name) is None or name in {".", ".."}:
         raise InvalidChannelName(name)

@@ -14,6 +14,7 @@ from tidegate.client.reconnect import DEFAULT_RETRY, Verdict
 from tidegate.client.selection import Selection
 from tidegate.client.transport import checked_url, failed, httpx, problem_of, read_body, timeouts
 from tidegate.errors import ChainBroken, ConcurrentConsumers
+from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -50,6 +51,7 @@ def connect(
     stall_timeout: float = STALL_TIMEOUT,
     retry: float = DEFAULT_RETRY,
     max_attempts: int | None = None,
+    max_event_bytes: int = DEFAULT_MAX_BYTES,
     plain: bool = False,
     on_state: StateCallback | None = None,
     random: Callable[[], float] = random_module.random,
@@ -108,6 +110,7 @@ def connect(
         stall_timeout: seconds without a byte, heartbeats included, before it is opened again.
         retry: seconds to wait, as long as the server has not named its own time.
         max_attempts: give up with `StreamUnavailable` after so many failed attempts in a row.
+        max_event_bytes: the largest frame to accept, including its envelope.
         plain: the stream is not Tidegate's: frames are handed over with their data as text.
         on_state: called with each `StreamState`, for a display.
         random: gives numbers from 0 up to 1.
@@ -129,6 +132,7 @@ def connect(
         plain=plain,
         retry=retry,
         max_attempts=max_attempts,
+        max_event_bytes=max_event_bytes,
         on_state=on_state,
         random=random,
     )
@@ -286,7 +290,7 @@ class ClientStream(StreamFace):
                 client.build_request(
                     request.method,
                     request.url,
-                    headers=request.headers,
+                    headers=httpx.Headers(request.headers, encoding="utf-8"),
                     content=request.body,
                     timeout=self._timeouts,
                 ),

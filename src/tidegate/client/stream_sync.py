@@ -23,6 +23,7 @@ from tidegate.client.transport import (
     timeouts,
 )
 from tidegate.errors import ChainBroken, ConcurrentConsumers
+from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -56,6 +57,7 @@ def connect_sync(
     stall_timeout: float = STALL_TIMEOUT,
     retry: float = DEFAULT_RETRY,
     max_attempts: int | None = None,
+    max_event_bytes: int = DEFAULT_MAX_BYTES,
     plain: bool = False,
     on_state: StateCallback | None = None,
     random: Callable[[], float] = random_module.random,
@@ -85,6 +87,7 @@ def connect_sync(
         plain=plain,
         retry=retry,
         max_attempts=max_attempts,
+        max_event_bytes=max_event_bytes,
         on_state=on_state,
         random=random,
     )
@@ -252,7 +255,7 @@ class SyncClientStream(StreamFace):
                 client.build_request(
                     request.method,
                     request.url,
-                    headers=request.headers,
+                    headers=httpx.Headers(request.headers, encoding="utf-8"),
                     content=request.body,
                     timeout=self._timeouts,
                 ),
