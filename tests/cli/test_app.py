@@ -97,7 +97,7 @@ def test_a_missing_package_of_the_extra_is_named_with_its_pip_line(package):
     )
     assert done.returncode == 1
     assert done.stderr.decode() == (
-        f"tidegate: {package} is not installed; run: pip install 'tidegate[cli]'\n"
+        f"tidegate: {package} is not installed; run: pip install 'tidegate[cli,server]'\n"
     )
 
 

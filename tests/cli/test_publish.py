@@ -41,12 +41,10 @@ def test_data_that_is_not_json_is_text_only_if_said_so(cli, served, session_id):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["t", '"\\ud800"'], "half a surrogate pair"),
-        (["t", '{"a":["\\udfff"]}'], "half a surrogate pair"),
-        (["t", '{"\\ud800":1}'], "half a surrogate pair"),
-        (["t", "--text", "\udcff"], "half a surrogate pair"),
-        (["t", "\udcff"], "DATA is not JSON"),
-        (["\udcff"], "half a surrogate pair"),
+        (["t", "--text", "\udcff"], "is not UTF-8"),
+        (["t", "\udcff"], "is not UTF-8"),
+        (["\udcff"], "is not UTF-8"),
+        (["--stdin", "--encoding", "hex"], "'hex' is not a text encoding"),
         (["t", "NaN"], "NaN is not JSON"),
         (["t", "[-Infinity]"], "-Infinity is not JSON"),
         (["t", "1e400"], "a number is out of range"),
@@ -254,9 +252,6 @@ def test_a_malformed_line_is_named_and_nothing_is_lost_silently(cli, served, ses
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        (b'{"type":"x","data":"\\ud800"}', "line 3 has half a surrogate pair in it"),
-        (b'{"type":"x","meta":{"\\udc00":1}}', "line 3 has half a surrogate pair in it"),
-        (b'{"type":"\\ud83d"}', "line 3 has half a surrogate pair in it"),
         (b'{"type":"x","data":1e400}', "line 3 is not JSON: a number is out of range"),
     ],
 )

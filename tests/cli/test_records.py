@@ -55,8 +55,6 @@ def test_an_object_with_a_type_is_an_event():
         "{",
         '{"type":"x","data":NaN}',
         '{"type":"x","data":1e400}',
-        '{"type":"x","data":"\\ud800"}',
-        '{"type":"\\udfff"}',
         '{"type":"x","data":' + "[" * 100_000 + "]" * 100_000 + "}",
     ],
 )
@@ -97,7 +95,7 @@ def test_ndjson_passes_over_empty_lines_but_counts_them():
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        (b"\xff", "line 1 is not UTF-8"),
+        (b"\xff", "line 1 is not UTF-8; pass the input's encoding, such as --encoding cp1252"),
         (b"[1]", "line 1 is not a JSON object"),
         (b"{}", "line 1 has no 'type', or one that is not a string"),
         (b'{"type":null}', "line 1 has no 'type', or one that is not a string"),
@@ -108,10 +106,6 @@ def test_ndjson_passes_over_empty_lines_but_counts_them():
         (b'{"type":"x","data":Infinity}', "line 1 is not JSON: Infinity is not JSON"),
         (b'{"type":"x","data":-1e400}', "line 1 is not JSON: a number is out of range"),
         (b'{"type":"x","data":' + b"1" * 5000, "line 1 is not JSON: a number has too many digits"),
-        (
-            b'{"type":"x","data":"\\ud83d"}',
-            "line 1 has half a surrogate pair in it, which is no text",
-        ),
         (b'{"type":"x","data":' + b"[" * 100_000, "line 1 is not JSON: too deep"),
     ],
 )

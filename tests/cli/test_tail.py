@@ -203,12 +203,15 @@ def test_the_patience_for_a_session_that_is_gone_has_an_end(session_id):
     assert "session_not_found" in stderr.splitlines()[-1]
 
 
-def test_after_an_eviction_it_comes_back_and_prints_each_event_once(served, session_id):
+def test_after_an_eviction_it_comes_back_and_prints_each_event_once(
+    served, session_id, monkeypatch
+):
+    # Treat the socket as always full, so that a burst evicts the client.
+    monkeypatch.setattr("tidegate.channel.subscription.Subscriber.writable", False)
     served.publish(session_id, ("n", 0))
     arguments = ["tail", f"session/{session_id}", "--json", "--from-start", "-n", "1001"]
     with process(*arguments, url=served.url) as run:
         assert json.loads(run.stdout.readline())["data"] == 0
-        # More at once than a backlog takes: the client is evicted, whoever it is.
         served.publish(session_id, *[("n", number) for number in range(1, 1001)])
         lines = run.stdout.read().splitlines()
         status, stderr = end_of(run)

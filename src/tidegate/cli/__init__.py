@@ -41,5 +41,6 @@ def _run() -> int:
 
 
 def _name_the_extra(package: str) -> NoReturn:
-    sys.stderr.write(f"tidegate: {MissingExtra(package, 'cli')}\n")
+    extras = "cli,server" if sys.argv[1:2] in (["serve"], ["token"]) else "cli"
+    sys.stderr.write(f"tidegate: {MissingExtra(package, extras)}\n")
     sys.exit(1)

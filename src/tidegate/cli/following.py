@@ -10,6 +10,7 @@ from tidegate.cli.comeback import through_restarts
 from tidegate.cli.console import CommandFailed
 from tidegate.cli.delivery import Away, Refused
 from tidegate.client import connect
+from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -39,6 +40,7 @@ class TailSettings:
         as_json: print whole envelopes.
         create: make the session first if there is none, and again if a restart took it.
         patience: seconds to wait for a session that was there and is gone.
+        max_event_bytes: the largest frame to accept.
     """
 
     url: str
@@ -52,6 +54,7 @@ class TailSettings:
     as_json: bool = False
     create: bool = False
     patience: float = 60.0
+    max_event_bytes: int = DEFAULT_MAX_BYTES
 
 
 async def follow_session(
@@ -129,7 +132,13 @@ async def follow_channels(
 
 def _connect(url: str, settings: TailSettings, printer: Printer, **options: Any) -> ClientStream:
     try:
-        return connect(url, token=settings.token, on_state=printer.state, **options)
+        return connect(
+            url,
+            token=settings.token,
+            on_state=printer.state,
+            max_event_bytes=settings.max_event_bytes,
+            **options,
+        )
     except ValueError as error:
         raise CommandFailed(str(error), 2) from None
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from tidegate.cli.encoding import Transcoder
+
 __all__ = ["MAX_LINE_BYTES", "Line", "LineSplitter"]
 
 MAX_LINE_BYTES = 64 * 1024
@@ -15,7 +17,7 @@ class Line:
     """One line of output, or a piece of one that is too long.
 
     Attributes:
-        text: the line without its end; bytes that are not UTF-8 became U+FFFD.
+        text: the line without its end; undecodable bytes became U+FFFD.
         partial: the line goes on in the next ``Line``.
     """
 
@@ -31,17 +33,24 @@ class LineSplitter:
 
     Args:
         limit: the most bytes of a piece, at least 4 (the longest character).
+        encoding: of output without a byte order mark; UTF-8 by default.
+
+    Attributes:
+        first_invalid: the number of the first line with undecodable bytes, if any.
     """
 
-    __slots__ = ("_limit", "_rest")
+    __slots__ = ("_limit", "_number", "_rest", "_transcoder", "first_invalid")
 
-    def __init__(self, limit: int = MAX_LINE_BYTES) -> None:
+    def __init__(self, limit: int = MAX_LINE_BYTES, encoding: str | None = None) -> None:
+        self.first_invalid: int | None = None
+        self._number = 1
+        self._transcoder = Transcoder(encoding)
         self._limit = limit
         self._rest = b""
 
     def feed(self, chunk: bytes) -> list[Line]:
         """Take the next bytes and return the lines that are now known."""
-        *whole, rest = (self._rest + chunk).split(b"\n")
+        *whole, rest = (self._rest + self._transcode(chunk)).split(b"\n")
         lines: list[Line] = []
         for raw in whole:
             last = self._cut(raw, lines)
@@ -51,8 +60,19 @@ class LineSplitter:
 
     def close(self) -> list[Line]:
         """Return what came after the last line's end, if anything; then begin anew."""
-        rest, self._rest = self._rest, b""
-        return [Line(_text(rest))] if rest else []
+        lines: list[Line] = []
+        rest = self._cut(self._rest + self._transcode(b"", final=True), lines)
+        self._rest = b""
+        return [*lines, Line(_text(rest))] if rest else lines
+
+    def _transcode(self, chunk: bytes, *, final: bool = False) -> bytes:
+        data = self._transcoder.feed(chunk, final=final)
+        if self.first_invalid is None:
+            valid, invalid, _ = data.partition(b"\xff")
+            self._number += valid.count(b"\n")
+            if invalid:
+                self.first_invalid = self._number
+        return data
 
     def _cut(self, raw: bytes, lines: list[Line]) -> bytes:
         """Append the pieces that are over the limit, and return what is left."""

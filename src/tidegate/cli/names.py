@@ -17,7 +17,7 @@ __all__ = [
 
 _SESSION_PREFIX = "session/"
 _SESSION_ID = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
-_CHANNEL = re.compile(r"[A-Za-z0-9._~:@-]{1,200}", re.ASCII)
+_CHANNEL = re.compile(r"[A-Za-z0-9._~:@|+=-]{1,200}", re.ASCII)
 _SHOWN = 80
 
 # What people write for session/ID: with the URL, with a slash before it, in the plural.
@@ -106,7 +106,7 @@ def _advice(text: str) -> str:
     if found and _is_session_id(found[1]):
         return f"is no name; did you mean session/{found[1]}?"
     return (
-        "is no name; a channel's is 1 to 200 of A-Z a-z 0-9 . _ ~ : @ -, "
+        "is no name; a channel's is 1 to 200 of A-Z a-z 0-9 . _ ~ : @ | + = -, "
         "and a session is written session/ID"
     )
 

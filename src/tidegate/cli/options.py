@@ -12,7 +12,43 @@ from tidegate.cli.names import BadName, Target, parse_base_url, parse_target
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["DEFAULT_URL", "TargetName", "Token", "Url", "base_url", "tags_of", "target_of"]
+__all__ = [
+    "DEFAULT_URL",
+    "Encoding",
+    "TargetName",
+    "Token",
+    "Url",
+    "base_url",
+    "tags_of",
+    "target_of",
+]
+
+
+def _clean_token(token: str | None) -> str | None:
+    """Remove the byte order mark and line ending that ``$(cat token.txt)`` can leave."""
+    return token and token.removeprefix("\ufeff").rstrip("\r\n")
+
+
+def _check_encoding(name: str | None) -> str | None:
+    try:
+        if name is not None:
+            b"\n".decode(name, "replace")
+    except (LookupError, ValueError):
+        raise CommandFailed(
+            f"--encoding {name!a} is not a text encoding; use a name such as cp1252 or utf-16", 2
+        ) from None
+    return name
+
+
+Encoding = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        callback=_check_encoding,
+        show_default="utf-8",
+        help="The encoding of the lines, such as cp1252. A byte order mark overrides it.",
+    ),
+]
 
 TargetName = Annotated[
     str,
@@ -34,6 +70,7 @@ Token = Annotated[
         "--token",
         envvar="TIDEGATE_TOKEN",
         metavar="TOKEN",
+        callback=_clean_token,
         show_default=False,
         help="The server's token. Better in the environment: others can see a command line.",
     ),

@@ -23,7 +23,7 @@ from tidegate.cli.echo import Echo
 from tidegate.cli.feed import Feed
 from tidegate.cli.lines import Line, LineSplitter
 from tidegate.cli.names import ChannelTarget
-from tidegate.cli.options import DEFAULT_URL, TargetName, Token, Url, base_url, target_of
+from tidegate.cli.options import DEFAULT_URL, Encoding, TargetName, Token, Url, base_url, target_of
 from tidegate.cli.output_queue import OutputQueue
 from tidegate.cli.waits import say_wait
 
@@ -54,6 +54,7 @@ class PipeSettings:
         token: the server's token, if it wants one.
         patience: seconds that the command may be held back while the server is away.
         quiet: do not echo the output.
+        encoding: of the command's output.
     """
 
     url: str
@@ -62,6 +63,7 @@ class PipeSettings:
     token: str | None = None
     patience: float = 60.0
     quiet: bool = False
+    encoding: str | None = None
 
 
 def pipe(
@@ -88,13 +90,14 @@ def pipe(
     quiet: Annotated[
         bool, typer.Option("--quiet", "-q", help="Do not echo the command's output.")
     ] = False,
+    encoding: Encoding = None,
 ) -> None:
     """Run a command and publish the lines of its output as events while it runs.
 
     Each line is an event "output" with {"stream": "stdout" or "stderr", "line": TEXT}; a line of
     more than 64 KiB comes in pieces, all but the last with "partial": true. The last event is
     "exit" with {"code": N} or {"signal": "SIGTERM"}. The order is kept within stdout and within
-    stderr. Bytes that are not UTF-8 become U+FFFD. "meta.seq" numbers the lines. In a channel each
+    stderr. Undecodable bytes become U+FFFD. "meta.seq" numbers the lines. In a channel each
     line is there once, and "meta.run" names the run; in a session a line whose publish had to be
     tried again may come twice, with the same number.
 
@@ -111,7 +114,9 @@ def pipe(
     cannot be executed, and 1 instead of 0 if lines could not be published, or not echoed for
     another reason than that nobody reads them.
     """
-    settings = PipeSettings(base_url(url), target_of(target), command, token, patience, quiet)
+    settings = PipeSettings(
+        base_url(url), target_of(target), command, token, patience, quiet, encoding
+    )
     raise typer.Exit(asyncio.run(run_pipe(settings)))
 
 
@@ -151,7 +156,7 @@ class _Run:
             on_lost=self._losing,
         )
         self._echo = None if settings.quiet else Echo(self._regulate)
-        self._splitters = {number: LineSplitter() for number in _STREAMS}
+        self._splitters = {number: LineSplitter(encoding=settings.encoding) for number in _STREAMS}
         self._seq = 0
         self._child = Child(settings.command, self._output, stdin=_stdin())
         self._running = False
@@ -273,6 +278,12 @@ class _Run:
             interrupted.cancel()
 
     def _report(self, status: int, *, complete: bool) -> int:
+        for number, splitter in self._splitters.items():
+            if splitter.first_invalid is not None:
+                complain(
+                    f"line {splitter.first_invalid} of {_STREAMS[number]} has undecodable bytes, "
+                    "published as U+FFFD; pass the command's encoding, such as --encoding cp1252"
+                )
         lost = self._queue.lost
         if lost:
             lines = "1 line" if lost == 1 else f"{lost} lines"

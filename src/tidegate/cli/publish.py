@@ -15,6 +15,7 @@ from tidegate.cli.doors import door_to
 from tidegate.cli.names import ChannelTarget
 from tidegate.cli.options import (
     DEFAULT_URL,
+    Encoding,
     TargetName,
     Token,
     Url,
@@ -71,6 +72,7 @@ def publish(
         bool,
         typer.Option("--ndjson", help="As --stdin, and a line that is no event is an error."),
     ] = False,
+    encoding: Encoding = None,
     tags: Annotated[
         list[str] | None,
         typer.Option(
@@ -145,11 +147,12 @@ def publish(
                 "with --stdin or --ndjson, tags, version and idempotencyKey stand in the lines", 2
             )
         fields = CHANNEL_FIELDS if to_channel else SESSION_FIELDS
-        reader = RecordReader(ndjson=ndjson, fields=fields)
+        reader = RecordReader(ndjson=ndjson, fields=fields, encoding=encoding)
         last = asyncio.run(publish_input(door, Readable(_stdin()), reader))
     elif type_ is None:
         raise CommandFailed("name the event's TYPE, or give --stdin", 2)
     else:
+        _check_arguments(type_, data or "", *(tags or []))
         event: dict[str, Any] = {"type": type_, **single}
         if data is not None:
             event["data"] = data if text else _json(data)
@@ -163,6 +166,17 @@ def publish(
             raise typer.Exit(_NOT_NEWER)
     if last is not None:
         write_line(compact(door.receipt()) if as_json else str(last))
+
+
+def _check_arguments(*arguments: str) -> None:
+    """Reject arguments with undecodable bytes, which Python passes on as surrogates."""
+    try:
+        for argument in arguments:
+            argument.encode()
+    except UnicodeEncodeError as error:
+        raise CommandFailed(
+            f"the argument {error.object[:80]!a} is not UTF-8; use --stdin with --encoding", 2
+        ) from None
 
 
 def _options_of_one(tags: list[str], version: int | None, key: str | None) -> dict[str, Any]:
@@ -316,7 +330,7 @@ def _stdin() -> int:
 
 def _json(text: str) -> Any:
     try:
-        return parse_json(text)
+        return parse_json(text.removeprefix("\ufeff"))
     except ValueError as error:
         raise CommandFailed(
             f"DATA is not JSON ({error}); a string is written '\"like this\"', "

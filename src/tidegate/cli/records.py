@@ -7,7 +7,8 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import msgspec
+from tidegate.cli.encoding import Transcoder
+from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -76,9 +77,10 @@ class RecordReader:
             is none becomes an event of type ``message`` with the line's text as its data.
         fields: what an event may have.
         limit: the most bytes of a line.
+        encoding: of input without a byte order mark; UTF-8 by default.
     """
 
-    __slots__ = ("_fields", "_limit", "_ndjson", "_number", "_rest")
+    __slots__ = ("_allow_nul", "_fields", "_limit", "_ndjson", "_number", "_rest", "_transcoder")
 
     def __init__(
         self,
@@ -86,7 +88,10 @@ class RecordReader:
         ndjson: bool = False,
         fields: Sequence[str] = SESSION_FIELDS,
         limit: int = MAX_RECORD_BYTES,
+        encoding: str | None = None,
     ) -> None:
+        self._transcoder = Transcoder(encoding)
+        self._allow_nul = encoding is not None
         self._ndjson = ndjson
         self._fields = fields
         self._limit = limit
@@ -99,7 +104,7 @@ class RecordReader:
         The second value is the error of the first bad line, if there is one: the events before
         it are in the first value, and nothing after it is looked at.
         """
-        *whole, self._rest = (self._rest + chunk).split(b"\n")
+        *whole, self._rest = (self._rest + self._transcoder.feed(chunk)).split(b"\n")
         records, problem = self._read(whole)
         if problem is None and len(self._rest) > self._limit:
             problem = self._too_long(self._number + 1)
@@ -107,7 +112,7 @@ class RecordReader:
 
     def close(self) -> tuple[list[Record], BadRecord | None]:
         """Return the last line if it has no end; as ``feed``."""
-        rest, self._rest = self._rest, b""
+        rest, self._rest = self._rest + self._transcoder.feed(b"", final=True), b""
         return self._read([rest] if rest else [])
 
     def _read(self, lines: list[bytes]) -> tuple[list[Record], BadRecord | None]:
@@ -126,17 +131,33 @@ class RecordReader:
         number = self._number
         if len(raw) > self._limit:
             raise self._too_long(number)
-        line = raw.removesuffix(b"\r")
+        text = self._decode(raw)
         if self._ndjson:
-            if not line.strip():
+            if not text.strip():
                 return None
-            event = _strict_event(number, line, self._fields)
+            event = _strict_event(number, text, self._fields)
             return Record(number, event, plain=False, size=len(raw))
-        text = line.decode("utf-8", "replace")
         found = event_of(text, self._fields)
         if found is None:
             return Record(number, {"type": "message", "data": text}, plain=True, size=len(raw))
         return Record(number, found, plain=False, size=len(raw))
+
+    def _decode(self, raw: bytes) -> str:
+        if b"\0" in raw and not self._allow_nul:
+            raise BadRecord(
+                self._number,
+                "contains NUL bytes and may be UTF-16; "
+                "pass --encoding utf-16, or --encoding utf-8 to publish them",
+            )
+        try:
+            # Concatenated files have a byte order mark at the start of each.
+            return raw.decode().removeprefix("\ufeff").removesuffix("\r")
+        except UnicodeDecodeError:
+            raise BadRecord(
+                self._number,
+                f"is not {self._transcoder.encoding.upper()}; "
+                "pass the input's encoding, such as --encoding cp1252",
+            ) from None
 
     def _too_long(self, number: int) -> BadRecord:
         return BadRecord(number, f"is longer than {self._limit} bytes")
@@ -177,19 +198,13 @@ def unsendable(event: object) -> str | None:
         What is wrong with it, to be said after its name; ``None`` if nothing is.
     """
     try:
-        msgspec.json.encode(event)
-    except UnicodeEncodeError:
-        return "has half a surrogate pair in it, which is no text"
+        dump_json(event)
     except RecursionError:
         return "is too deep"
     return None
 
 
-def _strict_event(number: int, line: bytes, fields: Sequence[str]) -> dict[str, Any]:
-    try:
-        text = line.decode("utf-8")
-    except UnicodeDecodeError:
-        raise BadRecord(number, "is not UTF-8") from None
+def _strict_event(number: int, text: str, fields: Sequence[str]) -> dict[str, Any]:
     try:
         value = parse_json(text)
     except ValueError as error:

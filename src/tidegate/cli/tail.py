@@ -20,6 +20,7 @@ from tidegate.cli.render import printable
 from tidegate.cli.session import SessionDoor
 from tidegate.client.cursor import Cursor
 from tidegate.errors import StreamRefused
+from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -99,6 +100,10 @@ def tail(
             help="How long a session that a server's restart took is waited for.",
         ),
     ] = 60.0,
+    max_event_bytes: Annotated[
+        int,
+        typer.Option(min=1, metavar="N", help="The largest event to accept, with its envelope."),
+    ] = DEFAULT_MAX_BYTES,
 ) -> None:
     """Print the events of a session or of channels as they come, and go on after a cut.
 
@@ -132,6 +137,7 @@ def tail(
         as_json=as_json,
         create=create,
         patience=patience,
+        max_event_bytes=max_event_bytes,
     )
     raise typer.Exit(asyncio.run(run_tail(settings)))
 

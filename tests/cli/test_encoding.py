@@ -1,0 +1,61 @@
+"""Input as Windows saves it."""
+
+import sys
+
+import pytest
+
+from tidegate.cli.records import RecordReader
+
+TEXT = '{"type":"a","data":"Zoë"}\r\n{"type":"b","data":"€ \\ud83c"}'
+
+
+@pytest.mark.parametrize(
+    ("data", "encoding"),
+    [
+        *[
+            (f"\ufeff{TEXT}".encode(name), None)
+            for name in ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le")
+        ],
+        (TEXT.encode("cp1252"), "cp1252"),
+        (TEXT.encode("utf-16-le"), "utf-16"),
+        (TEXT.encode("utf-8-sig"), "cp1252"),
+    ],
+    ids=range(7),
+)
+def test_input_is_decoded_however_it_is_split(data, encoding):
+    reader = RecordReader(encoding=encoding)
+    results = [reader.feed(bytes([byte])) for byte in data] + [reader.close()]
+    assert [one.event["data"] for records, _ in results for one in records] == ["Zoë", "€ \ud83c"]
+
+
+@pytest.mark.parametrize(
+    "data", [b"ok\nZo\xeb\nlater\n", b"ok\nh\0i\0", "ok\nhi".encode("utf-16")[:-1]], ids=range(3)
+)
+def test_publish_stops_at_an_undecodable_line(cli, served, session_id, data):
+    done = cli("publish", f"session/{session_id}", "--stdin", stdin=data, url=served.url)
+    assert done.returncode == 2
+    assert "line 2 " in done.stderr
+    assert "--encoding" in done.stderr
+    assert served.pairs(session_id) == [("message", "ok")]
+
+
+def test_publish_uses_the_given_encoding(cli, served, session_id):
+    options = ["--ndjson", "--encoding", "cp1252", "--token", "\ufefftoken\r"]
+    cli("publish", f"session/{session_id}", *options, stdin=TEXT.encode("cp1252"), url=served.url)
+    assert served.pairs(session_id) == [("a", "Zoë"), ("b", "€ \ufffd")]
+
+
+@pytest.mark.parametrize(
+    ("encoding", "options", "line"),
+    [
+        ("utf-16", [], "Zoë"),
+        ("cp1252", ["--encoding", "cp1252"], "Zoë"),
+        ("cp1252", [], "Zo\ufffd"),
+    ],
+)
+def test_pipe_decodes_output_or_warns(cli, served, session_id, encoding, options, line):
+    data = "ok\r\nZoë\r\n".encode(encoding)
+    command = [sys.executable, "-c", f"import os; os.write(1, {data!r})"]
+    done = cli("pipe", f"session/{session_id}", "-q", *options, *command, url=served.url)
+    assert served.pairs(session_id)[1][1]["line"] == line
+    assert ("line 2 of stdout" in done.stderr) == (line != "Zoë")
