@@ -64,6 +64,7 @@ def create_app(stop: Callable[[], None]) -> Starlette:
         seen[kind] += session_id == "flood"
 
     options: dict[str, Any] = {
+        "allow_unauthenticated": True,  # a local demo
         "drain": drain,
         "idle_seconds": None,
         "retry_ms": 1000,

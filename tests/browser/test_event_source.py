@@ -249,7 +249,9 @@ async def test_the_end_of_a_session_is_said_and_final(service, proxy, http, watc
     assert cursors(proxy) == [None, f"{epoch}-3"]
 
 
-async def test_an_evicted_page_reads_that_and_resumes(service, proxy, http, watched):
+async def test_an_evicted_page_reads_that_and_resumes(service, proxy, http, watched, monkeypatch):
+    # Treat the socket as always full, so that a burst evicts the client.
+    monkeypatch.setattr("tidegate.channel.subscription.Subscriber.writable", False)
     epoch = service.create("burst")
     await watched.open(proxy.url, "/session/burst/events?maxQueued=16&ids=epoch")
     await watched.until_state("open")

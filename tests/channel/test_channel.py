@@ -3,6 +3,7 @@ import enum
 import gc
 import json
 import logging
+import multiprocessing
 import signal
 import sys
 import threading
@@ -910,48 +911,64 @@ async def test_publish_threadsafe_keeps_each_threads_order():
         assert [e.meta["m"] for e in mine] == list(range(500))
 
 
-def test_publish_threadsafe_without_a_loop_is_reported_and_dropped():
+def test_threads_lose_nothing_while_event_loops_start_and_stop():
+    channel = Channel(ring_size=20_000)
+
+    def work(name):
+        for number in range(3000):
+            channel.publish_threadsafe(name, number)
+
+    async def visit(number):
+        channel.publish("loop", number)
+        async with channel.subscribe():
+            await asyncio.sleep(0)
+
+    threads = [threading.Thread(target=work, args=(name,)) for name in "ab"]
+    for thread in threads:
+        thread.start()
+    for number in range(30):
+        asyncio.run(visit(number))
+    for thread in threads:
+        thread.join()
+    channel.publish_threadsafe("last")
+    subscription = channel.subscribe(last_event_id=0)
+    *events, _ = subscription.take(20_000, 1 << 30)
+    subscription.abort()
+    assert [event.id for event in events] == list(range(1, 6032))
+    for name in "ab":
+        assert [event.data for event in events if event.type == name] == list(range(3000))
+
+
+def test_publish_threadsafe_before_the_first_reader_fills_the_ring():
+    channel = Channel(ring_size=2)
+    for number in range(5):
+        channel.publish_threadsafe("n", number)
+    assert (channel.first_event_id, channel.last_event_id) == (4, 5)
+
+
+async def test_publish_threadsafe_reports_a_full_queue(monkeypatch):
+    monkeypatch.setattr("tidegate.channel.handoff._MAX_PENDING", 0)
     recorder = Recorder()
-    channel = Channel(on_diagnostic=recorder)
-    channel.publish_threadsafe("a\n", 1)
-    assert recorder.seen == [("threadsafe_dropped", {"type": "a\\n", "reason": "no_loop"})]
-    assert channel.last_event_id == 0
+    Channel(on_diagnostic=recorder).publish_threadsafe("a")
+    assert recorder.seen == [("threadsafe_dropped", {"type": "a", "reason": "queue_full"})]
 
 
-def test_publish_threadsafe_uses_the_loop_of_construction_else_of_the_first_subscribe():
-    async def construct():
-        return Channel(on_diagnostic=recorder)
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_cursor_from_before_a_fork_requires_a_resync():
+    channel, pinned = Channel(), Channel(epoch="pinned")
+    epoch = channel.epoch
+    channel.publish("a")
 
-    recorder = Recorder()
-    channel = asyncio.run(construct())
-    channel.publish_threadsafe("t")
-    assert recorder.seen == [("threadsafe_dropped", {"type": "t", "reason": "loop_closed"})]
+    def child():
+        subscription = channel.subscribe(last_event_id=1, epoch=epoch)
+        assert subscription.take()[0].data["reason"] == "epoch_reset"
+        subscription.abort()
+        assert pinned.epoch == "pinned"
 
-    channel = Channel()
-
-    async def subscribe():
-        async with channel.subscribe() as subscription:
-            channel.publish_threadsafe("t", 1)
-            async with asyncio.timeout(10):
-                return await anext(subscription)
-
-    assert asyncio.run(subscribe()).data == 1
-
-
-def test_events_that_wait_when_their_loop_closes_are_reported_at_the_next_call():
-    async def construct():
-        return Channel(on_diagnostic=recorder)
-
-    recorder = Recorder()
-    loop = asyncio.new_event_loop()
-    channel = loop.run_until_complete(construct())
-    channel.publish_threadsafe("a")
-    channel.publish_threadsafe("b")
-    loop.close()
-    channel.publish_threadsafe("c")
-    assert [(kind, data["type"], data["reason"]) for kind, data in recorder.seen] == [
-        ("threadsafe_dropped", event_type, "loop_closed") for event_type in ("c", "a", "b")
-    ]
+    process = multiprocessing.get_context("fork").Process(target=child)
+    process.start()
+    process.join(50)
+    assert (process.exitcode, channel.epoch) == (0, epoch)
 
 
 def test_publish_threadsafe_after_close_is_nothing():

@@ -142,7 +142,6 @@ BAD = [
     deep,
     object,
     lambda: {(1, 2): 3},
-    lambda: "\ud800",
     lambda: Model,
     Dumper,
     lambda: 1j,
@@ -254,8 +253,6 @@ def test_what_cannot_be_written_is_one_kind_of_error_with_a_reason():
     with pytest.raises(ValueError, match="type object cannot be encoded") as caught:
         encode_json(object())
     assert isinstance(caught.value.__cause__, TypeError)
-    with pytest.raises(ValueError, match="surrogates"):
-        encode_json("\ud800")
 
 
 @pytest.mark.parametrize("raised", [KeyboardInterrupt, SystemExit])

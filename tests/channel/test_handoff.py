@@ -8,43 +8,15 @@ from tidegate.channel import handoff
 from tidegate.channel.handoff import Handoff
 
 
-def test_without_a_loop_a_call_is_dropped():
-    assert Handoff(print).put((1,)) == "no_loop"
-
-
-def test_with_a_closed_loop_a_call_is_dropped():
-    made = Handoff(print)
-    made.loop = asyncio.new_event_loop()
-    made.loop.close()
-    assert made.put((1,)) == "loop_closed"
-
-
-def test_a_loop_that_closes_in_the_middle_of_a_call_drops_it():
-    class Closing:
-        def is_closed(self):
-            return False
-
-        def call_soon_threadsafe(self, callback):
-            raise RuntimeError("Event loop is closed")
-
-    made = Handoff(print)
-    made.loop = Closing()
-    assert made.put((1,)) == "loop_closed"
-    assert made.put((1,)) == "loop_closed"
-    assert made.take_lost() == []
-
-
-def test_calls_whose_loop_was_closed_can_be_taken_back():
-    made = Handoff(print)
-    assert made.take_lost() == []
-    made.loop = asyncio.new_event_loop()
+def test_a_call_survives_a_loop_that_closes_in_the_middle_of_it():
+    seen = []
+    made = Handoff(seen.append)
+    made.loop = loop = asyncio.new_event_loop()
+    loop.close()
+    loop.is_closed = lambda: False
     assert made.put((1,)) is None
-    assert made.put((2,)) is None
-    assert made.take_lost() == []
-    made.loop.close()
-    assert made.put((3,)) == "loop_closed"
-    assert made.take_lost() == [(1,), (2,)]
-    assert made.take_lost() == []
+    del loop.is_closed
+    assert seen == [(1,)]
 
 
 async def test_over_its_bound_a_call_is_dropped(monkeypatch):

@@ -193,44 +193,34 @@ def test_a_stalled_client_is_warned_and_cut_and_loses_nothing():
         assert slow.ids + returned.ids == [str(n) for n in range(1, published + 1)]
 
 
-def test_a_client_that_a_burst_overruns_reads_its_warning_and_its_eviction(server, http):
-    http.post("/session", json={"sessionId": "burst"})
-    path = "/session/burst/events"
+def test_a_burst_beyond_the_ring_warns_and_evicts_a_client():
     with (
-        RawReader(server.address, path) as wide,
-        RawReader(server.address, f"{path}?maxQueued=16") as narrow,
+        serve_sessions(ring_size=10) as service,
+        httpx.Client(base_url=service.url, timeout=20, trust_env=False) as http,
     ):
-        wait_until(lambda: subscribers(server, "burst") == 2)
-        publish(http, "burst", numbered(1, 64))  # within one turn of the server's loop
-        narrow.to_end()
-        wide.until("tick", 64)
-        assert wide.ids == [str(n) for n in range(1, 65)]
-        assert not wide.of_type("client_evicted")
-    # The first was handed over, sixteen waited, the next was one too many.
-    assert narrow.ids == [str(n) for n in range(1, 18)]
-    [warning] = narrow.of_type("slow_client_warning")
-    assert warning["data"]["lastEventId"] == 13
-    evicted = narrow.envelopes[-1]
-    assert evicted["type"] == "client_evicted"
-    sizes = [
-        len(json.dumps(envelope, separators=(",", ":")))
-        for envelope in narrow.envelopes
-        if 2 <= envelope.get("id", 0) <= 17
-    ]
-    assert evicted["data"] == {
+        service.create("burst")
+        with RawReader(service.address, "/session/burst/events?maxQueued=16") as reader:
+            wait_until(lambda: service.subscribers("burst") == 1)
+            publish(http, "burst", numbered(1, 64))  # within one turn of the server's loop
+            reader.to_end()
+    # Ten events fit in the ring and sixteen more in the backlog.
+    assert reader.ids == [str(n) for n in range(1, 27)]
+    [warning] = reader.of_type("slow_client_warning")
+    assert warning["data"]["lastEventId"] == 22
+    queued = [one for one in reader.envelopes if one.get("id", 0) > 10]
+    assert reader.envelopes[-1]["data"] == {
         "reason": "queue_overflow",
         "queueSize": 16,
-        "queuedBytes": sum(sizes),
+        "queuedBytes": sum(len(json.dumps(one, separators=(",", ":"))) for one in queued),
         "maxQueued": 16,
         "maxQueuedBytes": 2 * 1024 * 1024,
-        "firstDroppedId": 18,
+        "firstDroppedId": 27,
     }
-    with RawReader(server.address, path, "Last-Event-ID: 17") as returned:
-        returned.until("replay_complete")
-    assert narrow.ids + returned.ids == wide.ids
 
 
-async def test_the_client_comes_back_by_itself_after_each_eviction():
+async def test_the_client_comes_back_by_itself_after_each_eviction(monkeypatch):
+    # Treat the socket as always full, so that a burst evicts the client.
+    monkeypatch.setattr("tidegate.channel.subscription.Subscriber.writable", False)
     with serve_sessions() as service:
         service.create("evicted")
         url = f"{service.url}/session/evicted"

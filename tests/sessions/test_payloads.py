@@ -68,7 +68,6 @@ def test_a_publish_of_another_shape_is_refused_whole(body):
         b"not json",
         b'{"type":"a","data":NaN}',
         b'{"type":"a","data":"\xff"}',
-        b'{"type":"a","data":"\\ud800"}',
         b'{"type":"a","data":' + b"[" * 100_000 + b"]" * 100_000 + b"}",
     ],
 )

@@ -171,8 +171,8 @@ async def test_a_drain_of_the_application_is_not_entered_or_left():
         assert not drain.draining
 
 
-async def test_they_are_entered_once(sessions):
-    with pytest.raises(RuntimeError, match="entered before"):
+async def test_they_cannot_be_entered_while_running(sessions):
+    with pytest.raises(RuntimeError, match="already running"):
         async with sessions:
             pass
 

@@ -16,7 +16,7 @@ from tidegate.sse import Decoder
 
 @pytest.fixture
 async def sessions():
-    async with Sessions(ring_size=5, max_sessions=3) as sessions:
+    async with Sessions(ring_size=5, max_sessions=3, allow_unauthenticated=True) as sessions:
         yield sessions
 
 
@@ -218,7 +218,7 @@ async def test_max_queued_is_the_clients_or_the_servers(sessions, query, cap):
     exchange = Exchange(path="/session/a/events", query=query)
     task = exchange.start(sessions)
     await exchange.until(b"retry: ")
-    for _ in range(cap + 2):
+    for _ in range(sessions.ring_size + cap + 1):
         session.publish("x")
     await asyncio.wait_for(task, 20)
     evicted = Decoder().feed(exchange.body)[-1]

@@ -154,12 +154,14 @@ async def test_leaving_the_context_drains(signals):
     assert len(stream.frames) == 1
 
 
-async def test_a_drain_serves_one_lifespan(signals):
-    async with Drain() as drain:
-        pass
-    with pytest.raises(RuntimeError, match="one lifespan"):
+async def test_a_drain_can_be_restarted_but_not_nested(signals):
+    drain = Drain()
+    for _ in range(2):
         async with drain:
-            pass
+            assert not drain.draining
+            with pytest.raises(RuntimeError, match="already running"):
+                await drain.__aenter__()
+        assert drain.draining
 
 
 async def test_the_former_handlers_come_back(signals):

@@ -73,6 +73,7 @@ async def test_the_head_says_what_the_wire_asks_for_and_no_more(channel):
             "cache-control": "no-cache, no-transform",
             "x-accel-buffering": "no",
             "tidegate-epoch": "e0",
+            "x-qwen-event-epoch": "e0",
             "last-event-id": str(channel.last_event_id),
         }
         assert stream_id
@@ -223,7 +224,7 @@ async def test_the_constructor_takes_no_place(channel):
 
 @pytest.mark.parametrize(("max_queued", "warned_at"), [(4, 3), (None, 9)])
 async def test_the_cap_is_the_streams_or_the_channels(max_queued, warned_at):
-    channel = Channel(max_queued=12)
+    channel = Channel(max_queued=12, ring_size=0)
     async with Answer(channel, extra={"max_queued": max_queued}) as exchange:
         for _ in range(10):
             channel.publish("a")
@@ -233,7 +234,7 @@ async def test_the_cap_is_the_streams_or_the_channels(max_queued, warned_at):
 
 
 async def test_without_a_word_the_cap_is_the_sources(channel):
-    for source, cap in ((Channel(max_queued=12), 12), (Channel(), 256)):
+    for source, cap in ((Channel(max_queued=12, ring_size=0), 12), (Channel(ring_size=0), 256)):
         async with Answer(source) as exchange:
             await exchange.until(b"retry")
             exchange.open.clear()

@@ -19,7 +19,7 @@ async def test_a_channel_is_subscribed_when_it_is_opened():
     channel = Channel("c", epoch="e")
     channel.publish("a")
     opener = opener_of(channel)
-    assert opener.headers == {"tidegate-epoch": "e"}
+    assert opener.headers == {"tidegate-epoch": "e", "x-qwen-event-epoch": "e"}
     assert channel.statistics().subscribers == 0
     opened = await opener.open()
     assert channel.statistics().subscribers == 1

@@ -1,5 +1,6 @@
 """One ordered, resumable stream of events in one process."""
 
+from tidegate.channel.budget import history_budget
 from tidegate.channel.channel import Channel
 from tidegate.channel.diagnostics import DiagnosticCallback, DiagnosticKind
 from tidegate.channel.event import ChannelEvent
@@ -16,5 +17,6 @@ __all__ = [
     "DiagnosticCallback",
     "DiagnosticKind",
     "SubscriptionStatistics",
+    "history_budget",
     "is_event_type",
 ]

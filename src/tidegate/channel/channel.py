@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import secrets
+import sys
 import time
 import weakref
+from asyncio import _get_running_loop
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
@@ -27,6 +30,7 @@ from tidegate.errors import SubscriberLimitExceeded
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from tidegate.channel.budget import MemoryBudget
     from tidegate.channel.diagnostics import DiagnosticCallback
     from tidegate.channel.frames import EvictionReason, Threshold
 
@@ -53,7 +57,8 @@ class Channel:
         name: for logs and errors.
         ring_size: events kept for replay, 0 to 1,000,000.
         max_ring_bytes: bytes of events kept for replay; ``None`` for no bound.
-        max_subscribers: subscribers at one time.
+        budget: a memory limit shared with other channels, usually `history_budget`.
+        max_subscribers: concurrent subscribers. Each open HTTP stream counts as one.
         max_queued: live frames that may wait for one subscriber.
         max_queued_bytes: bytes of live frames that may wait for one subscriber.
         replay_budget_bytes: bytes that one replay may have.
@@ -61,7 +66,8 @@ class Channel:
             one, each is a line in the log ``tidegate.channel``. It may publish,
             subscribe, abort or close; what it raises is logged and changes nothing.
         clock: the time in seconds since 1970.
-        epoch: the name of this life of the channel; by default a random one.
+        epoch: identifies this channel's id sequence. The default is random, and is regenerated
+            in a forked process.
 
     Raises:
         TypeError: an option has the wrong type (a bool is not an integer).
@@ -74,6 +80,7 @@ class Channel:
         *,
         ring_size: int = 8000,
         max_ring_bytes: int | None = None,
+        budget: MemoryBudget | None = None,
         max_subscribers: int = 64,
         max_queued: int = 256,
         max_queued_bytes: int = 2 * 1024 * 1024,
@@ -88,12 +95,15 @@ class Channel:
             raise TypeError("on_diagnostic must be callable")
         if max_ring_bytes is not None:
             checked_integer("max_ring_bytes", max_ring_bytes, 1)
+        elif budget is not None:
+            max_ring_bytes = sys.maxsize  # a ring measures events only if it has a limit
         self._name = name
         self._ring_size = checked_ring_size(ring_size, stacklevel=2)
         self._max_subscribers = checked_integer("max_subscribers", max_subscribers, 1)
         self._max_queued = checked_integer("max_queued", max_queued, 1)
         self._max_queued_bytes = checked_integer("max_queued_bytes", max_queued_bytes, 1)
         self._replay_budget = checked_integer("replay_budget_bytes", replay_budget_bytes, 1)
+        self._epoch_pid = os.getpid() if epoch is None else None
         if epoch is None:
             epoch = secrets.token_hex(8)
         elif not isinstance(epoch, str):
@@ -103,6 +113,7 @@ class Channel:
         self._epoch = epoch
         self._clock = clock
         self._ring = Ring(self._ring_size, max_ring_bytes)
+        self._budget = budget
         self._subscribers: dict[Subscriber, object] = {}
         # A fan-out walks a snapshot, made anew only after somebody came or went.
         self._snapshot: tuple[Subscriber, ...] | None = ()
@@ -134,6 +145,9 @@ class Channel:
     @property
     def epoch(self) -> str:
         """Names this life of the channel: ids of another epoch mean nothing here."""
+        if self._epoch_pid is not None and self._epoch_pid != os.getpid():
+            # After a fork, parent and child assign the same ids to different events.
+            self._epoch, self._epoch_pid = secrets.token_hex(8), os.getpid()
         return self._epoch
 
     @property
@@ -204,7 +218,14 @@ class Channel:
             event is then published as soon as that one is done.
         """
         try:
-            return self._publish(type, data, meta, originator_client_id)
+            loop = self._handoff.loop
+            if loop is not None and loop.is_running():
+                return self._publish(type, data, meta, originator_client_id)
+            # Until the channel has a loop, `publish_threadsafe` publishes in its own thread.
+            with self._handoff.lock:
+                if _get_running_loop() is not None:
+                    self._bind_loop()
+                return self._publish(type, data, meta, originator_client_id)
         except RecursionError:
             # The stack was full before anything was done.
             return None
@@ -219,21 +240,15 @@ class Channel:
     ) -> None:
         """Publish from any thread; the order of one thread's calls is kept; never raises.
 
-        The event is published on the loop that ran when the channel was made, else at
-        its first subscribe. Without one, or with a closed one, or with over a million
-        such events waiting, it is dropped and ``threadsafe_dropped`` is reported, in
-        the calling thread.
+        The event is handed to the event loop that uses the channel. While there is none, it goes
+        straight into the ring. If over a million events are waiting for the loop, it is dropped
+        and ``threadsafe_dropped`` is reported in the calling thread.
         """
         reason = self._handoff.put((type, data, meta, originator_client_id))
         if reason is not None:
-            self._report_dropped(type, reason)
-            for lost in self._handoff.take_lost():
-                self._report_dropped(lost[0], reason)
-
-    def _report_dropped(self, type_: object, reason: str) -> None:
-        self._diagnostics.emit_from_thread(
-            "threadsafe_dropped", {"type": escape_type(type_), "reason": reason}
-        )
+            self._diagnostics.emit_from_thread(
+                "threadsafe_dropped", {"type": escape_type(type), "reason": reason}
+            )
 
     def _publish_handed_over(self, call: tuple[Any, ...]) -> None:
         event_type, data, meta, originator_client_id = call
@@ -284,6 +299,7 @@ class Channel:
     ) -> ChannelEvent | None:
         self._busy = True
         done = False
+        retained = self._ring.retained_bytes
         try:
             event = self._append(type, data, meta, originator_client_id, reserved)
             if event is not None:
@@ -299,6 +315,8 @@ class Channel:
         try:
             if self._failed:
                 self._cut_failed()
+            if self._budget is not None:
+                self._budget.charge(self._ring.retained_bytes - retained)
             self._note(event)
             self._diagnostics.flush()
         except RecursionError:
@@ -388,6 +406,12 @@ class Channel:
     def _offer(self, subscriber: Subscriber, event: ChannelEvent) -> None:
         backlog = subscriber.backlog
         waited = backlog.waiting
+        if not waited and subscriber.writable and len(backlog) < len(self._ring):
+            # The writer only lacks a turn of the loop, and the ring holds these events anyway,
+            # so they are queued like a replay. Encoding now lets `take` limit a batch in bytes.
+            event.to_json()
+            backlog.force_push(event)
+            return
         reason = backlog.push(event)
         if waited:
             subscriber.wake()
@@ -493,9 +517,9 @@ class Channel:
             return ChannelSubscription(subscriber)
         if self._streams >= self._max_subscribers:
             raise SubscriberLimitExceeded(self._max_subscribers)
+        self._bind_loop()
         if self._busy:
             raise RuntimeError("a channel cannot be subscribed to in the middle of another call")
-        self._bind_loop()
         replayed: list[ChannelEvent] = []
         self._busy = True
         try:
@@ -518,7 +542,7 @@ class Channel:
     ) -> list[ChannelEvent]:
         replay = plan_replay(
             self._ring,
-            ours=self._epoch,
+            ours=self.epoch,
             theirs=epoch,
             last_event_id=last_event_id,
             budget=self._replay_budget,
@@ -579,6 +603,7 @@ class Channel:
             max_bytes: its cap in bytes.
         """
         fork = Subscriber(self, Backlog(max_queued, max_bytes))
+        fork.has_socket = subscriber.has_socket
         handle = ChannelSubscription(fork)
         waiting = unsent + subscriber.backlog.events()
         attached = subscriber in self._subscribers
@@ -618,11 +643,11 @@ class Channel:
         return int(self._clock() * 1000)
 
     def _bind_loop(self) -> None:
-        if self._handoff.loop is None:
-            try:
-                self._handoff.loop = asyncio.get_running_loop()
-            except RuntimeError:
-                return
+        loop = _get_running_loop()
+        if loop is not None:
+            self._handoff.bind(loop)
+        if self._budget is not None:
+            self._budget.track(self._ring)
 
 
 def _log_failure(message: str, name: str) -> None:

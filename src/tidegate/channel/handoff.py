@@ -1,8 +1,8 @@
-"""How events from other threads reach a channel's event loop, in order and bounded."""
+"""Ordered, bounded delivery of calls from other threads to a channel's event loop."""
 
 from __future__ import annotations
 
-import contextlib
+import threading
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
@@ -17,62 +17,53 @@ _MAX_PENDING: Final = 1_048_576
 
 
 class Handoff:
-    """A bounded queue of calls, run on one event loop in the order they came.
+    """Runs calls in order on an event loop, or in the calling thread while there is no loop.
 
-    One wake-up serves all that came before it ran, and they run in slices: consumers get
-    their turn in between. (One ``call_soon_threadsafe`` an event wakes the loop each time
-    and runs a whole burst without a turn for those who should read it.)
+    One wake-up serves all queued calls. They run in slices, so consumers can read in between.
 
     Attributes:
-        loop: where the calls run; ``None`` until one is known.
+        loop: where the calls run.
+        lock: serializes calls while there is no open loop. Reentrant, because a finalizer or a
+            diagnostic callback may publish.
     """
 
-    __slots__ = ("_pending", "_run", "_scheduled", "loop")
+    __slots__ = ("_pending", "_run", "_scheduled", "lock", "loop")
 
     def __init__(self, run: Callable[[tuple[object, ...]], None]) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
+        self.lock = threading.RLock()
         self._run = run
-        # No lock: the garbage collector may run a finalizer that calls `put` while its
-        # own thread is inside `put`, and would wait for itself. A deque's ends are safe.
         self._pending: deque[tuple[object, ...]] = deque()
         self._scheduled = False
 
-    def put(self, call: tuple[object, ...]) -> str | None:
-        """Queue a call, from any thread; never raises.
-
-        Returns:
-            ``None``, or why it was dropped: ``"no_loop"``, ``"loop_closed"``,
-            ``"queue_full"`` (over a million calls wait).
-        """
-        if self.loop is None:
-            return "no_loop"
-        if self.loop.is_closed():
-            return "loop_closed"
-        if len(self._pending) >= _MAX_PENDING:
-            return "queue_full"
-        self._pending.append(call)
-        if not self._scheduled:
-            self._scheduled = True
-            try:
-                self.loop.call_soon_threadsafe(self._drain)
-            except RuntimeError:
-                # Closed since we looked.
+    def bind(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        """Switch to the caller's running loop, unless the current one is still running."""
+        with self.lock:
+            if self.loop is None or not self.loop.is_running():
+                self.loop = loop
                 self._scheduled = False
-                self._pending.pop()
-                return "loop_closed"
+                while self._pending:
+                    self._run(self._pending.popleft())
+
+    def put(self, call: tuple[object, ...]) -> str | None:
+        """Submit a call from any thread. Returns ``"queue_full"`` if it was dropped."""
+        with self.lock:
+            if self.loop is None or self.loop.is_closed():
+                self._pending.append(call)
+                self.bind(None)
+                return None
+            if len(self._pending) >= _MAX_PENDING:
+                return "queue_full"
+            self._pending.append(call)
+            if not self._scheduled:
+                self._scheduled = True
+                try:
+                    self.loop.call_soon_threadsafe(self._drain)
+                except RuntimeError:  # the loop has just closed
+                    self.bind(None)
         return None
 
-    def take_lost(self) -> list[tuple[object, ...]]:
-        """Take the calls that will never run, since the loop was closed before their turn."""
-        lost: list[tuple[object, ...]] = []
-        if self.loop is not None and self.loop.is_closed():
-            with contextlib.suppress(IndexError):
-                while True:
-                    lost.append(self._pending.popleft())
-        return lost
-
     def _drain(self) -> None:
-        assert self.loop is not None  # noqa: S101 - what was queued had a loop
         for _ in range(_SLICE):
             try:
                 call = self._pending.popleft()
@@ -80,8 +71,7 @@ class Handoff:
                 self._scheduled = False
                 break
             self._run(call)
-        # Looked at after the flag was lowered, since who saw it raised relies on this;
-        # and still raised it is after a whole slice.
-        if self._scheduled or self._pending:
+        # Check the queue after clearing the flag: a thread that saw it set did not wake the loop.
+        if self.loop is not None and (self._scheduled or self._pending):
             self._scheduled = True
             self.loop.call_soon(self._drain)

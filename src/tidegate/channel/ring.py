@@ -24,9 +24,19 @@ class Ring:
         first: the id of the oldest event; ``last + 1`` when empty.
         last: the id of the newest event ever appended; 0 before the first.
         bytes: the sum of the sizes of the events held, where ``max_bytes`` is set; else 0.
+        retained_bytes: their estimated memory use, under the same condition.
     """
 
-    __slots__ = ("_capacity", "_max_bytes", "_slots", "bytes", "first", "last")
+    __slots__ = (
+        "__weakref__",
+        "_capacity",
+        "_max_bytes",
+        "_slots",
+        "bytes",
+        "first",
+        "last",
+        "retained_bytes",
+    )
 
     def __init__(self, capacity: int, max_bytes: int | None = None) -> None:
         self._capacity = capacity
@@ -35,6 +45,7 @@ class Ring:
         self.first = 1
         self.last = 0
         self.bytes = 0
+        self.retained_bytes = 0
 
     def __len__(self) -> int:
         return self.last + 1 - self.first
@@ -63,8 +74,14 @@ class Ring:
         self.last += 1
         if self._max_bytes is not None:
             self.bytes += size
+            self.retained_bytes += _estimate_memory(event)
             while self.bytes > self._max_bytes:
                 self._drop_oldest()
+
+    def trim(self, max_bytes: int) -> None:
+        """Drop the oldest events until `retained_bytes` is at most `max_bytes`."""
+        while self.retained_bytes > max_bytes:
+            self._drop_oldest()
 
     def after(self, position: int) -> Iterator[ChannelEvent]:
         """Yield the events held whose id is greater than ``position``, oldest first."""
@@ -79,5 +96,12 @@ class Ring:
             event = self._slots[slot]
             assert event is not None  # noqa: S101 - first..last are always filled
             self.bytes -= event.size
+            self.retained_bytes -= _estimate_memory(event)
         self._slots[slot] = None
         self.first += 1
+
+
+def _estimate_memory(event: ChannelEvent) -> int:
+    """An event is held both as JSON and as Python objects, which cost extra per item and dict."""
+    encoded = event.to_json()
+    return 2 * len(encoded) + 48 * encoded.count(b",") + 184 * encoded.count(b"{")

@@ -30,6 +30,7 @@ class Subscriber:
     Attributes:
         backlog: its queue.
         on_ready: a wire's way of waiting, see `ChannelSubscription.on_ready`.
+        has_socket: the consumer is an HTTP stream; see `ChannelSubscription.allow_bursts`.
         waiter: a task's way of waiting.
         consuming: a task is inside ``anext``.
         delivered: events taken by the consumer.
@@ -48,6 +49,7 @@ class Subscriber:
         "consuming",
         "delivered",
         "evicted",
+        "has_socket",
         "on_ready",
         "sharing",
         "waiter",
@@ -60,12 +62,18 @@ class Subscriber:
         self.on_ready: Callable[[], None] | None = None
         self.waiter: asyncio.Future[None] | None = None
         self.consuming = False
+        self.has_socket = False
         self.delivered = 0
         self.sharing = 0
         self.warned = 0
         self.evicted = False
         self.aborted = False
         self.budget_exceeded = False
+
+    @property
+    def writable(self) -> bool:
+        """Whether the consumer writes to a socket that has room."""
+        return self.has_socket and not getattr(self.on_ready, "full", False)
 
     def close(self) -> None:
         """Let the consumer take what waits, then end."""
@@ -213,6 +221,13 @@ class ChannelSubscription:
     @on_ready.setter
     def on_ready(self, callback: Callable[[], None] | None) -> None:
         self._subscriber.on_ready = callback
+
+    def allow_bursts(self) -> None:
+        """Count events against the caps only while the socket is full or the ring is outrun.
+
+        The writer reports a full socket through a ``full`` attribute on its `on_ready` callback.
+        """
+        self._subscriber.has_socket = True
 
     def arm(self) -> bool:
         """Say that the wire waits: the next frame is handed over uncounted, with `on_ready`.

@@ -12,17 +12,18 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from tidegate.channel import Channel
+from tidegate.channel import Channel, history_budget
 from tidegate.channel.names import SESSION_CLOSED
 from tidegate.channel.options import checked_integer
 from tidegate.errors import InvalidSessionId, SessionLimitExceeded, SessionNotFound
 from tidegate.sessions.counts import SessionCounts
 from tidegate.sessions.repeated import Repeated
-from tidegate.sessions.routes import SessionRoutes, StreamOptions
+from tidegate.sessions.routes import Authorize, SessionRoutes, StreamOptions
 from tidegate.sessions.run import Run, Runs
 from tidegate.sessions.session import Session, is_session_id
 from tidegate.sessions.snapshot import Loaded, Snapshot, load
 from tidegate.stream import Drain
+from tidegate.workers import warn_if_several_workers
 
 if TYPE_CHECKING:
     import builtins
@@ -54,8 +55,12 @@ class Sessions:
     Enter it in your application's lifespan, and mount it as an ASGI app or add its
     ``routes`` to yours. Leaving it ends all streams, stops all runs and closes all
     channels. All of it belongs to one event loop, and all sessions live in this process.
+    It can be entered again afterwards, and then starts empty.
 
     Args:
+        authorize: called with each request, sync or async. A false result gives 403.
+        allow_unauthenticated: suppress the warning about a missing `authorize`, for applications
+            that protect the routes themselves.
         max_sessions: sessions at one time.
         idle_seconds: after how long without a subscriber, a publish or a live run a
             session is ended; ``None``: never.
@@ -84,6 +89,8 @@ class Sessions:
     def __init__(
         self,
         *,
+        authorize: Authorize | None = None,
+        allow_unauthenticated: bool = False,
         max_sessions: int = 1000,
         idle_seconds: float | None = 1800,
         ring_size: int = 8000,
@@ -116,6 +123,7 @@ class Sessions:
         self._channel_options: dict[str, Any] = {
             "ring_size": ring_size,
             "max_ring_bytes": max_ring_bytes,
+            "budget": history_budget,
             "max_subscribers": max_subscribers,
             "max_queued": max_queued,
             "max_queued_bytes": max_queued_bytes,
@@ -139,6 +147,8 @@ class Sessions:
         self._closed = False
         self._http = SessionRoutes(
             self,
+            authorize=authorize,
+            allow_unauthenticated=allow_unauthenticated,
             features=features,
             visible=visible,
             max_body_bytes=max_body_bytes,
@@ -170,7 +180,11 @@ class Sessions:
 
     async def __aenter__(self) -> Self:
         if self._stack is not None:
-            raise RuntimeError("these Sessions were entered before; make new ones")
+            raise RuntimeError(
+                "these Sessions are already running; exit them before entering again"
+            )
+        self._closed = False
+        warn_if_several_workers(_log, "each session", "Run one worker, or use a Gateway on Redis.")
         async with AsyncExitStack() as stack:
             stack.callback(self._close)
             await stack.enter_async_context(self._runs)
@@ -185,7 +199,10 @@ class Sessions:
     async def __aexit__(self, *_: object) -> None:
         self._closed = True
         assert self._stack is not None  # noqa: S101 - entered
-        await self._stack.aclose()
+        try:
+            await self._stack.aclose()
+        finally:
+            self._stack = None
 
     def _close(self) -> None:
         for session in self._sessions.values():

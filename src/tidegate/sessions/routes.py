@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from starlette.applications import Starlette
@@ -30,18 +31,21 @@ from tidegate.stream import EventStream
 from tidegate.stream.answers import by_method, error_answer, json_answer, json_errors
 from tidegate.stream.bodies import BodyError, body_error_answer, read_body
 from tidegate.stream.cursor import MAX_QUEUED_RANGE, parse_max_queued
-from tidegate.stream.input import BadInput
+from tidegate.stream.input import GRANT, BadInput
 from tidegate.stream.refusal import retry_after
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Sequence
+    from collections.abc import Sequence
 
     from starlette.types import Receive, Scope, Send
 
     from tidegate.sessions.registry import Sessions
     from tidegate.sessions.session import Session
 
-__all__ = ["FEATURES", "SessionRoutes", "StreamOptions"]
+__all__ = ["FEATURES", "Authorize", "SessionRoutes", "StreamOptions"]
+
+Authorize = Callable[[Request], bool | Awaitable[bool]]
+"""Decides whether a request to a session route is allowed."""
 
 StreamOptions = Callable[[Request, str], Mapping[str, Any]]
 """Returns options of `EventStream` for a request, and for the session of an id."""
@@ -76,6 +80,8 @@ class SessionRoutes:
 
     Args:
         sessions: whose.
+        authorize: see `Sessions`.
+        allow_unauthenticated: see `Sessions`.
         features: what `FEATURES` is followed by.
         visible: see `Sessions`.
         max_body_bytes: how large a request's body may be.
@@ -88,6 +94,8 @@ class SessionRoutes:
         self,
         sessions: Sessions,
         *,
+        authorize: Authorize | None,
+        allow_unauthenticated: bool,
         features: Sequence[str],
         visible: Callable[[Request, str], bool] | None,
         max_body_bytes: int,
@@ -96,6 +104,8 @@ class SessionRoutes:
         rng: Callable[[], float],
     ) -> None:
         self._sessions = sessions
+        self._authorize = authorize
+        self._should_warn = not allow_unauthenticated
         self._features = (*FEATURES, *features)
         self._visible = visible
         self._max_body_bytes = max_body_bytes
@@ -130,6 +140,8 @@ class SessionRoutes:
 
         async def answer(request: Request) -> Response:
             try:
+                if not await self._is_allowed(request):
+                    return error_answer(403, "forbidden", "this request is not authorized")
                 return await endpoint(request)
             except BadInput as bad:
                 return error_answer(400, bad.code, bad.error)
@@ -152,6 +164,19 @@ class SessionRoutes:
                 return Response(status_code=400)
 
         return answer
+
+    async def _is_allowed(self, request: Request) -> bool:
+        if self._authorize is not None:
+            allowed = self._authorize(request)
+            return await allowed if inspect.isawaitable(allowed) else allowed
+        if self._should_warn and GRANT not in request.scope:
+            self._should_warn = False
+            _log.warning(
+                "SECURITY: these Sessions have no authorization. Anyone who can reach their routes "
+                "can list, read, publish to and delete every session. Pass authorize=..., or "
+                "allow_unauthenticated=True if your application protects the routes itself."
+            )
+        return True
 
     def _session(self, request: Request) -> Session:
         return self._sessions.get(request.path_params["session_id"])

@@ -44,4 +44,10 @@ def __getattr__(name: str) -> Any:
         except ImportError as error:
             raise MissingExtra("uvicorn with httptools", "server") from error
         return DetachProtocol
+    if name == "GunicornWorker":  # not in __all__, so that `import *` works without gunicorn
+        try:
+            from tidegate.stream.gunicorn import GunicornWorker  # noqa: PLC0415
+        except ImportError as error:
+            raise MissingExtra("uvicorn-worker", "gunicorn") from error
+        return GunicornWorker
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

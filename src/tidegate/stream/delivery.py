@@ -114,7 +114,7 @@ class Delivery:
             Exception: what ``send`` raised, unless it was an `OSError`, which only means
                 that the client is gone.
         """
-        self._feed.on_ready = self._on_ready
+        self._feed.on_ready = self
         if self._timer is None:
             # Else its end was decided before it began.
             seconds = min(self._heartbeat, self._write_timeout)
@@ -166,7 +166,7 @@ class Delivery:
         if self._stopped or self._farewell is not None:
             return
         self._farewell = frame
-        if self._blocked():
+        if self.full:
             self.cut()
             return
         self._expire_in(seconds)
@@ -239,18 +239,20 @@ class Delivery:
 
     # -- being woken ---------------------------------------------------------------------
 
-    def _on_ready(self) -> None:
+    def __call__(self) -> None:
+        """Wake the writer. This is the feed's ``on_ready`` callback."""
         if self._feed.evicted and not self._evicted:
             self._evicted = True
-            if self._blocked():
+            if self.full:
                 # Its frame could only queue up behind what the client does not read.
                 self.cut()
                 return
             self._expire_in(_EVICTION_SECONDS)
         self._wake()
 
-    def _blocked(self) -> bool:
-        """Tell whether a write is in progress that waits for the client."""
+    @property
+    def full(self) -> bool:
+        """Whether a write is waiting for the client to read."""
         if self._writing_since is None:
             return False
         if self._transport is not None:

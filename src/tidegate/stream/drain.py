@@ -50,6 +50,7 @@ class Drain:
     straight through. Servers wait for open responses before they end an application's lifespan,
     so nothing later is early enough. Several drains of one loop are drained at the same time.
     Leaving the context drains too, and with the last one the former handlers come back.
+    It can then be entered again, on any loop.
 
     Where there are no signals, as in a server run in a thread, await `drain`.
 
@@ -107,7 +108,8 @@ class Drain:
 
     async def __aenter__(self) -> Self:
         if self._chain is not None:
-            raise RuntimeError("a Drain serves one lifespan; make another one")
+            raise RuntimeError("this Drain is already running; exit it before entering it again")
+        self._draining = False
         self._chain = chain_of_loop()
         self._chain.add(self)
         return self
@@ -119,6 +121,7 @@ class Drain:
             await self.drain()
         finally:
             self._chain.remove(self)
+            self._chain = self._empty = None
 
     def refuse(self) -> None:
         """Refuse new streams from now on."""

@@ -52,7 +52,12 @@ __all__ = [
 SHORT_QUERY: Final = 512
 """Bytes of a query that many clients may have alike: what was read of it is remembered."""
 
-EXPOSED_HEADERS: Final = ("Last-Event-ID", "Tidegate-Epoch", "Tidegate-Stream-Id")
+EXPOSED_HEADERS: Final = (
+    "Last-Event-ID",
+    "Tidegate-Epoch",
+    "Tidegate-Stream-Id",
+    "X-Qwen-Event-Epoch",
+)
 """Response headers that a browser shows to scripts of another origin only if told to."""
 
 _log = logging.getLogger("tidegate.stream")
@@ -478,7 +483,9 @@ def cursor_of(request: Request) -> Cursor:
     cursor = parse_cursor(
         raw_header(request.scope, b"last-event-id"),
         query_of(request).get("lastEventId"),
-        epoch_header=request.headers.get("tidegate-epoch"),
+        epoch_header=(
+            request.headers.get("tidegate-epoch") or request.headers.get("x-qwen-event-epoch")
+        ),
         epoch_query=query_of(request).get("epoch"),
     )
     if cursor.rejected is not None:

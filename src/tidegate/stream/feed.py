@@ -35,7 +35,8 @@ class ReadFeed(Protocol):
 
     on_ready: Callable[[], None] | None
     """Called when an armed feed has something to read, and whenever the end comes. It is called
-    inside other calls of the subscription: it must be cheap and must not raise."""
+    inside other calls of the subscription: it must be cheap and must not raise. A single
+    stream's callback also has a ``full`` attribute, true while its socket accepts no more."""
 
     @property
     def done(self) -> bool:

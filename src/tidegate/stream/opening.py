@@ -187,7 +187,10 @@ class ChannelOpener:
         self._prefix = f"{channel.epoch}-" if with_epoch else ""
         self._max_queued = max_queued
         self._deliveries = deliveries
-        self.headers: Mapping[str, str] = {"tidegate-epoch": channel.epoch}
+        self.headers: Mapping[str, str] = {
+            "tidegate-epoch": channel.epoch,
+            "x-qwen-event-epoch": channel.epoch,  # the name that @qwen-code/sdk reads
+        }
         self.drain: Drain | None = None
 
     async def open(self) -> Opened:
@@ -215,6 +218,7 @@ class ChannelOpener:
             )
         except SubscriberLimitExceeded as limit:
             raise OpeningRefused("subscriber_limit", str(limit)) from None
+        subscription.allow_bursts()
         opened = Opened(feed=Feed(subscription, self._prefix.encode("ascii"), self._deliveries))
         if self._cursor.last_event_id is None:
             # Where a live stream starts: a client that is cut before its first event can

@@ -1,0 +1,101 @@
+"""`Sessions` mounted in an application on a real server."""
+
+import asyncio
+import re
+from contextlib import ExitStack, asynccontextmanager
+
+import httpx
+import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from tests.servers import open_stream, read_until, serve_app, wait_until
+from tidegate.channel import history_budget
+from tidegate.sessions import Sessions
+from tidegate.stream import DetachProtocol
+
+EVENTS = "/session/a/events"
+PROTOCOLS = pytest.mark.parametrize("http", [DetachProtocol, "h11"])
+
+
+def mount(sessions, **options):
+    @asynccontextmanager
+    async def lifespan(_):
+        async with sessions:
+            sessions.create("a")
+            yield
+
+    return serve_app(Starlette(routes=[Mount("/", sessions)], lifespan=lifespan), **options)
+
+
+def burst(server, sessions, count):
+    server.call(lambda: [sessions.get("a").publish("row", "x" * 200) for _ in range(count)])
+
+
+def test_a_second_lifespan_streams_and_resyncs_a_qwen_client():
+    sessions = Sessions()
+    headers = ["Last-Event-ID: 1"]
+    for restarted in (False, True):
+        with mount(sessions) as server:
+            burst(server, sessions, 3)
+            with open_stream(server.address, EVENTS, *headers) as client:
+                response = read_until(client, b"replay_complete").decode()
+        assert ("epoch_reset" in response) == restarted
+        headers.append(re.search(r"x-qwen-event-epoch: \w+", response)[0])
+
+
+@PROTOCOLS
+@pytest.mark.parametrize("clients", [1, 3])
+def test_a_burst_larger_than_backlog_and_socket_reaches_every_reader(http, clients):
+    sessions = Sessions()
+    with mount(sessions, http=http) as server, ExitStack() as stack:
+        streams = [stack.enter_context(open_stream(server.address, EVENTS)) for _ in range(clients)]
+        for stream in streams:
+            read_until(stream, b"retry:")
+        burst(server, sessions, 5000)
+        for stream in streams:
+            received = read_until(stream, b"id: 5000\n")
+            assert list(map(int, re.findall(rb"id: (\d+)\n", received))) == list(range(1, 5001))
+            assert b"slow_client_warning" not in received
+
+
+@PROTOCOLS
+def test_a_client_with_a_full_socket_is_evicted_within_the_ring(http):
+    sessions = Sessions(ring_size=1_000_000)
+    with (
+        mount(sessions, http=http) as server,
+        open_stream(server.address, EVENTS, receive_buffer=4096) as client,
+    ):
+        read_until(client, b"retry:")
+        wait_until(lambda: burst(server, sessions, 100) or sessions.evictions())
+        assert sessions.evictions() == {"queue_overflow": 1}
+        assert sessions.get("a").channel.first_event_id == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "status", "warnings"),
+    [
+        ({}, 202, 1),
+        ({"allow_unauthenticated": True}, 202, 0),
+        ({"authorize": lambda request: request.path_params["session_id"] == "a"}, 202, 0),
+        ({"authorize": lambda _: None}, 403, 0),
+        ({"authorize": lambda _: asyncio.sleep(0, False)}, 403, 0),
+    ],
+)
+def test_a_mount_authorizes_or_warns_once(caplog, options, status, warnings):
+    with mount(Sessions(**options)) as server, httpx.Client(trust_env=False, timeout=30) as http:
+        for _ in range(2):
+            assert http.post(server + EVENTS, json={"type": "a"}).status_code == status
+    assert caplog.text.count("SECURITY") == warnings
+
+
+async def test_sessions_share_the_memory_budget(monkeypatch):
+    monkeypatch.setattr(history_budget, "max_bytes", 20_000_000)
+    async with Sessions(max_ring_bytes=None) as sessions:
+        sessions.create("quiet").publish("a")
+        for number in range(400):
+            sessions.create(f"s{number // 50}").publish("a", "x" * 100_000)
+        assert sum(one.channel.statistics().ring_bytes for one in sessions.list()) < 10_000_000
+        assert sessions.get("quiet").channel.first_event_id == 1
+        async with sessions.get("s0").channel.subscribe(last_event_id=0) as events:
+            assert (await anext(events)).data["reason"] == "ring_evicted"
