@@ -172,7 +172,8 @@ async def test_a_bad_log_in_sets_no_cookie(content, status, code):
 
 PREFLIGHT = {
     "Access-Control-Request-Method": "POST",
-    "Access-Control-Request-Headers": "last-event-id, authorization, tidegate-client-id",
+    "Access-Control-Request-Headers": "last-event-id, authorization, tidegate-client-id, "
+    "x-qwen-event-epoch",
 }
 
 

@@ -48,7 +48,7 @@ def serve(
         typer.Option(
             metavar="URL",
             show_default="memory:",
-            help="Where the histories of channels live: memory: or sqlite:///PATH.",
+            help="Where channel history is stored: memory:, sqlite:///PATH or redis://HOST:PORT.",
         ),
     ] = None,
     data: Annotated[
@@ -57,6 +57,14 @@ def serve(
             metavar="DIR",
             show_default=False,
             help="A folder for the histories of channels: they survive a restart.",
+        ),
+    ] = None,
+    workers: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            show_default="1",
+            help="Worker processes. More than one requires a Redis broker and disables sessions.",
         ),
     ] = None,
     event_ring_size: Annotated[
@@ -144,6 +152,7 @@ def serve(
     flags = {
         "host": host,
         "port": port,
+        "workers": workers,
         "event_ring_size": event_ring_size,
         "token": token and strip_file_artifacts(token),
         "dev": dev or None,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,6 +15,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from tidegate.config import Config
+from tidegate.errors import ConfigError
 from tidegate.gateway import Gateway
 from tidegate.gateway.access.configured import access_of
 from tidegate.gateway.access.grant import Grant
@@ -26,11 +27,13 @@ from tidegate.server.guard import METRICS_PATH, Guard, may_call
 from tidegate.server.pages import index_page, login_page
 from tidegate.server.session_rights import may_see
 from tidegate.server.tokens import COOKIE, TokenCheck
+from tidegate.server.worker_metrics import WorkerMetrics
 from tidegate.sessions import Sessions
 from tidegate.sessions.repeated import Repeated
 from tidegate.stream import EXPOSED_HEADERS, STATE_KEY
 from tidegate.stream.answers import by_method, error_answer, json_answer, json_errors
 from tidegate.stream.bodies import BodyError, body_error_answer, read_body
+from tidegate.stream.cursor import MAX_QUEUED_RANGE
 from tidegate.stream.input import GRANT, BadInput, decoded
 
 if TYPE_CHECKING:
@@ -49,7 +52,7 @@ _NO_LIMITS: Final = StreamLimits(per_user=None, per_address=None, per_second=Non
 _EVERYTHING: Final = Grant.everything()
 _STREAMS: Final = "/v1/stream"
 _PUBLISH: Final = "/v1/publish"
-_GATEWAY_FEATURES: Final = ("channels", "channel_history", "channel_snapshots")
+_GATEWAY_FEATURES: Final = ("channels", "channel_history", "channel_snapshots", "presence")
 
 
 def create_app(settings: ServerSettings) -> Starlette:
@@ -82,6 +85,11 @@ def create_app(settings: ServerSettings) -> Starlette:
         access=access,
         **options,
     )
+    if settings.workers > 1 and not gateway.node.broker.capabilities.shared:
+        raise ConfigError(
+            f"--workers {settings.workers} needs a shared broker, but the memory and SQLite "
+            "brokers belong to one process. Use --broker redis://HOST:6379, or run one worker."
+        )
     # One for all: the gateway's, which it enters and leaves with itself.
     drain = gateway.drain
 
@@ -105,17 +113,26 @@ def create_app(settings: ServerSettings) -> Starlette:
     )
     token = None if settings.token is None else TokenCheck(settings.token)
     digest = EvictionDigest(lambda: gateway.node.statistics().evictions, sessions.evictions)
-    metrics = Route(METRICS_PATH, gateway.metrics(sessions.readings).endpoint, methods=["GET"])
+    local_metrics = gateway.metrics(sessions.readings)
+    all_metrics = WorkerMetrics(local_metrics, settings.workers) if settings.workers > 1 else None
+    metrics = Route(METRICS_PATH, (all_metrics or local_metrics).endpoint, methods=["GET"])
+    session_routes = sessions.routes if settings.workers == 1 else _disable(sessions.routes)
 
     @asynccontextmanager
-    async def lifespan(_: Starlette) -> AsyncIterator[dict[str, Any]]:
+    async def lifespan(app: Starlette) -> AsyncIterator[dict[str, Any]]:
+        scrapes = nullcontext() if all_metrics is None else all_metrics.serve(app.state.worker)
         # In this order: the streams end before the sessions do, and before the broker stops.
-        async with Repeated(digest, DIGEST_SECONDS), sessions, gateway:
+        async with (
+            Repeated(digest, DIGEST_SECONDS),
+            sessions if settings.workers == 1 else nullcontext(),
+            gateway,
+            scrapes,
+        ):
             yield {STATE_KEY: drain}
 
     cors = _cors(settings)
     app = Starlette(
-        routes=[*_routes(gateway, drain, token), metrics, *gateway.routes, *sessions.routes],
+        routes=[*_routes(gateway, drain, token), metrics, *gateway.routes, *session_routes],
         middleware=[
             *([] if cors is None else [Middleware(_Cors, **cors)]),
             Middleware(Guard, settings=settings, token=token, access=access),
@@ -127,6 +144,8 @@ def create_app(settings: ServerSettings) -> Starlette:
     app.router.redirect_slashes = False
     app.state.sessions = sessions
     app.state.gateway = gateway
+    app.state.metrics = all_metrics
+    app.state.worker = 0
     app.state.drain = drain
     app.state.fast_path = FastPath(
         {_STREAMS: gateway.stream_now},
@@ -135,6 +154,34 @@ def create_app(settings: ServerSettings) -> Starlette:
         None if cors is None else CORSMiddleware(app, **cors),
     )
     return app
+
+
+def _disable(session_routes: list[Route]) -> list[Route]:
+    """Replace the session routes: with several workers, requests would reach the wrong process."""
+
+    async def unavailable(_: Request) -> Response:
+        # Not a 5xx status, which clients would retry.
+        return error_answer(
+            409,
+            "sessions_unavailable",
+            "sessions are local to one process, and this server runs several workers; "
+            "use channels (POST /v1/publish, GET /v1/stream?channel=NAME), or run one worker",
+        )
+
+    async def capabilities(_: Request) -> Response:
+        features = ("slow_client_warning", *_GATEWAY_FEATURES)
+        return json_answer(
+            {"v": 1, "features": features, "limits": {"maxQueued": MAX_QUEUED_RANGE}}
+        )
+
+    return [
+        Route(
+            route.path,
+            capabilities if route.path == "/capabilities" else unavailable,
+            methods=route.methods,
+        )
+        for route in session_routes
+    ]
 
 
 def _routes(gateway: Gateway, drain: Drain, token: TokenCheck | None) -> list[Route]:

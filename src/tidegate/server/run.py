@@ -6,10 +6,12 @@ import asyncio
 import errno
 import gc
 import logging
+import os
 import signal
 import socket
 import threading
-from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import uvicorn
@@ -19,6 +21,7 @@ from tidegate.gateway.addresses import LOOPBACK
 from tidegate.pid_file import held_pid_file
 from tidegate.server.acceptor import HAS_EPOLL, Acceptor
 from tidegate.server.app import create_app
+from tidegate.server.supervisor import Supervisor
 from tidegate.server.tls import tls_options
 from tidegate.stream import DetachProtocol
 from tidegate.stream.answers import interrupted_answer
@@ -26,8 +29,9 @@ from tidegate.stream.descriptors import raise_limit
 from tidegate.stream.handover import SEND_BUFFER
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
+    from starlette.applications import Starlette
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from tidegate.server.fast_path import FastPath
@@ -52,7 +56,8 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
     """Run the server in this thread until SIGTERM or SIGINT, or until it fails.
 
     When it can be reached it says so in one line. On the first signal all streams end,
-    then the server does; a second signal makes it stop at once.
+    then the server does; a second signal makes it stop at once. With several workers, this
+    process becomes their supervisor and forks them, so call it before starting any threads.
 
     Args:
         settings: what to serve, and where.
@@ -65,7 +70,7 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
 
     Raises:
         BrokerUnavailable: the broker did not start.
-        ConfigError: there is no such broker.
+        ConfigError: the broker is unknown, or several workers cannot share it.
         ServeError: the address cannot be bound, or the PID file not be written; the message says
             what to do.
         MissingExtra: uvloop is not installed, or what HTTP/2 needs.
@@ -76,25 +81,56 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
         raise MissingExtra("uvloop", "server") from error
     raise_limit()
     application = create_app(settings)
-    app = _Startable(application)
     encryption = tls_options(settings)
-    listener = _bind(settings)
-    url = _url(settings.host, listener.getsockname()[1], "https" if encryption else "http")
-    config = uvicorn_config(app, trusted_proxies=settings.gateway.trusted_proxies, **encryption)
-    # What it reads and writes is not encrypted.
-    possible = HAS_EPOLL and not encryption
-    fast_path = getattr(application.state, "fast_path", None) if possible else None
-    server = _Server(config, fast_path, lambda: (announce or _say)(f"Tidegate serves {url}"))
     drain = getattr(application.state, "drain", None)
     within = _STOP_SECONDS + _SPARE_SECONDS + (0 if drain is None else drain.seconds)
     with ExitStack() as stack:
+        if settings.workers > 1:
+            stack.enter_context(closing(application.state.metrics))
+        listener = _bind(settings)
+        url = _url(settings.host, listener.getsockname()[1], "https" if encryption else "http")
         try:
-            # Until the port is free again.
+            # Entered before the listener, so it is held until the port is free again.
             stack.enter_context(held_pid_file(url, seconds=within, path=settings.pid_file))
         except OSError as error:
             listener.close()
             raise ServeError(f"--pid-file cannot be written: {error}") from None
         stack.enter_context(listener)
+        run = partial(_run, application, settings, listener, encryption)
+        on_ready = partial(announce or _say, f"Tidegate serves {url}")
+        if settings.workers == 1:
+            return run(on_ready)
+        supervisor = os.getpid()
+
+        # Workers inherit the application, and with it one ticket key, even a generated one.
+        def run_worker(index: int, on_started: Callable[[], object]) -> int:
+            application.state.worker = index
+            if settings.gateway.node is not None:
+                application.state.gateway.node.name = f"{settings.gateway.node}-{index}"
+            return run(on_started, supervisor=supervisor)
+
+        # One second less, so that `tidegate drain` sees the exit within the promised time.
+        Supervisor(run_worker, settings.workers, stop_seconds=within - 1).run(on_ready)
+        return 0
+
+
+def _run(
+    application: Starlette,
+    settings: ServerSettings,
+    listener: socket.socket,
+    encryption: Mapping[str, Any],
+    on_started: Callable[[], object],
+    *,
+    supervisor: int | None = None,
+) -> int:
+    """Serve in this process and return its exit status."""
+    app = _Startable(application)
+    config = uvicorn_config(app, trusted_proxies=settings.gateway.trusted_proxies, **encryption)
+    # The fast path reads and writes the socket directly, so it cannot use TLS.
+    possible = HAS_EPOLL and not encryption
+    fast_path = getattr(application.state, "fast_path", None) if possible else None
+    server = _Server(config, fast_path, on_started, supervisor)
+    with ExitStack() as stack:
         stack.enter_context(_stopped_by_signals(server))
         stack.enter_context(app.speaks_for_itself())
         stack.callback(gc.unfreeze)
@@ -143,9 +179,14 @@ class _Server(uvicorn.Server):
     """uvicorn's server behind a `Acceptor`; it tells when it can be reached."""
 
     def __init__(
-        self, config: uvicorn.Config, fast_path: FastPath | None, on_started: Callable[[], object]
+        self,
+        config: uvicorn.Config,
+        fast_path: FastPath | None,
+        on_started: Callable[[], object],
+        supervisor: int | None = None,
     ) -> None:
         super().__init__(config)
+        self._supervisor = supervisor
         self._fast_path = fast_path
         self._on_started = on_started
         self._acceptors = AsyncExitStack()
@@ -170,6 +211,10 @@ class _Server(uvicorn.Server):
         self._loop = asyncio.get_running_loop()
         # It writes the date when it counts a ten.
         while not await self.on_tick(0):
+            if self._supervisor not in {None, os.getppid()}:
+                _log.error("the supervisor process has died; draining this worker")
+                self._supervisor = None
+                signal.raise_signal(signal.SIGTERM)
             with suppress(TimeoutError):
                 async with asyncio.timeout(_DATE_SECONDS):
                     await self._exit.wait()

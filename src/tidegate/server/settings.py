@@ -77,6 +77,8 @@ class ServerSettings:
             raise ServeError("--host is empty; give an address, such as 127.0.0.1")
         if not 0 <= self.port <= 65535:
             raise ServeError(f"--port is 0 to 65535, not {self.port}")
+        if not 1 <= self.workers <= 256:
+            raise ServeError(f"--workers must be 1 to 256, not {self.workers}")
         if self.event_ring_size < 0:
             raise ServeError(f"--event-ring-size is 0 or more, not {self.event_ring_size}")
         if self.event_ring_size > MAX_RING_SIZE:
