@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from bench import (
     channel_fanout,
     channel_publish,
+    cluster,
     cursor,
     events_codec,
     events_memory,
@@ -33,6 +34,7 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     gateway_publish.BENCHMARK,
     gateway_latency.BENCHMARK,
     gateway_fanout.BENCHMARK,
+    cluster.BENCHMARK,
     events_codec.BENCHMARK,
     events_memory.BENCHMARK,
 )

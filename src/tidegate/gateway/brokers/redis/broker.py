@@ -27,10 +27,12 @@ from tidegate.gateway.brokers.redis.layout import (
 from tidegate.gateway.brokers.redis.publisher import BatchPublisher, unavailable
 from tidegate.gateway.brokers.redis.router import Router, gather_all
 from tidegate.gateway.brokers.redis.subscriber import Subscriber
+from tidegate.gateway.cluster.redis import open_redis_stores
 from tidegate.gateway.position import NONE, ZERO, is_position
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+    from contextlib import AbstractAsyncContextManager
 
     from tidegate.gateway.brokers.base import (
         BrokerSink,
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
         PublishResult,
     )
     from tidegate.gateway.brokers.redis.layout import Partition
+    from tidegate.gateway.cluster.base import ClusterStores
 
 __all__ = ["RedisBroker"]
 
@@ -136,6 +139,10 @@ class RedisBroker:
         if state is not None:
             state.publisher.close()
             await state.router.close()
+
+    def open_cluster_stores(self) -> AbstractAsyncContextManager[ClusterStores]:
+        """Open the node registry, presence and revocations in the same Redis."""
+        return open_redis_stores(self.url)
 
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Append and deliver events; see `Broker.publish`."""

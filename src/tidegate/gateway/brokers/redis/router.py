@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import time
 from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
@@ -31,6 +32,7 @@ _Purpose = Literal["read", "write", "pubsub", "discovery"]
 
 _DISCOVERY_INTERVAL: Final = 1.0
 _DISCOVERY_WAIT: Final = 0.1
+_WARNING_INTERVAL: Final = 10.0
 _NOT_EXECUTED: Final = (
     NotSentError,
     exceptions.AskError,
@@ -68,6 +70,7 @@ class Router:
         self._connections: dict[tuple[Address, _Purpose], PipelinedConnection] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._discovery: asyncio.Task[None] | None = None
+        self._next_warning = 0.0
         self._closed = False
 
     async def start(self) -> None:
@@ -174,6 +177,9 @@ class Router:
             self._connections.pop(key).close(ConnectionError("the primary has changed"))
 
     async def _handle_failure(self, address: Address, error: Exception) -> None:
+        if (now := time.monotonic()) >= self._next_warning and not self._closed:
+            self._next_warning = now + _WARNING_INTERVAL
+            _log.warning("a call to Redis at %s:%d failed: %s", *address, error)
         if isinstance(error, exceptions.ReadOnlyError):
             # Managed services fail over by changing DNS, which only a new connection sees.
             self._disconnect(address)
@@ -226,6 +232,9 @@ class Router:
 
 
 def _explain(error: Exception) -> str:
+    """Describe a failure without server addresses, because clients see the text."""
+    if not isinstance(error, exceptions.ResponseError):
+        return "the connection failed or timed out"
     if isinstance(error, exceptions.AskError | exceptions.TryAgainError):
         return "the channel's hash slot is being migrated"
     return str(error)

@@ -1,0 +1,260 @@
+"""Behavior of the Redis broker beyond the common contract."""
+
+import asyncio
+from collections import Counter
+from contextlib import asynccontextmanager, closing, suppress
+
+import pytest
+
+from tests.certificates import make_certificate
+from tests.redis_servers import free_port, redis_cluster, redis_sentinel, redis_server
+from tests.servers import eventually
+from tidegate import Gateway
+from tidegate.errors import BrokerUnavailable, ConfigError
+from tidegate.gateway.brokers.redis import RedisBroker
+from tidegate.gateway.position import number_of
+from tidegate.testing.bench import assert_linked, requests_for, stored
+from tidegate.testing.sinks import RecordingSink
+
+META, HISTORY, TOPIC = (f"tidegate:{{0}}:{kind}:a" for kind in ("meta", "history", "events:0"))
+DAY = 86_400
+
+
+@pytest.fixture
+def redis():
+    with redis_server() as server:
+        yield server
+
+
+@asynccontextmanager
+async def running(url, sink=None, **options):
+    broker = RedisBroker(url, **options)
+    await broker.start(sink or RecordingSink())
+    try:
+        yield broker
+    finally:
+        await broker.stop()
+
+
+@pytest.fixture
+async def broker(redis):
+    async with running(redis.url) as started:
+        yield started
+
+
+async def publish(broker, data="x", **options):
+    return (await broker.publish(requests_for("a", [data], **options)))[0]
+
+
+async def assert_delivers(gateway):
+    async with gateway, gateway.subscribe("a") as events:
+        result = await gateway.publish("a", "tick")
+        assert [(await anext(events)).type for _ in range(2)] == ["stream_open", "tick"]
+        assert (await gateway.history("a")).head.position == result.id
+
+
+async def test_tls_acl_user_database_and_prefix(tmp_path, monkeypatch):
+    # Debian's trust store can hold another certificate named localhost, which would shadow ours.
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "none"))
+    certificate, key = make_certificate(tmp_path)
+    port = free_port()
+    with redis_server(
+        f"tls-port {port}",
+        f"tls-cert-file {certificate}",
+        f"tls-key-file {key}",
+        f"tls-ca-cert-file {certificate}",
+        "user app on >p@ss ~shop:* &shop:* +@all -@dangerous +info",
+    ):
+        with pytest.raises(BrokerUnavailable, match="certificate verify failed"):
+            await RedisBroker(f"rediss://127.0.0.1:{port}").start(RecordingSink())
+        tls = f"ssl_ca_certs={certificate}&ssl_certfile={certificate}&ssl_keyfile={key}"
+        await assert_delivers(Gateway(f"rediss://app:p%40ss@127.0.0.1:{port}/2?prefix=shop:&{tls}"))
+
+
+def test_unix_socket_and_restart_on_another_event_loop():
+    with redis_server("unixsocket redis.sock") as redis:
+        gateway = Gateway(f"redis+unix://{redis.folder}/redis.sock")
+        for _ in range(2):
+            asyncio.run(assert_delivers(gateway))
+
+
+@pytest.mark.backends
+@pytest.mark.parametrize("deploy", [redis_sentinel, redis_cluster])
+async def test_discovery_with_an_acl_user_skips_a_dead_seed(deploy):
+    acl = "user app on >pw ~tidegate:* &tidegate:* +@all -@dangerous +info"
+    with deploy(acl) as redis, redis_server() as dead:
+        dead.kill()
+        await assert_delivers(Gateway(redis.url.replace("//", f"//app:pw@127.0.0.1:{dead.port},")))
+
+
+@pytest.mark.backends
+async def test_cluster_spreads_channels_evenly():
+    with redis_cluster() as redis:
+        async with running(redis.url) as broker:
+            await broker.subscribe(f"user:{n}" for n in range(3000))
+            assert all(900 < server.command("DBSIZE") < 1100 for server in redis.primaries)
+
+
+@pytest.mark.parametrize("rule", ["resetchannels", "resetkeys", "-xtrim", "-@scripting"])
+async def test_insufficient_acl_fails_at_startup(redis, rule):
+    redis.command("ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all", rule)
+    with pytest.raises(ConfigError, match="Grant the user"):
+        await RedisBroker(redis.url.replace("//", "//app:pw@")).start(RecordingSink())
+
+
+async def test_newer_storage_format_is_refused(redis, broker):
+    redis.command("HSET", META, "format", 2)
+    assert "storage format 2" in (await publish(broker)).error
+    redis.command("SET", "tidegate:{0}:format", 2)
+    with pytest.raises(ConfigError, match="storage format 2"):
+        await RedisBroker(redis.url).start(RecordingSink())
+
+
+async def test_eviction_policy_warning(redis, caplog):
+    redis.command("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    async with running(redis.url):
+        assert "volatile-lru" in caplog.text
+
+
+@pytest.mark.parametrize("suffix", ["/1", "?prefix=other:"])
+async def test_foreign_messages_are_not_delivered(redis, broker, suffix):
+    sink = RecordingSink()
+    async with running(redis.url, sink) as listener, running(redis.url + suffix) as other:
+        await listener.subscribe(["a"])
+        await publish(other)
+        assert redis.command("SPUBLISH", TOPIC, "not an event") == 1
+        ours = await publish(broker)
+        await eventually(lambda: sink.of("a"))
+    assert [(event.position, event.prev) for event in sink.of("a")] == [(ours.position, "")]
+
+
+async def test_node_without_a_subscriber_receives_nothing(redis):
+    def receivers():
+        return redis.command("PUBSUB", "SHARDNUMSUB", TOPIC)[1]
+
+    async with Gateway(redis.url) as one, Gateway(redis.url) as two, two.subscribe("b"):
+        async with one.subscribe("a"), one.subscribe("a"):
+            assert receivers() == 1
+        await eventually(lambda: receivers() == 0)
+        await one.publish("a", "tick", "x" * 900_000)
+    sent = redis.command("INFO", "stats").partition(b"total_net_output_bytes:")[2].split()[0]
+    assert int(sent) < 900_000
+
+
+async def test_expiry_follows_the_policy(redis, broker):
+    await publish(broker, ttl=100, idempotency_key="k", idempotency_ttl=5000)
+    last = await publish(broker, ttl=1000)
+    assert 900 < redis.command("TTL", HISTORY) <= 1000
+    assert 4900 < redis.command("TTL", "tidegate:{0}:idempotency:a/k") <= 5000
+    redis.command("EXPIRE", META, 100)
+    await broker.heads(["a"])
+    assert redis.command("TTL", META) // DAY == 1
+    await broker.put_snapshot("a", b"{}", last.position)
+    assert redis.command("TTL", META) > 29 * DAY
+    await publish(broker)
+    assert redis.command("TTL", META) > 29 * DAY
+
+
+async def test_positions_grow_when_the_clock_is_behind_the_head(redis, broker):
+    future = number_of((await publish(broker)).position) + 10**10
+    redis.command("HSET", META, "head", f"{future}-7")
+    assert number_of((await publish(broker)).position) == future + 1
+
+
+async def test_stream_ahead_of_its_metadata_defines_the_head(redis, broker):
+    await publish(broker)
+    old = redis.command("DUMP", META)
+    last = await publish(broker)
+    redis.command("RESTORE", META, 0, old, "REPLACE")
+    assert (await publish(broker)).prev == last.position
+
+
+async def test_evicted_metadata_starts_a_new_epoch(redis, broker):
+    old = await publish(broker)
+    redis.command("DEL", META)
+    page = await broker.history("a")
+    assert (page.epoch != old.epoch, page.publications) == (True, [])
+
+
+async def test_damaged_channel_does_not_fail_its_batch(redis, broker):
+    await publish(broker)
+    redis.command("SET", HISTORY, "not a stream")
+    batch = [requests_for(channel, [1], idempotency_key="k")[0] for channel in "ab"]
+    bad, good = await broker.publish(batch)
+    assert bad.code == "broker_error"
+    assert (await broker.history("b")).head.position == good.position
+
+
+async def test_full_redis_rejects_publishes_but_serves_history(redis, broker):
+    await publish(broker)
+    redis.command("CONFIG", "SET", "maxmemory", 1)
+    error = await publish(broker)
+    assert (error.code, error.certain) == ("broker_unavailable", True)
+    assert "maxmemory" in error.error
+    await broker.subscribe(["a"])
+    assert len((await broker.history("a")).publications) == 1
+
+
+async def test_demoted_primary_is_not_used(redis, broker):
+    with redis_server() as successor:
+        successor.freeze()
+        redis.command("REPLICAOF", "127.0.0.1", successor.port)
+        assert (await publish(broker)).certain
+        with pytest.raises(BrokerUnavailable):
+            await broker.history("a")
+        redis.command("REPLICAOF", "NO", "ONE")
+    stored([await publish(broker)])
+
+
+@pytest.mark.backends
+async def test_timed_out_publish_is_not_resent(redis):
+    async with running(redis.url, timeout=2) as broker:
+        await publish(broker)
+        redis.freeze()
+        results = await broker.publish(requests_for("a", range(200)))
+        redis.thaw()
+    assert Counter(result.certain for result in results) == {False: 128, True: 72}
+    async with running(redis.url) as broker:
+        events = (await broker.history("a")).publications
+    assert_linked(events, prev="")
+    assert len(events) in {1, 129}
+
+
+async def test_queue_is_bounded_and_stop_fails_waiting_publishes(redis, broker):
+    redis.freeze()
+    waiting = asyncio.create_task(broker.publish(requests_for("a", ["x" * 2**20]) * 200))
+    await asyncio.sleep(0.01)
+    await broker.stop()
+    results = await waiting
+    assert {result.code for result in results} == {"broker_unavailable"}
+    assert "too many events" in results[-1].error
+
+
+@pytest.mark.backends
+async def test_silent_pubsub_connection_is_replaced(redis):
+    """A proxy discards replies on the first pub/sub connection once it carries a message."""
+    silenced = []
+
+    async def copy(reader, writer):
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(65536):
+                if b"smessage" in data and not silenced:
+                    silenced.append(writer)
+                if writer not in silenced:
+                    writer.write(data)
+
+    async def forward(reader, writer):
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", redis.port)
+        tasks.create_task(copy(reader, upstream_writer))
+        tasks.create_task(copy(upstream_reader, writer))
+
+    sink = RecordingSink()
+    proxy = await asyncio.start_server(forward, "127.0.0.1", 0)
+    url = f"redis://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+    async with proxy, asyncio.TaskGroup() as tasks, running(url, sink, timeout=2) as broker:
+        await broker.subscribe(["a"])
+        while not sink.of("a"):
+            await publish(broker)
+            await asyncio.sleep(0.1)
+    assert silenced
