@@ -187,7 +187,7 @@ async def test_pages_end_early():
     await broker.stop()
 
 
-async def test_a_broker_starts_once_and_stops_for_good():
+async def test_a_stopped_broker_is_unavailable_until_restarted():
     store = FaultyStore()
     broker, sink = await started(store)
     with pytest.raises(RuntimeError):
@@ -196,10 +196,11 @@ async def test_a_broker_starts_once_and_stops_for_good():
     store.disconnect(broker, 10.0)
     await broker.stop()
     await broker.stop()
-    with pytest.raises(RuntimeError):
-        await broker.start(sink)
     with pytest.raises(BrokerUnavailable):
         await broker.history("a")
+    await broker.start(sink)
+    assert (await broker.history("a")).complete
+    await broker.stop()
 
 
 def a_bad_day(seed):

@@ -334,7 +334,6 @@ class FaultyBroker:
         self._connected = True
         self._reconnect: asyncio.TimerHandle | None = None
         self._publishing = asyncio.Lock()
-        self._stopped = False
 
     def message_counts(self) -> dict[str, int]:
         """Return how many messages to this node travelled badly."""
@@ -372,16 +371,16 @@ class FaultyBroker:
         """Tell ``sink`` from now on.
 
         Raises:
-            RuntimeError: it has been started or stopped before.
+            RuntimeError: it is already running.
         """
-        if self._sink is not None or self._stopped:
-            raise RuntimeError("a broker starts once in its life; make a new one")
+        if self._sink is not None:
+            raise RuntimeError("the broker is already running")
         self._sink = FaultySink(sink, self._store.faults.messages, self._rng)
+        self._connected = True
         self._store.attach(self)
 
     async def stop(self) -> None:
         """Let go of everything. Idempotent."""
-        self._stopped = True
         self._store.detach(self)
         if self._sink is not None:
             self._sink.close()
