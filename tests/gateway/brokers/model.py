@@ -273,7 +273,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.now += seconds
         self.latest = max(self.latest, self.now)
 
-    @rule(keep=st.sets(NAMES), days=st.sampled_from([0, 0, 10]))
+    @rule(keep=st.sets(NAMES), days=st.sampled_from([0, 0, 40]))
     def sweep(self, keep, days):
         self.now += days * DAY
         self.latest = max(self.latest, self.now)

@@ -8,15 +8,15 @@ import sys
 import pytest
 
 from tidegate.errors import BrokerUnavailable, ConfigError
-from tidegate.gateway.brokers.sqlite_schema import (
+from tidegate.gateway.brokers.sqlite.schema import (
     APPLICATION_ID,
     SCHEMA_VERSION,
     FileLock,
     checked_synchronous,
     connect,
+    create_file,
     open_reader,
     open_writer,
-    prepare,
 )
 
 
@@ -26,7 +26,7 @@ def path(tmp_path):
 
 
 def opened(path):
-    prepare(path)
+    create_file(path)
     return contextlib.closing(open_writer(path, "full"))
 
 
@@ -57,7 +57,7 @@ def test_events_and_keys_are_found_by_their_place_alone(path):
             " ORDER BY position"
         ).fetchall()
         assert [step[3] for step in plan] == [
-            "SEARCH events USING PRIMARY KEY (channel=? AND position>?)"
+            "SEARCH events USING INDEX events_position (channel=? AND position>?)"
         ]
         plan = connection.execute(
             "EXPLAIN QUERY PLAN SELECT channel, key FROM keys WHERE expires <= 1 LIMIT 2"
@@ -88,7 +88,7 @@ def test_a_file_of_another_program_is_refused_and_left_alone(path, statement):
 
 def test_a_file_that_is_no_database_is_refused(path):
     path.write_bytes(b"no database at all, " * 500)
-    with pytest.raises(ConfigError, match=r"history\.db is no SQLite file"):
+    with pytest.raises(ConfigError, match=r"history\.db is not a SQLite database"):
         open_writer(path, "full")
 
 
@@ -117,8 +117,8 @@ def test_any_name_of_a_file_will_do(tmp_path, name):
 
 def test_prepare_makes_folder_and_file_for_the_owner_alone(tmp_path):
     path = tmp_path / "a" / "b" / "history.db"
-    prepare(path)
-    prepare(path)
+    create_file(path)
+    create_file(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
 
@@ -126,9 +126,9 @@ def test_prepare_makes_folder_and_file_for_the_owner_alone(tmp_path):
 def test_prepare_names_what_it_cannot_make(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="the folder"):
-        prepare(tmp_path / "file" / "history.db")
+        create_file(tmp_path / "file" / "history.db")
     with pytest.raises(ConfigError, match="cannot be opened: Is a directory"):
-        prepare(tmp_path)
+        create_file(tmp_path)
 
 
 def test_a_lock_is_held_by_one_until_it_is_released(path):

@@ -19,7 +19,7 @@ from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.memory import KEEP_SECONDS
 from tidegate.gateway.brokers.sqlite import SqliteBroker
-from tidegate.gateway.brokers.sqlite_thread import Job
+from tidegate.gateway.brokers.sqlite.thread import Job
 from tidegate.gateway.position import number_of
 
 NOW = 1_790_000_000.0
@@ -255,9 +255,19 @@ async def test_file_and_folder_are_made_for_their_owner_alone(tmp_path):
         await broker.publish([request()])
         assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
         files = {file.name: stat.S_IMODE(file.stat().st_mode) for file in path.parent.iterdir()}
-        names = ["history.db", "history.db-shm", "history.db-wal", "history.db.lock"]
+        names = [
+            "history.db",
+            "history.db-shm",
+            "history.db-wal",
+            "history.db.lock",
+            "history.db.reserve",
+        ]
         assert files == dict.fromkeys(names, 0o600)
-    assert {file.name for file in path.parent.iterdir()} == {"history.db", "history.db.lock"}
+    assert {file.name for file in path.parent.iterdir()} == {
+        "history.db",
+        "history.db.lock",
+        "history.db.reserve",
+    }
 
 
 async def test_a_folder_that_cannot_be_made_is_named(tmp_path):
@@ -271,7 +281,7 @@ async def test_a_folder_that_cannot_be_made_is_named(tmp_path):
 async def test_a_file_that_is_no_history_is_named_and_left_alone(path):
     path.write_bytes(b"some text, and more of it " * 100)
     before = path.read_bytes()
-    with pytest.raises(ConfigError, match=r"history\.db is no SQLite file"):
+    with pytest.raises(ConfigError, match=r"history\.db is not a SQLite database"):
         await SqliteBroker(path).start(Collector())
     assert path.read_bytes() == before
 
@@ -381,7 +391,7 @@ async def test_a_disk_that_fails_is_told_and_tried_again(path):
 
 
 async def test_a_foreign_lock_on_the_file_fails_publishes_and_passes(path, monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_schema._BUSY_SECONDS", 0.05)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.schema._BUSY_SECONDS", 0.05)
     async with opened(path) as broker:
         (first,) = await broker.publish([request()])
         with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as other:
@@ -397,10 +407,10 @@ async def test_a_foreign_lock_on_the_file_fails_publishes_and_passes(path, monke
 async def test_tidying_up_that_is_locked_out_is_logged_once_and_comes_again(
     path, monkeypatch, caplog
 ):
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_schema._BUSY_SECONDS", 0.01)
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_workshop._LOG_SECONDS", 1000.0)
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_workshop._SWEEP_SECONDS", 0.001)
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_workshop._SWEEP_STEP_SECONDS", 0.001)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.schema._BUSY_SECONDS", 0.01)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._LOG_SECONDS", 1000.0)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_SECONDS", 0.001)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_STEP_SECONDS", 0.001)
     now = NOW
     async with opened(path, clock=lambda: now) as broker:
         await broker.publish([request(ttl=1.0)])
@@ -453,7 +463,7 @@ async def test_a_bad_item_does_not_touch_others_of_its_transaction(path):
 
 
 async def test_all_that_waits_is_one_transaction(path, monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_workshop._SWEEP_STEP_SECONDS", 1000.0)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_STEP_SECONDS", 1000.0)
     async with opened(path) as broker:
         commits = []
         await broker._writer.do(
@@ -502,7 +512,7 @@ async def test_a_disk_that_does_not_answer_is_told_in_time_and_nothing_is_lost(p
         async with Gate(broker):
             (result,) = await broker.publish([request()])
             assert (result.code, result.certain) == ("broker_unavailable", False)
-            with pytest.raises(BrokerUnavailable, match="not answered in time"):
+            with pytest.raises(BrokerUnavailable, match="timed out"):
                 await broker.subscribe(["b"])
         await eventually(lambda: sink.positions("a"))
         assert await positions(broker) == sink.positions("a")
@@ -540,12 +550,10 @@ async def test_a_cancelled_start_leaves_nothing_behind(path):
         assert isinstance((await broker.publish([request()]))[0], PublishResult)
 
 
-async def test_it_starts_once(path):
+async def test_a_running_broker_cannot_be_started(path):
     async with opened(path) as broker:
         with pytest.raises(RuntimeError):
             await broker.start(Collector())
-    with pytest.raises(RuntimeError):
-        await broker.start(Collector())
 
 
 async def test_its_threads_end_with_it(path):
@@ -573,8 +581,8 @@ async def test_a_sink_that_raises_fails_its_own_publish_only(path, caplog):
 
 
 async def test_what_has_expired_is_deleted_while_it_runs(path, monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_workshop._SWEEP_SECONDS", 0.01)
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_workshop._SWEEP_STEP_SECONDS", 0.001)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_SECONDS", 0.01)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_STEP_SECONDS", 0.001)
     now = NOW
     async with opened(path, clock=lambda: now) as broker:
         await broker.subscribe(["held"])
@@ -605,7 +613,7 @@ async def test_a_channel_that_is_only_read_is_kept(path, monkeypatch):
             now += 3601.0
             await broker.heads(["a"])
             await broker.history("b")
-        monkeypatch.setattr("tidegate.gateway.brokers.sqlite_workshop._SWEEP_SECONDS", 0.01)
+        monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_SECONDS", 0.01)
         await broker._writer.do(Job(lambda store, now: store._sweep(now, (), 10, 10)))
         assert (await broker.heads(["a"]))["a"].epoch == published.epoch
         ((count,),) = await in_writer(broker, "SELECT count(*) FROM channels")
@@ -628,8 +636,8 @@ async def test_the_file_stops_growing(path):
 
 
 async def test_the_file_stops_growing_where_channels_come_and_go(path, monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_workshop._SWEEP_SECONDS", 0.001)
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_workshop._SWEEP_STEP_SECONDS", 0.001)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_SECONDS", 0.001)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_STEP_SECONDS", 0.001)
     now = NOW
     async with opened(path, synchronous="normal", clock=lambda: now) as broker:
         sizes = []
@@ -656,5 +664,6 @@ async def test_the_option_for_the_disk_is_passed_on(path):
         async with opened(path, synchronous=option) as broker:
             assert await in_writer(broker, "PRAGMA synchronous") == [(level,)]
             assert await in_writer(broker, "PRAGMA journal_mode") == [("wal",)]
+            assert await in_writer(broker, "PRAGMA fullfsync") == [(1,)]
     with pytest.raises(ConfigError, match="full or normal"):
         SqliteBroker(path, synchronous="off")

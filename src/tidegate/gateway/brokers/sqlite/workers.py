@@ -1,4 +1,4 @@
-"""What the two threads of a SQLite broker do with the file."""
+"""The writer and reader that run in the two threads of a SQLite broker."""
 
 from __future__ import annotations
 
@@ -9,15 +9,16 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.errors import GatewayError
-from tidegate.gateway.brokers.sqlite_history import ITEM_ERRORS, SqliteStore
-from tidegate.gateway.brokers.sqlite_schema import FileLock, open_reader, open_writer, prepare
-from tidegate.gateway.brokers.sqlite_thread import Job, JobThread
+from tidegate.gateway.brokers.sqlite.schema import FileLock, create_file, open_reader, open_writer
+from tidegate.gateway.brokers.sqlite.space import DiskSpace
+from tidegate.gateway.brokers.sqlite.store import ITEM_ERRORS, SqliteStore
+from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
     from pathlib import Path
 
-    from tidegate.gateway.brokers.sqlite_schema import Synchronous
+    from tidegate.gateway.brokers.sqlite.schema import Synchronous
 
 __all__ = ["Reader", "Writer"]
 
@@ -25,23 +26,23 @@ _logger = logging.getLogger(__name__)
 
 _SWEEP_SECONDS: Final = 10.0
 _SWEEP_STEP_SECONDS: Final = 0.1
+_FULL_SWEEP_SECONDS: Final = 1.0
 _REOPEN_SECONDS: Final = 1.0
 _LOG_SECONDS: Final = 10.0
 
 
 class Writer:
-    """What the writing thread does: a transaction for all that waits, and tidying up.
+    """Commits queued jobs in groups and deletes expired data between them.
 
-    Made anywhere, used by one thread. A file that fails is closed, and opened again until it can be
-    written; what comes in between fails at once.
+    After an I/O error the writer closes the file and rejects jobs until it can reopen it.
 
     Args:
-        path: of the file.
+        path: the history file.
         synchronous: see `SqliteBroker`.
-        clock: returns the time in seconds since 1970.
-        random_bytes: returns as many random bytes as it is asked for.
-        subscribed: channels of which epoch and head are kept in any case.
-        is_up: told ``False`` when the file fails, ``True`` when it can be written again.
+        clock: returns Unix time.
+        random_bytes: returns the given number of random bytes.
+        subscribed: channels whose epoch and head must not expire.
+        on_availability: called with `False` when the file fails and `True` when it is reopened.
     """
 
     def __init__(
@@ -52,11 +53,11 @@ class Writer:
         clock: Callable[[], float],
         random_bytes: Callable[[int], bytes],
         subscribed: Container[str],
-        is_up: Callable[[bool], None],
+        on_availability: Callable[[bool], None],
     ) -> None:
         self._path = path
         self._subscribed = subscribed
-        self._is_up = is_up
+        self._on_availability = on_availability
         self._synchronous = synchronous
         self._clock = clock
         self._random_bytes = random_bytes
@@ -67,68 +68,105 @@ class Writer:
         self._next_sweep = 0.0
         self._next_open = 0.0
         self._next_log = 0.0
+        self._space = DiskSpace(path)
+        self._failing_until = 0.0
+
+    @property
+    def writable(self) -> bool:
+        """Whether a publish is expected to succeed. Safe to read from any thread."""
+        return (
+            self._store is not None
+            and not self._space.full
+            and time.monotonic() >= self._failing_until
+        )
 
     def open(self) -> None:
-        """Make the file, take it for this process alone, and open it.
-
-        Raises:
-            BrokerUnavailable: another broker has it.
-            ConfigError: it cannot be made, or is none of ours.
-            sqlite3.Error: it cannot be read.
-        """
-        prepare(self._path)
+        """Create, lock and open the file; see `SqliteBroker.start`."""
+        create_file(self._path)
         self._lock = FileLock(self._path)
-        self._open_store()
+        self._space.refresh(self._open_store())
         self._next_sweep = time.monotonic() + _SWEEP_STEP_SECONDS
 
     def close(self) -> None:
-        """Close the file and let others have it."""
+        """Close the file and release its lock."""
         if self._store is not None:
             self._store.close()
         if self._lock is not None:
             self._lock.release()
 
     def do(self, jobs: Sequence[Job]) -> list[Any]:
-        """Do all in one transaction; their work takes the store and the time."""
+        """Call `work(store, now)` for each job, in one transaction if disk space allows."""
         if self._store is not None and _is_lost(self._path, self._identity):
-            # What is written to a file without a name is lost with the process.
-            self._give_up("it was removed, replaced or emptied")
-        if self._store is None and not self._reopened():
+            # Writes to an unlinked file would be lost when the process exits.
+            self._disconnect("it was removed, replaced or emptied")
+        if self._store is None and not self._try_reopen():
             return self._failed(jobs, certain=True)
         try:
-            return self._transaction(jobs, careful=False)
+            fits = self._fits(jobs)
+        except sqlite3.Error as error:
+            self._handle_error(error)
+            return self._failed(jobs, certain=True)
+        if not fits and len(jobs) > 1:
+            middle = len(jobs) // 2
+            return self.do(jobs[:middle]) + self.do(jobs[middle:])
+        if not fits:
+            self._report_full()
+            return self._failed(jobs, certain=True)
+        try:
+            return self._transaction(jobs, isolated=False)
         except ITEM_ERRORS:
-            # Once more, so that the others of the group are not touched by the bad one.
-            return self._transaction(jobs, careful=True)
+            # Retry with savepoints, so only the invalid item fails.
+            return self._transaction(jobs, isolated=True)
 
     def idle(self) -> float:
-        """Do a step of tidying up, or of getting the file back, if it is due."""
+        """Run a cleanup step or try to reopen the file, if either is due."""
         now = time.monotonic()
         if self._store is None:
-            return _REOPEN_SECONDS if self._reopened() else max(self._next_open - now, 0.01)
+            return _REOPEN_SECONDS if self._try_reopen() else max(self._next_open - now, 0.01)
         if now >= self._next_sweep:
             self._next_sweep = now + self._sweep(self._store)
         return self._next_sweep - now
 
+    def _fits(self, jobs: Sequence[Job]) -> bool:
+        """Check for disk space. Jobs without a size, such as deletes, are always attempted."""
+        assert self._store is not None  # noqa: S101 - opened by do()
+        size = sum(job.size for job in jobs)
+        return not size or self._space.admit(self._store, sum(job.items for job in jobs), size)
+
+    def _report_full(self) -> None:
+        self._log_failure("the disk is full; free some space or delete channel histories")
+        self._next_sweep = min(self._next_sweep, time.monotonic() + _FULL_SWEEP_SECONDS)
+
     def _sweep(self, store: SqliteStore) -> float:
-        """Do a step of tidying up; return in how many seconds the next one is due."""
+        """Run one cleanup step and return the seconds until the next."""
         try:
+            self._space.refresh(store)
+            if self._space.full:
+                return self._reclaim(store)
             swept = store.sweep(self._clock(), keep=self._subscribed)
             done = store.vacuum() and swept
         except sqlite3.Error as error:
-            self._note(error)
+            self._handle_error(error)
             return _SWEEP_SECONDS
         return _SWEEP_SECONDS if done else _SWEEP_STEP_SECONDS
 
-    def _transaction(self, jobs: Sequence[Job], *, careful: bool) -> list[Any]:
+    def _reclaim(self, store: SqliteStore) -> float:
+        """Clean up a full disk without pausing, in transactions small enough to fit."""
+        self._report_full()
+        done = store.vacuum(disk_full=True) and store.sweep(
+            self._clock(), keep=self._subscribed, limit=32, rows=16
+        )
+        return _FULL_SWEEP_SECONDS if done else 0.0
+
+    def _transaction(self, jobs: Sequence[Job], *, isolated: bool) -> list[Any]:
         store = self._store
-        assert store is not None  # noqa: S101 - do() has seen to it
+        assert store is not None  # noqa: S101 - opened by do()
         now = self._clock()
         committing = False
         try:
-            store.begin(careful=careful)
+            store.begin(isolated=isolated)
             try:
-                outcomes = [_outcome_of(job, store, now, careful=careful) for job in jobs]
+                outcomes = [_run_job(job, store, now, isolated=isolated) for job in jobs]
                 store.flush()
                 committing = True
                 store.commit()
@@ -138,40 +176,45 @@ class Writer:
         except ITEM_ERRORS:
             raise
         except sqlite3.Error as error:
-            # What failed within the commit may be in the file all the same when it is read anew.
-            self._note(error)
+            # A commit that reports an error may still have reached the disk.
+            self._handle_error(error)
             return self._failed(jobs, certain=not committing or _code(error) == sqlite3.SQLITE_BUSY)
+        if any(job.size for job in jobs):
+            self._failing_until = 0.0
         return outcomes
 
     def _failed(self, jobs: Sequence[Job], *, certain: bool) -> list[Any]:
         return [JobThread.failure(self._problem, certain=certain)] * len(jobs)
 
-    def _note(self, error: sqlite3.Error) -> None:
-        """Keep what to tell; let go of a file that can no longer be trusted."""
-        # A full disk and a foreign lock pass, and leave file and connection as they are.
+    def _handle_error(self, error: sqlite3.Error) -> None:
+        """Log the error, and close the connection unless the error is temporary."""
+        # A full disk or another program's lock is temporary and leaves the connection usable.
         if _code(error) in {sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
-            self._tell(str(error))
+            self._log_failure(str(error))
+            # This expires because a node that is not ready may get no publish that clears it.
+            self._failing_until = time.monotonic() + _SWEEP_SECONDS
+            self._next_sweep = min(self._next_sweep, time.monotonic() + _FULL_SWEEP_SECONDS)
         else:
-            self._give_up(str(error))
+            self._disconnect(str(error))
 
-    def _tell(self, reason: str) -> None:
+    def _log_failure(self, reason: str) -> None:
         problem = f"the history file {self._path} cannot be written: {reason}"
         now = time.monotonic()
-        # Each publish meets it again; the log is told now and then.
+        # Every publish hits the same error, so rate-limit the log.
         if problem != self._problem or now >= self._next_log:
             self._next_log = now + _LOG_SECONDS
             _logger.error("%s", problem)
         self._problem = problem
 
-    def _give_up(self, reason: str) -> None:
-        self._tell(reason)
+    def _disconnect(self, reason: str) -> None:
+        self._log_failure(reason)
         if self._store is not None:
             self._store.close()
             self._store = None
             self._next_open = time.monotonic() + _REOPEN_SECONDS
-            self._is_up(False)
+            self._on_availability(False)
 
-    def _reopened(self) -> bool:
+    def _try_reopen(self) -> bool:
         now = time.monotonic()
         if now < self._next_open:
             return False
@@ -185,10 +228,11 @@ class Writer:
             self._next_open = time.monotonic() + _REOPEN_SECONDS
             return False
         _logger.info("the history file %s can be written again", self._path)
-        self._is_up(True)
+        self._on_availability(True)
         return True
 
     def _open_store(self) -> SqliteStore:
+        self._space.release_reserve_if_needed()
         connection = open_writer(self._path, self._synchronous)
         self._identity = _identity(self._path)
         self._store = SqliteStore(connection, random_bytes=self._random_bytes)
@@ -196,14 +240,7 @@ class Writer:
 
 
 class Reader:
-    """What the reading thread does: each job in a transaction of its own.
-
-    Made anywhere, used by one thread.
-
-    Args:
-        path: of the file.
-        clock: returns the time in seconds since 1970.
-    """
+    """Runs each read job in its own transaction."""
 
     def __init__(self, path: Path, clock: Callable[[], float]) -> None:
         self._path = path
@@ -212,7 +249,7 @@ class Reader:
         self._identity: tuple[int, int] | None = None
 
     def open(self) -> None:
-        """Open the file, which the writer has made."""
+        """Open the file, which the writer has created."""
         self._connection = open_reader(self._path)
         self._identity = _identity(self._path)
 
@@ -228,13 +265,13 @@ class Reader:
         return 3600.0
 
     def do(self, jobs: Sequence[Job]) -> list[Any]:
-        """Do each by itself; its work takes the connection and the time."""
+        """Call `work(connection, now)` for each job."""
         return [self._read(job) for job in jobs]
 
     def _read(self, job: Job) -> Any:
         try:
             if self._connection is not None and _is_lost(self._path, self._identity):
-                # The writer goes on with what has the name now, and so must its readers.
+                # Follow the writer to the file that is now at this path.
                 self.close()
             if self._connection is None:
                 self.open()
@@ -250,27 +287,27 @@ class Reader:
             return error
         except sqlite3.Error as error:
             problem = f"the history file {self._path} cannot be read: {error}"
-            _logger.error("%s", problem)  # noqa: TRY400 - the traceback says no more
+            _logger.error("%s", problem)  # noqa: TRY400 - a traceback adds nothing
             self.close()
             return JobThread.failure(problem, certain=True)
 
 
-def _outcome_of(job: Job, store: SqliteStore, now: float, *, careful: bool) -> Any:
+def _run_job(job: Job, store: SqliteStore, now: float, *, isolated: bool) -> Any:
     try:
-        if not careful:
+        if not isolated:
             return job.work(store, now)
-        with store.guarded():
+        with store.savepoint():
             return job.work(store, now)
     except GatewayError as error:
         return error
     except ITEM_ERRORS as error:
-        if not careful:
+        if not isolated:
             raise
         return error
 
 
 def _identity(path: Path) -> tuple[int, int] | None:
-    """Return what tells a file from another one of the same name; ``None``: there is none."""
+    """Return the device and inode, or `None` if the file is missing."""
     try:
         found = path.stat()
     except OSError:
@@ -279,15 +316,15 @@ def _identity(path: Path) -> tuple[int, int] | None:
 
 
 def _is_lost(path: Path, identity: tuple[int, int] | None) -> bool:
-    """Tell whether a file that is open has lost its name or what was in it."""
+    """Check whether an open file was deleted, replaced or truncated."""
     try:
         found = path.stat()
     except OSError:
         return True
-    # A database has a header from its first transaction on.
+    # An initialized database is never empty.
     return (found.st_dev, found.st_ino) != identity or found.st_size == 0
 
 
 def _code(error: sqlite3.Error) -> int:
-    """The primary one; 0 where the error is not SQLite's own."""
+    """Return the primary SQLite result code, or 0 if the error has none."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF

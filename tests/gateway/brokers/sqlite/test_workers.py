@@ -9,9 +9,9 @@ import pytest
 from tests.gateway.brokers.model import request
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import PublishError, PublishResult
-from tidegate.gateway.brokers.sqlite_rows import read_page
-from tidegate.gateway.brokers.sqlite_thread import Job, JobThread
-from tidegate.gateway.brokers.sqlite_workshop import Reader, Writer
+from tidegate.gateway.brokers.sqlite.rows import read_page
+from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
+from tidegate.gateway.brokers.sqlite.workers import Reader, Writer
 
 NOW = 1_790_000_000.0
 FAILURE = type(JobThread.failure("", certain=True))
@@ -44,7 +44,7 @@ def writer(path, told):
         clock=told.clock,
         random_bytes=os.urandom,
         subscribed=set(),
-        is_up=told.states.append,
+        on_availability=told.states.append,
     )
     made.open()
     yield made
@@ -199,7 +199,7 @@ def test_a_closed_writer_lets_another_one_have_the_file(writer, path, told):
             clock=told.clock,
             random_bytes=os.urandom,
             subscribed=(),
-            is_up=told.states.append,
+            on_availability=told.states.append,
         )
 
     refused = another()

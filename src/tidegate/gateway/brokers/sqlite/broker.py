@@ -1,8 +1,7 @@
-"""The broker of one node that keeps everything in a SQLite file.
+"""The asyncio API of the SQLite broker.
 
-One thread writes: all publishes that wait when it is free become one transaction. Another one
-reads, so that nobody who reads waits for the disk to take what is written. An event is told to
-the sink, and its publish returns, after its transaction has been committed.
+One thread commits queued publishes as a group. A second thread reads, so reads never wait for a
+commit. An event is delivered, and its publish returns, only after the commit.
 """
 
 from __future__ import annotations
@@ -10,6 +9,8 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,49 +25,52 @@ from tidegate.gateway.brokers.base import (
     PublishRequest,
     PublishResult,
     Snapshot,
+    lookup_policy,
 )
-from tidegate.gateway.brokers.sqlite_rows import (
-    USED_SECONDS,
+from tidegate.gateway.brokers.sqlite.rows import (
+    TOUCH_SECONDS,
     read_heads,
     read_page,
     read_snapshot,
 )
-from tidegate.gateway.brokers.sqlite_schema import checked_synchronous
-from tidegate.gateway.brokers.sqlite_thread import Job, JobThread
-from tidegate.gateway.brokers.sqlite_workshop import Reader, Writer
+from tidegate.gateway.brokers.sqlite.schema import checked_synchronous
+from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
+from tidegate.gateway.brokers.sqlite.workers import Reader, Writer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from tidegate.gateway.brokers.base import BrokerSink
-    from tidegate.gateway.brokers.sqlite_history import SqliteStore
-    from tidegate.gateway.brokers.sqlite_schema import Synchronous
+    from tidegate.gateway.brokers.sqlite.schema import Synchronous
+    from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
 __all__ = ["SqliteBroker"]
 
 _Outcome = tuple[PublishResult | PublishError, Publication | None]
 
+_CHANNEL_ROW_BYTES: Final = 256
+_MIGRATION_BYTES_PER_SECOND: Final = 1_000_000
+"""A pessimistic rate, used to extend the startup timeout for large files."""
+
 
 class SqliteBroker:
-    """Channels of one node, in a file that outlives it.
+    """A single-node broker whose history survives restarts.
 
-    After a kill and a restart every channel goes on in the same epoch, with every event whose
-    publish has returned. It belongs to the event loop in which it was started. A cancelled call
-    may still take effect; a cancelled publish that was begun is stored and delivered.
+    After a crash, each channel continues in the same epoch with every acknowledged event. Use the
+    broker on the event loop that started it. A cancelled call may still take effect.
 
     Args:
-        path: of the file. It is made, with its folder, for its owner alone, where there is none.
-            Beside it lie ``-wal``, ``-shm`` and ``.lock``.
-        synchronous: ``full``: what is acknowledged survives a power failure; ``normal``: it
-            survives the end of the process only, and a publish does not wait for the disk.
-        timeout: seconds that a call waits for the disk at most.
-        max_waiting: events that may wait to be written; over it they are refused.
-        max_waiting_bytes: and their bytes.
-        clock: returns the time in seconds since 1970. Called in the broker's threads.
-        random_bytes: returns as many random bytes as it is asked for. Likewise.
+        path: the history file, created with owner-only access if it is missing.
+        synchronous: with ``full``, acknowledged events survive a power failure. With ``normal``
+            they survive only a process crash, and publishes do not wait for fsync.
+        timeout: maximum seconds that a call waits for the disk.
+        max_waiting: maximum queued events. Further publishes are rejected.
+        max_waiting_bytes: maximum queued bytes.
+        clock: returns Unix time. Called from the broker's threads.
+        random_bytes: returns the given number of random bytes. Called from the writer thread.
 
     Raises:
-        ConfigError: ``synchronous`` is neither.
+        ConfigError: ``synchronous`` is invalid.
     """
 
     capabilities: Final = BrokerCapabilities(durable=True, shared=False)
@@ -82,43 +86,63 @@ class SqliteBroker:
         clock: Callable[[], float] = time.time,
         random_bytes: Callable[[int], bytes] = os.urandom,
     ) -> None:
-        # Of one name, so that a link to the file is not another lock.
+        # Resolve symlinks, so every path to the file uses the same lock.
         self.path = Path(path).resolve()
         self._subscribed: set[str] = set()
         self._sink: BrokerSink | None = None
-        self._writer = JobThread(
-            Writer(
-                self.path,
-                checked_synchronous(synchronous),
-                clock=clock,
-                random_bytes=random_bytes,
-                subscribed=self._subscribed,
-                is_up=self._is_up,
-            ),
-            name="tidegate-sqlite-writer",
-            timeout=timeout,
-            max_items=max_waiting,
-            max_bytes=max_waiting_bytes,
+        self._clock = clock
+        self._timeout = timeout
+        self._max_waiting = max_waiting
+        self._max_waiting_bytes = max_waiting_bytes
+        self._create_writer = partial(
+            Writer,
+            self.path,
+            checked_synchronous(synchronous),
+            clock=clock,
+            random_bytes=random_bytes,
+            subscribed=self._subscribed,
+            on_availability=self._on_availability,
         )
-        self._reader = JobThread(
-            Reader(self.path, clock), name="tidegate-sqlite-reader", timeout=timeout
-        )
+        self._create_threads()
         self._state = "has not started"
 
+    def _create_threads(self) -> None:
+        self._write_context = self._create_writer()
+        self._writer = JobThread(
+            self._write_context,
+            name="tidegate-sqlite-writer",
+            timeout=self._timeout,
+            max_items=self._max_waiting,
+            max_bytes=self._max_waiting_bytes,
+        )
+        self._reader = JobThread(
+            Reader(self.path, self._clock), name="tidegate-sqlite-reader", timeout=self._timeout
+        )
+
+    @property
+    def writable(self) -> bool:
+        """False while publishes fail, for example on a full disk. Reads may still work."""
+        return self._write_context.writable
+
     async def start(self, sink: BrokerSink) -> None:
-        """Open the file, and tell ``sink`` from now on.
+        """Open the file, migrating it if needed. May be called again after `stop`.
 
         Raises:
-            BrokerUnavailable: it cannot be opened or read, or another broker has it.
-            ConfigError: it or its folder cannot be made, or it is no history of ours.
-            RuntimeError: the broker has been started or stopped before.
+            BrokerUnavailable: the file cannot be read, or another broker is using it.
+            ConfigError: the file cannot be created, or is not a Tidegate history.
+            RuntimeError: the broker is already running.
         """
-        if self._state != "has not started":
-            raise RuntimeError("a broker starts once in its life; make a new one")
+        if self._state in {"is starting", "runs"}:
+            raise RuntimeError("this broker is already running; stop it before starting it again")
+        self._create_threads()
+        self._subscribed.clear()
+        size = 0
+        with suppress(OSError):
+            size = self.path.stat().st_size
         self._state = "is starting"
         self._sink = sink
         try:
-            await self._writer.start()
+            await self._writer.start(size / _MIGRATION_BYTES_PER_SECOND)
             await self._reader.start()
         except BaseException as error:
             await self.stop()
@@ -130,7 +154,7 @@ class SqliteBroker:
         self._state = "runs"
 
     async def stop(self) -> None:
-        """Accept no more, write all that was accepted, and close the file. Idempotent."""
+        """Reject new calls, commit the queued ones and close the file. Idempotent."""
         self._state = "has stopped"
         try:
             await self._reader.stop()
@@ -182,20 +206,31 @@ class SqliteBroker:
         return results
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
-        """Be told of the events of ``channels``; see `Broker.subscribe`."""
+        """Start delivering events of ``channels``; see `Broker.subscribe`."""
         names = list(channels)
 
-        # In turn with the results of publishes: what is appended after these heads comes later.
+        # Runs in order with publish results, so every event after these heads is delivered.
         def finish(heads: dict[str, Head]) -> dict[str, Head]:
             self._subscribed.update(names)
             return heads
 
-        heads: dict[str, Head] = await self._write(_heads_of(names), finish=finish)
-        return heads
+        try:
+            return await self._write_heads(names, finish)
+        except BrokerUnavailable:
+            if self.writable:
+                raise
+            # Existing channels stay readable. Subscribe first, in case writes resume meanwhile.
+            added = set(names) - self._subscribed
+            self._subscribed.update(added)
+            heads = await self._read_existing_heads(names)
+            if heads is None:
+                self._subscribed.difference_update(added)
+                raise
+            return heads
 
     async def unsubscribe(self, channels: Iterable[str]) -> None:
-        """Not be told any more. It does not wait; a subscribe that is under way comes first."""
-        self._running()
+        """Stop delivery after any queued subscribe, without waiting for it."""
+        self._require_running()
         names = list(channels)
 
         def finish(_: object) -> None:
@@ -205,7 +240,7 @@ class SqliteBroker:
             for name in names:
                 store.touch(name, now)
 
-        if not self._writer.submit(Job(work, finish=finish)):
+        if not (self.writable and self._writer.submit(Job(work, finish=finish))):
             finish(None)
 
     async def history(
@@ -222,18 +257,19 @@ class SqliteBroker:
             found = read_page(
                 connection, channel, now, after=after, limit=limit, newest_first=newest_first
             )
-            return None if found is None else (found[0], now > found[1] + USED_SECONDS)
+            return None if found is None else (found[0], now > found[1] + TOUCH_SECONDS)
 
         found: tuple[HistoryPage, bool] | None = await self._read(read)
         if found is None:
             page: HistoryPage = await self._write(
                 lambda store, now: store.history(
                     channel, now, after=after, limit=limit, newest_first=newest_first
-                )
+                ),
+                size=_CHANNEL_ROW_BYTES,
             )
             return page
-        if found[1]:
-            self._writer.submit(Job(_heads_of([channel])))
+        if found[1] and self.writable:
+            self._writer.submit(Job(lambda store, now: store.touch(channel, now)))
         return found[0]
 
     async def heads(self, channels: Iterable[str]) -> dict[str, Head]:
@@ -243,7 +279,11 @@ class SqliteBroker:
             lambda connection, now: read_heads(connection, names, now)
         )
         if heads is None:
-            heads = await self._write(_heads_of(names))
+            try:
+                heads = await self._write_heads(names)
+            except BrokerUnavailable:
+                if self.writable or (heads := await self._read_existing_heads(names)) is None:
+                    raise
         return heads
 
     async def remove_history(self, channel: str) -> Head:
@@ -261,8 +301,10 @@ class SqliteBroker:
 
     async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
         """Store the state at ``position``; see `Broker.put_snapshot`."""
+        policy = lookup_policy(self._sink, channel)
         snapshot: Snapshot = await self._write(
-            lambda store, now: store.put_snapshot(channel, state, position, now), size=len(state)
+            lambda store, now: store.put_snapshot(channel, state, position, now, policy),
+            size=len(state),
         )
         return snapshot
 
@@ -273,7 +315,37 @@ class SqliteBroker:
         )
         return snapshot
 
-    def _running(self) -> None:
+    async def add_revocation(self, kind: str, name: str, until: float) -> None:
+        """Store a revocation until a Unix time, which may be infinite. The later expiry wins."""
+        await self._write(lambda store, now: store.add_revocation(kind, name, until, now))
+
+    async def load_revocations(self) -> list[tuple[str, str, float]]:
+        """Return `(kind, name, until)` for each unexpired revocation."""
+        rows: list[tuple[str, str, float]] = await self._read(
+            lambda connection, now: connection.execute(
+                "SELECT kind, name, until FROM revocations WHERE until > ?", (now,)
+            ).fetchall()
+        )
+        return rows
+
+    async def _write_heads(
+        self, names: list[str], finish: Callable[[Any], Any] | None = None
+    ) -> dict[str, Head]:
+        """Return heads, creating missing channels and recording their use."""
+        heads: dict[str, Head] = await self._write(
+            lambda store, now: {name: store.head(name, now) for name in names},
+            finish=finish,
+            size=len(names) * _CHANNEL_ROW_BYTES,
+        )
+        return heads
+
+    async def _read_existing_heads(self, names: list[str]) -> dict[str, Head] | None:
+        heads: dict[str, Head] | None = await self._read(
+            lambda connection, _: read_heads(connection, names, None)
+        )
+        return heads
+
+    def _require_running(self) -> None:
         if self._state != "runs":
             raise BrokerUnavailable(f"the broker {self._state}")
 
@@ -284,17 +356,17 @@ class SqliteBroker:
         finish: Callable[[Any], Any] | None = None,
         size: int = 0,
     ) -> Any:
-        self._running()
+        self._require_running()
         return await self._writer.do(Job(work, finish=finish, size=size))
 
     async def _read(self, work: Callable[[sqlite3.Connection, float], Any]) -> Any:
-        self._running()
+        self._require_running()
         return await self._reader.do(Job(work))
 
-    def _is_up(self, up: bool) -> None:
-        """From the writer's thread: the file can be written again, or cannot."""
+    def _on_availability(self, up: bool) -> None:
+        """Notify the sink from the writer thread."""
 
-        def tell() -> None:
+        def notify() -> None:
             if self._sink is None:
                 return
             if up:
@@ -302,8 +374,4 @@ class SqliteBroker:
             else:
                 self._sink.on_disconnected()
 
-        self._writer.call(tell)
-
-
-def _heads_of(names: list[str]) -> Callable[[SqliteStore, float], dict[str, Head]]:
-    return lambda store, now: {name: store.head(name, now) for name in names}
+        self._writer.call(notify)

@@ -1,4 +1,4 @@
-"""A thread that does jobs in order, and an event loop that awaits them."""
+"""A worker thread that runs jobs in order and returns their results to an event loop."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tidegate.gateway.pacing import TURN_BYTES, TURN_EVENTS
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-__all__ = ["Job", "JobThread", "Workshop"]
+__all__ = ["Job", "JobThread", "WorkerContext"]
 
 _logger = logging.getLogger(__name__)
 
@@ -24,21 +24,18 @@ _OPEN_SECONDS: Final = 60.0
 
 
 class Job:
-    """What a thread is to do, and who waits for it.
+    """A unit of work. `work` runs in the thread, and the other callbacks on the event loop.
 
     Args:
-        work: called in the thread, with what the workshop gives it; returns the outcome.
-        finish: called in the event loop with the outcome, in the order of the jobs; returns the
-            result. It is called whether anybody waits or not.
-        deliver: called in the event loop before ``finish``, with the outcome and the number of
-            an item, once for each of ``sizes`` in order; between two items the loop may get its
-            turn. What it raises is raised at who waits. Without one the job is handed out in
-            one piece.
-        sizes: the bytes of each item that is delivered.
-        fail: called in the event loop with a sentence, and whether it is certain that nothing
-            was done; returns the result. Without one the caller gets `BrokerUnavailable`.
-        items: how much there is to do.
-        size: the bytes that it holds.
+        work: takes the context's arguments and returns the outcome.
+        finish: converts the outcome to the result. Runs in job order, even without a caller.
+        deliver: called before `finish` with the outcome and each index of `sizes`. Other tasks
+            may run between items. Its exceptions propagate to the caller.
+        sizes: the size of each delivered item, in bytes.
+        fail: builds the result from an error message and whether the job certainly had no
+            effect. By default the caller gets `BrokerUnavailable`.
+        items: the number of items, counted against the queue limit.
+        size: the number of bytes, counted against the queue limit and free disk space.
     """
 
     __slots__ = (
@@ -75,31 +72,31 @@ class Job:
         self.future: asyncio.Future[Any] | None = None
 
     def done(self, outcome: object) -> None:
-        """Hand out the outcome, in the event loop; an exception is raised at who waits."""
+        """Resolve the caller's future from the outcome."""
         if isinstance(outcome, _Failure):
             self.failed(outcome.problem, certain=outcome.certain)
             return
         if isinstance(outcome, BaseException):
-            self.refuse(outcome)
+            self.set_exception(outcome)
             return
         try:
             result = outcome if self.finish is None else self.finish(outcome)
         except Exception as error:
-            _logger.exception("handing out a result failed")
-            self.refuse(error)
+            _logger.exception("completing a job failed")
+            self.set_exception(error)
             return
         if self.future is not None and not self.future.done():
             self.future.set_result(result)
 
     def failed(self, problem: str, *, certain: bool) -> None:
-        """Tell who waits, in the event loop, that it was not done or is not known to be."""
+        """Report that the job failed or, unless `certain`, that its outcome is unknown."""
         if self.fail is None:
-            self.refuse(BrokerUnavailable(problem))
+            self.set_exception(BrokerUnavailable(problem))
         elif self.future is not None and not self.future.done():
             self.future.set_result(self.fail(problem, certain))
 
-    def refuse(self, error: BaseException) -> None:
-        """Raise an error at who waits and has not been answered, in the event loop."""
+    def set_exception(self, error: BaseException) -> None:
+        """Raise `error` in the caller, if it is still waiting."""
         if self.future is not None and not self.future.done():
             self.future.set_exception(error)
 
@@ -114,46 +111,45 @@ class _Failure:
         self.certain = certain
 
 
-class Workshop(Protocol):
-    """What a `JobThread` works with. Every call is made in the thread."""
+class WorkerContext(Protocol):
+    """The resource that a `JobThread` operates on. All methods run in that thread."""
 
     def open(self) -> None:
-        """Make ready. What it raises is raised by `JobThread.start`."""
+        """Acquire resources. Exceptions propagate to `JobThread.start`."""
 
     def do(self, jobs: Sequence[Job]) -> list[Any]:
         """Do jobs; return an outcome, an exception or a `JobThread.failure` for each."""
 
     def idle(self) -> float:
-        """Do a little of what can wait; return for how many seconds there is nothing to do."""
+        """Run a step of background work and return the seconds until the next."""
 
     def close(self) -> None:
-        """Let go of everything, also after an `open` that failed. It does not raise."""
+        """Release resources, also after a failed `open`. Must not raise."""
 
 
 class JobThread:
-    """Does jobs in a thread of its own, in the order in which they were submitted.
+    """Runs jobs in submission order, batching those that queue up while it is busy.
 
-    All that wait when it is free are done together. It belongs to the event loop in which it
-    was started. A job that was accepted is done, also when nobody waits for it any more.
+    An accepted job runs even if its caller is cancelled or times out.
 
     Args:
-        workshop: what does them.
-        name: of the thread.
-        timeout: seconds after which who waits for a job is told that it is not known to be done.
-        max_items: how many items may wait.
-        max_bytes: how many bytes they may hold.
+        context: executes the jobs.
+        name: the thread's name.
+        timeout: seconds before a caller is notified that the outcome is unknown.
+        max_items: maximum queued items.
+        max_bytes: maximum queued bytes.
     """
 
     def __init__(
         self,
-        workshop: Workshop,
+        context: WorkerContext,
         *,
         name: str,
         timeout: float = 10.0,
         max_items: int = 10_000,
         max_bytes: int = 64 * 1024 * 1024,
     ) -> None:
-        self._workshop = workshop
+        self._context = context
         self._timeout = timeout
         self._max_items = max_items
         self._max_bytes = max_bytes
@@ -162,7 +158,7 @@ class JobThread:
         self._items = 0
         self._bytes = 0
         self._outcomes: deque[tuple[Job, Any]] = deque()
-        self._begun = False
+        self._dispatching = False
         self._next_item = 0
         self._turn_items = 0
         self._turn_bytes = 0
@@ -176,38 +172,32 @@ class JobThread:
 
     @staticmethod
     def failure(problem: str, *, certain: bool) -> object:
-        """Return the outcome of a job that was not done.
-
-        Args:
-            problem: a sentence.
-            certain: it is known that nothing was done.
-        """
+        """Build the outcome of a failed job. `certain` means that it had no effect."""
         return _Failure(problem, certain)
 
-    async def start(self) -> None:
-        """Start the thread, and wait until the workshop is open. Once.
+    async def start(self, extra_seconds: float = 0.0) -> None:
+        """Start the thread and wait for its context to open. Call once.
 
-        Cancelled, or when the workshop does not open, the thread ends by itself.
+        `extra_seconds` extends the timeout. The thread exits if this fails or is cancelled.
         """
         self._loop = asyncio.get_running_loop()
         self._opened = self._loop.create_future()
         self._ended = self._loop.create_future()
         self._thread.start()
         try:
-            await asyncio.wait_for(self._opened, _OPEN_SECONDS)
+            await asyncio.wait_for(self._opened, _OPEN_SECONDS + extra_seconds)
         except TimeoutError:
             self._queue.put(None)
-            raise BrokerUnavailable("the disk has not answered in time") from None
+            raise BrokerUnavailable("timed out waiting for the disk") from None
         except BaseException:
             self._queue.put(None)
             raise
         self._accepting = True
 
     async def stop(self, seconds: float = 30.0) -> None:
-        """Accept no more, and wait until all that was accepted is done and handed out.
+        """Reject new jobs and wait for the accepted ones. Idempotent.
 
-        Idempotent. After ``seconds`` it is given up, with a warning in the log; the thread then
-        goes on by itself, and those who wait are told.
+        After `seconds`, pending callers get a failure and the thread finishes in the background.
         """
         self._accepting = False
         if self._ended is None:
@@ -223,7 +213,7 @@ class JobThread:
             self._watchdog = None
 
     def submit(self, job: Job) -> bool:
-        """Have a job done that nobody waits for; return whether it was accepted."""
+        """Queue a job without waiting, and return whether it was accepted."""
         if not self._accepting or (
             self._items
             and (
@@ -237,62 +227,53 @@ class JobThread:
         job.deadline = self._loop.time() + self._timeout
         self._waiting.append(job)
         if self._watchdog is None:
-            self._watchdog = self._loop.call_at(job.deadline, self._watch)
+            self._watchdog = self._loop.call_at(job.deadline, self._expire_jobs)
         self._queue.put(job)
         return True
 
     async def do(self, job: Job) -> Any:
-        """Have a job done and wait for its result.
-
-        Cancelled, the job is done all the same.
-
-        Raises:
-            BrokerUnavailable: see `Job`.
-            BaseException: what the work raised.
-        """
+        """Queue a job and return its result, or raise its exception."""
         future = job.future = self._loop.create_future()
         if not self.submit(job):
-            problem = "too much waits for the disk" if self._accepting else "the broker has stopped"
+            problem = "the disk queue is full" if self._accepting else "the broker has stopped"
             job.failed(problem, certain=True)
         return await future
 
     def call(self, function: Callable[[], None]) -> None:
-        """From the thread: have a function called in the event loop, in turn with the results."""
-        self._hand_over([(Job(_nothing, finish=lambda _: function()), None)])
+        """Schedule a callback from the thread, in order with job results."""
+        self._post_outcomes([(Job(_nothing, finish=lambda _: function()), None)])
 
-    def _watch(self) -> None:
-        """Tell those who have waited too long; the oldest are first."""
+    def _expire_jobs(self) -> None:
+        """Fail the jobs whose deadline has passed."""
         self._watchdog = None
         now = self._loop.time()
         for job in self._waiting:
             if job.deadline > now:
-                self._watchdog = self._loop.call_at(job.deadline, self._watch)
+                self._watchdog = self._loop.call_at(job.deadline, self._expire_jobs)
                 return
-            job.failed("the disk has not answered in time", certain=False)
-        # Those that come wait behind them.
+            job.failed("timed out waiting for the disk", certain=False)
 
     def _run(self) -> None:
-        """The thread."""
         try:
-            self._workshop.open()
+            self._context.open()
         except BaseException as error:  # noqa: BLE001 - start() raises it
-            self._workshop.close()
-            self._tell(self._open_failed, error)
+            self._context.close()
+            self._call_on_loop(self._open_failed, error)
         else:
-            self._tell(self._open_done)
+            self._call_on_loop(self._open_done)
             try:
                 self._work()
             finally:
-                self._workshop.close()
-        self._tell(self._end)
+                self._context.close()
+        self._call_on_loop(self._end)
 
     def _work(self) -> None:
         stopping = False
         while not stopping:
             try:
-                pause = self._workshop.idle()
+                pause = self._context.idle()
             except Exception:
-                _logger.exception("%s: tidying up failed", self._thread.name)
+                _logger.exception("%s: cleanup failed", self._thread.name)
                 pause = 10.0
             jobs: list[Job] = []
             with contextlib.suppress(Empty):
@@ -303,17 +284,17 @@ class JobThread:
                 stopping = True
             if jobs:
                 try:
-                    outcomes = self._workshop.do(jobs)
+                    outcomes = self._context.do(jobs)
                 except Exception:
                     _logger.exception("%s: %d jobs failed", self._thread.name, len(jobs))
                     outcomes = [self.failure("the broker has failed", certain=False)] * len(jobs)
-                self._hand_over(list(zip(jobs, outcomes, strict=True)))
+                self._post_outcomes(list(zip(jobs, outcomes, strict=True)))
 
-    def _hand_over(self, outcomes: list[tuple[Job, Any]]) -> None:
-        self._tell(self._take_outcomes, outcomes)
+    def _post_outcomes(self, outcomes: list[tuple[Job, Any]]) -> None:
+        self._call_on_loop(self._take_outcomes, outcomes)
 
-    def _tell(self, function: Callable[..., None], *args: Any) -> None:
-        # A loop that was closed has nobody left who waits.
+    def _call_on_loop(self, function: Callable[..., None], *args: Any) -> None:
+        # A closed loop has no callers left to notify.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function, *args)
 
@@ -334,37 +315,35 @@ class JobThread:
 
     def _take_outcomes(self, outcomes: list[tuple[Job, Any]]) -> None:
         self._outcomes.extend(outcomes)
-        self._hand_out()
+        self._dispatch()
 
-    def _hand_out(self) -> None:
-        """Hand out results in their order, as many as one turn of the loop may see.
+    def _dispatch(self) -> None:
+        """Dispatch a bounded number of outcomes per loop iteration, in order.
 
-        Streams are served between the turns: what is delivered to them in one must not overflow
-        the backlog of those who keep up, whether it comes of one job, of many, or of what the
-        thread hands over at several times.
+        Streams write between iterations, so a large commit does not overflow their backlogs.
         """
         while self._outcomes:
             job, outcome = self._outcomes[0]
-            if not self._begun:
-                self._begun = True
-                # What `call` brings was never submitted.
+            if not self._dispatching:
+                self._dispatching = True
+                # Callbacks from `call` bypass the queue.
                 if self._waiting and self._waiting[0] is job:
                     self._waiting.popleft()
                     self._items -= job.items
                     self._bytes -= job.size
-            if not self._delivered(job, outcome):
+            if not self._deliver(job, outcome):
                 break
             self._outcomes.popleft()
-            self._begun = False
+            self._dispatching = False
             self._next_item = 0
             job.done(outcome)
         if self._turn_items and not self._turn_ends:
-            # Also when nothing is left: more may come within the same turn.
+            # Schedule this even if the queue is empty: more can arrive in the same iteration.
             self._turn_ends = True
             self._loop.call_soon(self._end_turn)
 
-    def _delivered(self, job: Job, outcome: object) -> bool:
-        """Deliver what the turn still has room for; return whether that was all of it."""
+    def _deliver(self, job: Job, outcome: object) -> bool:
+        """Deliver the items that fit in this iteration, and return whether all did."""
         if job.deliver is None or isinstance(outcome, _Failure | BaseException):
             return self._fits(job.items, 0)
         while self._next_item < len(job.sizes):
@@ -376,11 +355,11 @@ class JobThread:
                 job.deliver(outcome, number)
             except Exception as error:
                 _logger.exception("delivering an event failed")
-                job.refuse(error)
+                job.set_exception(error)
         return True
 
     def _fits(self, items: int, size: int) -> bool:
-        """Count it, unless the turn has had enough; the first is let through in any case."""
+        """Count items against this iteration's limits. The first always fits."""
         if self._turn_items and (
             self._turn_items + items > TURN_EVENTS or self._turn_bytes + size > TURN_BYTES
         ):
@@ -392,7 +371,7 @@ class JobThread:
     def _end_turn(self) -> None:
         self._turn_ends = False
         self._turn_items = self._turn_bytes = 0
-        self._hand_out()
+        self._dispatch()
 
 
 def _nothing() -> None:

@@ -1,7 +1,4 @@
-"""What a SQLite history does within its transactions. Synchronous, for one thread.
-
-`SqliteStore` does the same as `tidegate.gateway.brokers.memory.MemoryStore`, on a connection.
-"""
+"""The write operations on a history file: the SQL counterpart of `MemoryStore`."""
 
 from __future__ import annotations
 
@@ -9,15 +6,17 @@ import contextlib
 import os
 import sqlite3
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
 from tidegate.errors import SnapshotAhead
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
+    SNAPSHOT_TTL,
     Head,
     HistoryPage,
+    HistoryPolicy,
     Publication,
     PublishError,
     PublishRequest,
@@ -25,14 +24,15 @@ from tidegate.gateway.brokers.base import (
     Snapshot,
 )
 from tidegate.gateway.brokers.memory import KEEP_SECONDS, keep_seconds, make_epoch
-from tidegate.gateway.brokers.sqlite_rows import (
+from tidegate.gateway.brokers.sqlite.rows import (
     CHANNEL_COLUMNS,
     SELECT_CHANNEL,
+    TOUCH_SECONDS,
     UPDATE_CHANNEL,
-    USED_SECONDS,
     ChannelRow,
     read_page,
 )
+from tidegate.gateway.brokers.sqlite.schema import read_pragma
 from tidegate.gateway.position import NONE, is_position, make_position, next_number
 
 if TYPE_CHECKING:
@@ -49,10 +49,12 @@ ITEM_ERRORS: Final = (
     sqlite3.InterfaceError,
     sqlite3.ProgrammingError,
 )
-"""What one item that cannot be stored raises; the others of its transaction are not touched."""
+"""Errors caused by one invalid item, which must not fail the rest of its transaction."""
 
+_KEY_BATCH: Final = 64
 _MAX_CACHED: Final = 50_000
 _VACUUM_PAGES: Final = 1000
+_VACUUM_PAGES_WHEN_FULL: Final = 32
 
 _INSERT_EVENT: Final = (
     "INSERT INTO events (channel, position, prev, type, payload, tags, version)"
@@ -65,14 +67,10 @@ _INSERT_KEY: Final = (
 
 
 class SqliteStore:
-    """The histories of all channels, on the one connection that writes.
+    """All channel histories, accessed through the writer's connection.
 
-    All calls but `sweep` and `vacuum` stand between `begin` and `commit` or `rollback`; what they
-    return is true when `commit` has returned. They raise `sqlite3.Error` where the file fails.
-
-    Args:
-        connection: made by `tidegate.gateway.brokers.sqlite_schema.open_writer`.
-        random_bytes: returns as many random bytes as it is asked for.
+    Call channel operations between `begin` and `commit`; their results are valid only after the
+    commit. Maintenance methods manage their own transactions. I/O failures raise `sqlite3.Error`.
     """
 
     def __init__(
@@ -87,34 +85,30 @@ class SqliteStore:
         self._changed: dict[ChannelRow, None] = {}
         self._events: list[tuple[Any, ...]] = []
         self._keys: dict[tuple[int, str], tuple[Any, ...]] = {}
+        self._keys_added = 0
         self._swept = 0
-        self._careful = False
+        self._isolated = False
 
-    def begin(self, *, careful: bool = False) -> None:
-        """Begin a transaction.
-
-        Args:
-            careful: write each item by itself, so that one that cannot be stored does not
-                touch the others. Otherwise it fails the whole transaction.
-        """
+    def begin(self, *, isolated: bool = False) -> None:
+        """Start a transaction. With `isolated`, each item gets a savepoint and fails alone."""
         if len(self._channels) > _MAX_CACHED:
             self._channels.clear()
-        self._careful = careful
+        self._isolated = isolated
         self._connection.execute("BEGIN IMMEDIATE")
 
     def commit(self) -> None:
-        """End it; everything has been written by `flush`."""
+        """Commit the transaction. Call `flush` first."""
         self._connection.execute("COMMIT")
 
     def rollback(self) -> None:
         """Undo the transaction."""
-        self._forget()
+        self._clear_pending()
         self._channels.clear()
         if self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
 
     def flush(self) -> None:
-        """Write down what the calls have gathered."""
+        """Write the buffered events, keys and channel rows."""
         connection = self._connection
         if self._events:
             connection.executemany(_INSERT_EVENT, self._events)
@@ -124,17 +118,17 @@ class SqliteStore:
             self._trim(channel)
         if self._changed:
             connection.executemany(UPDATE_CHANNEL, [channel.values() for channel in self._changed])
-        self._forget()
+        self._clear_pending()
 
     @contextmanager
-    def guarded(self) -> Iterator[None]:
-        """Undo what the block did if it raises an error of its own."""
+    def savepoint(self) -> Iterator[None]:
+        """Roll back the block's changes if it raises."""
         self._connection.execute("SAVEPOINT item")
         try:
             yield
             self.flush()
         except BaseException:
-            self._forget()
+            self._clear_pending()
             self._channels.clear()
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK TO item")
@@ -146,10 +140,10 @@ class SqliteStore:
         self, request: PublishRequest, now: float
     ) -> tuple[PublishResult | PublishError, Publication | None]:
         """Append an event; see `MemoryStore.append`."""
-        if not self._careful:
+        if not self._isolated:
             return self._append(request, now)
         try:
-            with self.guarded():
+            with self.savepoint():
                 return self._append(request, now)
         except ITEM_ERRORS as error:
             return PublishError(
@@ -160,14 +154,14 @@ class SqliteStore:
             ), None
 
     def head(self, channel: str, now: float) -> Head:
-        """Return a channel's head; one without an epoch gets one."""
-        return self._used(channel, now).head
+        """Return a channel's head, creating the channel if needed."""
+        return self._use(channel, now).head
 
     def touch(self, channel: str, now: float) -> None:
-        """Note that a channel is used, if anything is known of it."""
+        """Update the last-use time of an existing channel."""
         found = self._channels.get(channel) or self._find(channel)
         if found is not None:
-            self._note_use(found, now)
+            self._record_use(found, now)
 
     def history(
         self,
@@ -178,18 +172,18 @@ class SqliteStore:
         limit: int = HISTORY_LIMIT,
         newest_first: bool = False,
     ) -> HistoryPage:
-        """Read a page, as `Broker.history` says."""
-        self._used(channel, now)
+        """Read a page; see `Broker.history`."""
+        self._use(channel, now)
         self.flush()
         page = read_page(
             self._connection, channel, now, after=after, limit=limit, newest_first=newest_first
         )
-        assert page is not None  # noqa: S101 - the row was made above
+        assert page is not None  # noqa: S101 - the channel was created above
         return page[0]
 
     def remove_history(self, channel: str, now: float) -> Head:
         """Drop a channel's events and snapshot; return the empty head of its new epoch."""
-        found = self._used(channel, now)
+        found = self._use(channel, now)
         found.hide()
         found.epoch = make_epoch(self._random_bytes)
         found.since = found.last
@@ -199,13 +193,16 @@ class SqliteStore:
         self._changed[found] = None
         return found.head
 
-    def put_snapshot(self, channel: str, state: bytes, position: str, now: float) -> Snapshot:
-        """Store the state at a position.
-
-        Raises:
-            SnapshotAhead: as `Broker.put_snapshot` says.
-        """
-        found = self._used(channel, now)
+    def put_snapshot(
+        self,
+        channel: str,
+        state: bytes,
+        position: str,
+        now: float,
+        policy: HistoryPolicy | None = None,
+    ) -> Snapshot:
+        """Store a snapshot; see `Broker.put_snapshot`."""
+        found = self._use(channel, now)
         reached = position == NONE or found.since < position <= found.position
         if not is_position(position) or not reached:
             raise SnapshotAhead(position, found.position)
@@ -217,7 +214,19 @@ class SqliteStore:
             " VALUES (?, ?, ?, ?)",
             (found.id, found.epoch, position, state),
         )
+        if policy is not None:
+            found.snapshot_ttl = policy.snapshot_ttl
+            self._changed[found] = None
         return Snapshot(state=state, position=position, epoch=found.epoch)
+
+    def add_revocation(self, kind: str, name: str, until: float, now: float) -> None:
+        """Store a revocation, keeping the later expiry, and delete expired ones."""
+        self._connection.execute(
+            "INSERT INTO revocations (kind, name, until) VALUES (?, ?, ?)"
+            " ON CONFLICT (kind, name) DO UPDATE SET until = max(until, excluded.until)",
+            (kind, name, until),
+        )
+        self._connection.execute("DELETE FROM revocations WHERE until <= ?", (now,))
 
     def sweep(
         self,
@@ -227,16 +236,13 @@ class SqliteStore:
         limit: int = 500,
         rows: int = 200,
     ) -> bool:
-        """Do a step of letting go of what has expired, in a transaction of its own.
+        """Delete some expired data, and return whether the pass over all channels is complete.
 
         Args:
-            now: the time.
-            keep: channels of which epoch and head are kept in any case.
-            limit: how many channels are looked at.
-            rows: how many rows of keys and of events are deleted.
-
-        Returns:
-            Whether all channels have been looked at; the next call begins anew then.
+            now: Unix time.
+            keep: channels whose epoch and head must not expire.
+            limit: maximum channels to visit.
+            rows: maximum keys, and maximum events, to delete.
         """
         self.begin()
         try:
@@ -248,27 +254,36 @@ class SqliteStore:
             raise
         return done
 
-    def vacuum(self) -> bool:
-        """Give a step's worth of pages back to the file system if many are free.
+    def vacuum(self, *, disk_full: bool = False) -> bool:
+        """Return some free pages to the file system, and report whether none needed returning.
 
-        Returns:
-            Whether no more than a quarter of the file is free.
+        Up to a quarter of the file stays free for reuse, unless the disk is full.
         """
         free = self._pragma("freelist_count")
-        if free <= _VACUUM_PAGES or 4 * free <= self._pragma("page_count"):
+        allowed = 0 if disk_full else max(_VACUUM_PAGES, self._pragma("page_count") // 4)
+        if free <= allowed:
             return True
-        with closing(
-            self._connection.execute(f"PRAGMA incremental_vacuum({_VACUUM_PAGES})")
-        ) as pages:
-            pages.fetchall()
+        pages = _VACUUM_PAGES_WHEN_FULL if disk_full else _VACUUM_PAGES
+        # On Python 3.11 `execute` steps this pragma only once, which frees a single page.
+        self._connection.executescript(f"PRAGMA incremental_vacuum({pages})")
+        if not disk_full:  # on a full disk, `DiskSpace.refresh` checkpoints
+            self.checkpoint("PASSIVE")
         return False
 
+    def checkpoint(self, mode: Literal["PASSIVE", "TRUNCATE"]) -> None:
+        """Copy the write-ahead log into the database file."""
+        self._pragma(f"wal_checkpoint({mode})")
+
+    def size(self) -> int:
+        """Return the size that the database file will have after a checkpoint."""
+        return self._pragma("page_count") * self._pragma("page_size")
+
     def probe(self) -> None:
-        """Write something, to see whether it can be done."""
+        """Check that the file accepts a write."""
         self._connection.execute(f"PRAGMA user_version = {self._pragma('user_version')}")
 
     def close(self) -> None:
-        """Close the connection, whatever state it is in."""
+        """Close the connection, ignoring errors."""
         with contextlib.suppress(sqlite3.Error):
             self._connection.close()
 
@@ -281,7 +296,7 @@ class SqliteStore:
             channel = self._load(name, now)
         key = request.idempotency_key
         if key is not None:
-            known = self._known(name, channel.id, key, now)
+            known = self._find_duplicate(name, channel.id, key, now)
             if known is not None:
                 return known, None
         policy = request.policy
@@ -333,10 +348,15 @@ class SqliteStore:
             if policy is not channel.policy:
                 channel.policy = policy
                 channel.keep = keep_seconds(policy)
+                channel.snapshot_ttl = policy.snapshot_ttl
             result = PublishResult(channel=name, position=position, epoch=channel.epoch, prev=prev)
         channel.used = now
         self._changed[channel] = None
         if key is not None:
+            self._keys_added += 1
+            if self._keys_added % _KEY_BATCH == 0:
+                # The periodic sweep alone cannot keep up with a fast publisher.
+                self._delete_expired_keys(now, 2 * _KEY_BATCH)
             self._keys[channel.id, key] = (
                 channel.id,
                 key,
@@ -348,7 +368,9 @@ class SqliteStore:
             )
         return result, publication
 
-    def _known(self, name: str, channel: int, key: str, now: float) -> PublishResult | None:
+    def _find_duplicate(
+        self, name: str, channel: int, key: str, now: float
+    ) -> PublishResult | None:
         row = self._keys.get((channel, key))
         if row is None:
             row = self._row("SELECT * FROM keys WHERE channel = ? AND key = ?", (channel, key))
@@ -363,15 +385,15 @@ class SqliteStore:
             suppressed=bool(row[6]),
         )
 
-    def _used(self, name: str, now: float) -> ChannelRow:
+    def _use(self, name: str, now: float) -> ChannelRow:
         channel = self._channels.get(name)
         if channel is None:
             channel = self._load(name, now)
-        self._note_use(channel, now)
+        self._record_use(channel, now)
         return channel
 
-    def _note_use(self, channel: ChannelRow, now: float) -> None:
-        if now > channel.used + USED_SECONDS:
+    def _record_use(self, channel: ChannelRow, now: float) -> None:
+        if now > channel.used + TOUCH_SECONDS:
             channel.used = now
             self._changed[channel] = None
 
@@ -386,17 +408,17 @@ class SqliteStore:
         channel = self._find(name)
         if channel is None:
             epoch = make_epoch(self._random_bytes)
-            made = self._connection.execute(
+            inserted = self._connection.execute(
                 "INSERT INTO channels (name, epoch, last, prev, since, floor, version, count,"
                 " stale, expires, used, keep) VALUES (?, ?, '', '', '', '', NULL, 0, 0, 0, ?, ?)",
                 (name, epoch, now, KEEP_SECONDS),
             )
-            row = (made.lastrowid, epoch, "", "", "", "", None, 0, 0, 0.0, now, KEEP_SECONDS)
-            channel = self._channels[name] = ChannelRow(row)
+            row = (inserted.lastrowid, epoch, "", "", "", "", None, 0, 0, 0.0, now, KEEP_SECONDS)
+            channel = self._channels[name] = ChannelRow((*row, SNAPSHOT_TTL))
         return channel
 
     def _trim(self, channel: ChannelRow) -> None:
-        """Hide the events over the policy's number, and delete a bounded number of hidden ones."""
+        """Hide events beyond the history size, and delete a bounded number of hidden rows."""
         excess = 0 if channel.policy is None else channel.count - channel.policy.size
         if excess > 0:
             row = self._row(
@@ -404,7 +426,7 @@ class SqliteStore:
                 " ORDER BY position LIMIT 1 OFFSET ?",
                 (channel.id, channel.floor, excess - 1),
             )
-            assert row is not None  # noqa: S101 - as many rows there are
+            assert row is not None  # noqa: S101 - `count` rows exist
             channel.floor = row[0]
             channel.count -= excess
             channel.stale += excess
@@ -421,7 +443,7 @@ class SqliteStore:
                 "SELECT position FROM events WHERE channel = ? ORDER BY position LIMIT 1 OFFSET ?",
                 (channel.id, limit - 1),
             )
-            assert row is not None  # noqa: S101 - as many rows there are
+            assert row is not None  # noqa: S101 - `stale` rows exist
             upto = row[0]
             deleted = limit
         self._connection.execute(
@@ -431,19 +453,22 @@ class SqliteStore:
         self._changed[channel] = None
         return deleted
 
-    def _sweep(self, now: float, keep: Container[str], limit: int, rows: int) -> bool:
-        forgotten = self._connection.execute(
+    def _delete_expired_keys(self, now: float, rows: int) -> int:
+        return self._connection.execute(
             "DELETE FROM keys WHERE (channel, key) IN"
             " (SELECT channel, key FROM keys WHERE expires <= ? LIMIT ?)",
             (now, rows),
         ).rowcount
+
+    def _sweep(self, now: float, keep: Container[str], limit: int, rows: int) -> bool:
+        deleted_keys = self._delete_expired_keys(now, rows)
         found = self._connection.execute(
             f"SELECT name, {CHANNEL_COLUMNS} FROM channels WHERE id > ? ORDER BY id LIMIT ?",  # noqa: S608
             (self._swept, limit),
         ).fetchall()
         budget = rows
         for name, *row in found:
-            # The cached one is the same, and goes on to be used.
+            # Update the cached row if there is one, so it stays current.
             channel = self._channels.get(name) or ChannelRow(tuple(row))
             if channel.expire(now):
                 self._changed[channel] = None
@@ -453,17 +478,22 @@ class SqliteStore:
                 budget -= self._delete_stale(channel, budget)
                 if channel.stale:
                     return False
-            # Up to USED_SECONDS of use may not have been written down.
-            unused = now - channel.used - USED_SECONDS
+            # The stored last-use time can lag by up to TOUCH_SECONDS.
+            unused = now - channel.used - TOUCH_SECONDS
             if unused >= channel.keep and not channel.count and name not in keep:
-                self._drop(name, channel)
+                self._drop(name, channel, unused)
             self._swept = channel.id
         if len(found) == limit:
             return False
         self._swept = 0
-        return forgotten < rows
+        return deleted_keys < rows
 
-    def _drop(self, name: str, channel: ChannelRow) -> None:
+    def _drop(self, name: str, channel: ChannelRow, unused: float) -> None:
+        if unused < channel.snapshot_ttl and (
+            channel.version is not None
+            or self._row("SELECT 1 FROM snapshots WHERE channel = ?", (channel.id,))
+        ):
+            return
         if self._row("SELECT 1 FROM keys WHERE channel = ? LIMIT 1", (channel.id,)) is not None:
             return
         self._connection.execute("DELETE FROM snapshots WHERE channel = ?", (channel.id,))
@@ -471,7 +501,7 @@ class SqliteStore:
         self._channels.pop(name, None)
         self._changed.pop(channel, None)
 
-    def _forget(self) -> None:
+    def _clear_pending(self) -> None:
         for channel in self._changed:
             channel.appended = 0
         self._changed.clear()
@@ -484,5 +514,4 @@ class SqliteStore:
         return row
 
     def _pragma(self, name: str) -> int:
-        with closing(self._connection.execute(f"PRAGMA {name}")) as found:
-            return int(found.fetchone()[0])
+        return read_pragma(self._connection, name)

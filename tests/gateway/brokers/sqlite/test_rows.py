@@ -4,24 +4,24 @@ import pytest
 
 from tests.gateway.brokers.model import request
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head
-from tidegate.gateway.brokers.sqlite_history import SqliteStore
-from tidegate.gateway.brokers.sqlite_rows import (
+from tidegate.gateway.brokers.sqlite.rows import (
     CHANNEL_COLUMNS,
     SELECT_CHANNEL,
+    TOUCH_SECONDS,
     UPDATE_CHANNEL,
-    USED_SECONDS,
     ChannelRow,
     read_heads,
     read_page,
     read_snapshot,
 )
-from tidegate.gateway.brokers.sqlite_schema import open_writer, prepare
+from tidegate.gateway.brokers.sqlite.schema import create_file, open_writer
+from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
 
 @pytest.fixture
 def connection(tmp_path):
     path = tmp_path / "history.db"
-    prepare(path)
+    create_file(path)
     with contextlib.closing(open_writer(path, "normal")) as made:
         yield made
 
@@ -55,7 +55,7 @@ def test_a_row_is_written_as_it_was_read(connection, publish):
 
 
 def test_the_head_is_none_as_long_as_nothing_came_since_the_epoch_began():
-    row = [1, "e", "last", "prev", "last", "floor", None, 0, 0, 0.0, 0.0, 0.0]
+    row = [1, "e", "last", "prev", "last", "floor", None, 0, 0, 0.0, 0.0, 0.0, 0.0]
     row[2] = row[4] = "000000000000000A"
     assert ChannelRow(tuple(row)).head == Head("e", "")
     row[2] = "000000000000000B"
@@ -87,7 +87,7 @@ def test_a_page_ends_where_its_bytes_are_reached(connection, publish):
 def test_heads_are_not_told_when_their_use_is_to_be_noted(connection, publish):
     (result,) = publish()
     expected = {"a": Head(result.epoch, result.position)}
-    assert read_heads(connection, ["a"], 1000.0 + USED_SECONDS) == expected
-    assert read_heads(connection, ["a"], 1001.0 + USED_SECONDS) is None
+    assert read_heads(connection, ["a"], 1000.0 + TOUCH_SECONDS) == expected
+    assert read_heads(connection, ["a"], 1001.0 + TOUCH_SECONDS) is None
     assert read_heads(connection, ["a", "b"], 1000.0) is None
     assert read_heads(connection, [], 1000.0) == {}

@@ -11,9 +11,9 @@ from hypothesis.stateful import rule
 
 from tests.gateway.brokers.model import DAY, StoreMachine, request
 from tidegate.gateway.brokers.base import PublishError, PublishResult
-from tidegate.gateway.brokers.sqlite_history import SqliteStore
-from tidegate.gateway.brokers.sqlite_rows import read_snapshot
-from tidegate.gateway.brokers.sqlite_schema import open_writer, prepare
+from tidegate.gateway.brokers.sqlite.rows import read_snapshot
+from tidegate.gateway.brokers.sqlite.schema import create_file, open_writer
+from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
 
 class Transacted:
@@ -21,8 +21,8 @@ class Transacted:
 
     def __init__(self, path):
         self.path = path
-        prepare(path)
-        self.careful = False
+        create_file(path)
+        self.isolated = False
         self.open()
 
     def open(self):
@@ -34,7 +34,7 @@ class Transacted:
 
     def __getattr__(self, name):
         def call(*args, **options):
-            self.store.begin(careful=self.careful)
+            self.store.begin(isolated=self.isolated)
             try:
                 result = getattr(self.store, name)(*args, **options)
                 self.store.flush()
@@ -63,9 +63,9 @@ class SqliteMachine(StoreMachine):
         self.store.close()
         self.store.open()
 
-    @rule(careful=st.booleans())
-    def be_careful(self, careful):
-        self.store.careful = careful
+    @rule(isolated=st.booleans())
+    def be_careful(self, isolated):
+        self.store.isolated = isolated
 
     @rule(name=st.sampled_from(["a", "b"]))
     def roll_back(self, name):
@@ -111,7 +111,7 @@ def rows(store, table):
 def test_a_careful_transaction_stores_all_but_the_bad_item(tmp_path):
     with opened(tmp_path) as transacted:
         store = transacted.store
-        store.begin(careful=True)
+        store.begin(isolated=True)
         results = [
             store.append(request(idempotency_key="1"), 1.0)[0],
             store.append(request(idempotency_key="2", version=2**70), 1.0)[0],
@@ -185,7 +185,7 @@ def test_sweeping_goes_in_bounded_steps(tmp_path):
 def test_a_dropped_channel_takes_its_snapshot_along(tmp_path):
     with opened(tmp_path) as store:
         store.put_snapshot("a", b"1", "", 1.0)
-        while not store.sweep(3 * DAY, keep=()):
+        while not store.sweep(31 * DAY, keep=()):
             pass
         assert rows(store, "snapshots") == 0
         assert store.get_snapshot("a") is None
@@ -204,7 +204,7 @@ def test_use_is_noted_once_an_hour(tmp_path):
 
 
 def test_many_channels_do_not_stay_in_memory_for_ever(tmp_path, monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.brokers.sqlite_history._MAX_CACHED", 10)
+    monkeypatch.setattr("tidegate.gateway.brokers.sqlite.store._MAX_CACHED", 10)
     with opened(tmp_path) as store:
         firsts = [store.append(request(f"c{n}"), 1.0)[0] for n in range(30)]
         assert len(store.store._channels) <= 11

@@ -1,4 +1,4 @@
-"""The rows of a SQLite history, and how they are read. Synchronous, for one thread."""
+"""Channel rows and the read queries shared by both broker threads."""
 
 from __future__ import annotations
 
@@ -24,28 +24,26 @@ if TYPE_CHECKING:
 __all__ = [
     "CHANNEL_COLUMNS",
     "SELECT_CHANNEL",
+    "TOUCH_SECONDS",
     "UPDATE_CHANNEL",
-    "USED_SECONDS",
     "ChannelRow",
     "read_heads",
     "read_page",
     "read_snapshot",
 ]
 
-USED_SECONDS: Final = 3600.0
-"""How often at most it is written down that a channel is read, in seconds."""
+TOUCH_SECONDS: Final = 3600.0
+"""Reads update a channel's last-use time at most this often."""
 
 CHANNEL_COLUMNS: Final = (
-    "id, epoch, last, prev, since, floor, version, count, stale, expires, used, keep"
+    "id, epoch, last, prev, since, floor, version, count, stale, expires, used, keep, snapshot_ttl"
 )
-"""What a `ChannelRow` is made of."""
 
 SELECT_CHANNEL: Final = f"SELECT {CHANNEL_COLUMNS} FROM channels WHERE name = ?"  # noqa: S608
-"""Finds a channel."""
 
 UPDATE_CHANNEL: Final = (
     "UPDATE channels SET epoch = ?, last = ?, prev = ?, since = ?, floor = ?, version = ?,"
-    " count = ?, stale = ?, expires = ?, used = ?, keep = ? WHERE id = ?"
+    " count = ?, stale = ?, expires = ?, used = ?, keep = ?, snapshot_ttl = ? WHERE id = ?"
 )
 """Takes `ChannelRow.values`."""
 
@@ -53,7 +51,7 @@ _EVENT: Final = "SELECT position, prev, type, payload, tags, version FROM events
 
 
 class ChannelRow:
-    """A row of ``channels``, and what this transaction has done to it."""
+    """A row of ``channels``, including uncommitted changes."""
 
     __slots__ = (
         "appended",
@@ -68,6 +66,7 @@ class ChannelRow:
         "policy",
         "prev",
         "since",
+        "snapshot_ttl",
         "stale",
         "used",
         "version",
@@ -86,6 +85,7 @@ class ChannelRow:
         self.expires: float
         self.used: float
         self.keep: float
+        self.snapshot_ttl: float
         (
             self.id,
             self.epoch,
@@ -99,10 +99,11 @@ class ChannelRow:
             self.expires,
             self.used,
             self.keep,
+            self.snapshot_ttl,
         ) = row
         self.number = number_of(self.last)
         self.appended = 0
-        self.policy: HistoryPolicy | None = None  # of the last publish since it was read
+        self.policy: HistoryPolicy | None = None  # from the last publish; not stored
 
     @property
     def head(self) -> Head:
@@ -111,24 +112,24 @@ class ChannelRow:
 
     @property
     def position(self) -> str:
-        """Of the newest event of this epoch."""
+        """The position of the newest event in this epoch."""
         return NONE if self.last == self.since else self.last
 
     def expire(self, now: float) -> bool:
-        """Hide all events if their time is over; return whether that changed something."""
+        """Hide all events if they have expired, and return whether any were hidden."""
         if now < self.expires or not self.count:
             return False
         self.hide()
         return True
 
     def hide(self) -> None:
-        """Take all events away from everybody, at once; their rows go step by step."""
+        """Hide all events from readers. Their rows are deleted incrementally."""
         self.stale += self.count
         self.count = 0
         self.floor = self.last
 
     def values(self) -> tuple[Any, ...]:
-        """What `UPDATE_CHANNEL` takes."""
+        """Return the parameters of `UPDATE_CHANNEL`."""
         return (
             self.epoch,
             self.last,
@@ -141,6 +142,7 @@ class ChannelRow:
             self.expires,
             self.used,
             self.keep,
+            self.snapshot_ttl,
             self.id,
         )
 
@@ -154,12 +156,7 @@ def read_page(
     limit: int,
     newest_first: bool,
 ) -> tuple[HistoryPage, float] | None:
-    """Read a page and the head, in the transaction that the connection is in.
-
-    Returns:
-        The page, and when the channel was last used according to the file; ``None`` if nothing
-        is known of the channel.
-    """
+    """Return a page and the channel's last-use time, or `None` for an unknown channel."""
     with closing(connection.execute(SELECT_CHANNEL, (channel,))) as rows:
         row = rows.fetchone()
     if row is None:
@@ -180,7 +177,7 @@ def read_page(
     page: list[Publication] = []
     taken = 0
     complete = True
-    # Not LIMIT: the cursor reads a row when it is asked for it.
+    # The cursor fetches rows lazily, so the query needs no LIMIT.
     with closing(connection.execute(query, values)) as rows:
         for position, prev, type_, payload, tags, version in rows:
             if len(page) >= limit or taken >= PAGE_BYTES:
@@ -202,13 +199,11 @@ def read_page(
 
 
 def read_heads(
-    connection: sqlite3.Connection, channels: list[str], now: float
+    connection: sqlite3.Connection, channels: list[str], now: float | None
 ) -> dict[str, Head] | None:
-    """Read heads, in the transaction that the connection is in.
+    """Return the heads, or `None` if a write is needed first.
 
-    Returns:
-        ``None`` if something has to be written: one of the channels has no epoch, or it must be
-        noted that it is used.
+    An unknown channel needs a write. So does an outdated last-use time, unless `now` is `None`.
     """
     heads = {}
     for channel in channels:
@@ -217,7 +212,7 @@ def read_heads(
         if row is None:
             return None
         found = ChannelRow(row)
-        if now > found.used + USED_SECONDS:
+        if now is not None and now > found.used + TOUCH_SECONDS:
             return None
         heads[channel] = found.head
     return heads

@@ -5,12 +5,12 @@ import pytest
 
 from tests.servers import eventually
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.brokers.sqlite_thread import Job, JobThread
+from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
 from tidegate.gateway.pacing import TURN_BYTES, TURN_EVENTS
 
 
 class Bench:
-    """A workshop that keeps what happened."""
+    """A context that keeps what happened."""
 
     def __init__(self, *, problem=None):
         self.problem = problem
@@ -125,7 +125,7 @@ async def test_tidying_up_that_fails_does_not_end_the_thread(thread, bench, capl
     bench.idle = idle
     assert await thread.do(Job(lambda: 1)) == 1
     assert await thread.do(Job(lambda: 1)) == 1
-    assert "tidying up failed" in caplog.text
+    assert "cleanup failed" in caplog.text
 
 
 async def test_the_queue_is_bounded_in_items_and_bytes(thread):
@@ -134,7 +134,7 @@ async def test_the_queue_is_bounded_in_items_and_bytes(thread):
     assert not thread.submit(Job(int, items=2))
     assert thread.submit(Job(int, size=100))
     assert not thread.submit(Job(int))
-    with pytest.raises(BrokerUnavailable, match="too much waits"):
+    with pytest.raises(BrokerUnavailable, match="queue is full"):
         await thread.do(Job(int))
     gate.release.set()
     await eventually(lambda: thread.submit(Job(int, items=1000, size=1000)))
@@ -146,7 +146,7 @@ async def test_who_waits_too_long_is_told_and_the_job_is_finished_all_the_same(b
     gate = Gate(thread)
     finished = []
     job = Job(lambda: 1, finish=finished.append, fail=lambda *told: told)
-    assert await thread.do(job) == ("the disk has not answered in time", False)
+    assert await thread.do(job) == ("timed out waiting for the disk", False)
     with pytest.raises(BrokerUnavailable):
         await thread.do(Job(int))
     gate.release.set()
