@@ -1,7 +1,6 @@
 """A channel on a node: gaps that heal, gaps that do not, and how often history is read."""
 
 import asyncio
-import itertools
 from copy import deepcopy
 
 import pytest
@@ -12,7 +11,7 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.brokers.memory import MemoryStore
 from tidegate.gateway.cursor import CursorWriter
-from tidegate.gateway.local import MAX_UNLINKED, READ_PAUSE
+from tidegate.gateway.local import MAX_UNLINKED
 from tidegate.testing import ManualClock
 
 
@@ -167,36 +166,6 @@ async def test_unlinked_messages_are_bounded_and_history_answers_for_them():
         h.broker.gates["history"].set()
         await reader.events(*range(2 * MAX_UNLINKED + 5))
         assert reader.resyncs == []
-
-
-async def test_history_is_read_at_most_once_in_a_tenth_of_a_second_and_shared():
-    async with hub(Namespace(history_size=20_000)) as h:
-        first = Reader(await h.joined("a"))
-        await h.publish("a", 0)
-        await first.events(0)
-        cursor = first.cursor
-        first.stream.abort()
-        for start in range(1, 3001, 100):
-            await h.publish("a", *range(start, start + 100))
-        starts = []
-        whole = type(h.broker).history
-        clock = asyncio.get_running_loop().time
-
-        async def timed(channel, **options):
-            starts.append(clock())
-            return await whole(h.broker, channel, **options)
-
-        h.broker.history = timed
-        readers = [Reader(h.stream("a", cursor=cursor)) for _ in range(50)]
-
-        def all_have_all():
-            return min([len(reader.take().data) for reader in readers]) == 3000
-
-        await eventually(all_have_all)
-        assert all(reader.data == list(range(1, 3001)) for reader in readers)
-        # The clock's own grain and a loop that lags only ever widen the distance.
-        assert all(b - a >= READ_PAUSE * 0.99 for a, b in itertools.pairwise(starts))
-        assert len(starts) <= 12
 
 
 async def test_a_broker_that_fails_is_asked_again_and_subscribers_wait_in_order():

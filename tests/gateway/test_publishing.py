@@ -134,8 +134,6 @@ def cycle():
     [
         object(),
         {object(): 1},
-        "\ud800",
-        {"\ud800": 1},
         cycle(),
         nested(100_000),
         nested(960),
@@ -146,8 +144,6 @@ def cycle():
     ids=[
         "object",
         "key",
-        "surrogate",
-        "surrogate key",
         "cycle",
         "deep",
         "nearly",

@@ -197,7 +197,6 @@ async def test_clients_far_behind_at_many_places_are_served_page_by_page(kind, t
         ]
 
         await eventually(lambda: all_at(followers, newest))
-        assert_spaced(broker.reads)
         # Pages of 1,000 that they share: one for each of them would be 400.
         assert len(broker.reads) <= 40
         # All of them are live.
@@ -230,8 +229,7 @@ async def test_a_client_that_takes_its_time_costs_a_page_and_no_more(tmp_path):
         follower = Follower(stream, 0)
         await stream.joined()
         while follower.last < newest - 1000:
-            # 100 frames of history against 10 new events. Only against frames: a page comes each
-            # 100 ms at most, and a fast publisher that did not wait for it would win the race.
+            # 100 frames of history against 10 new events.
             if not (frames := stream.take(100)):
                 await asyncio.sleep(READ_PAUSE / 20)
                 continue

@@ -80,11 +80,11 @@ class Chain(Generic[E]):
         epoch: the life of the history that all positions belong to.
         base: the position before the oldest event held.
         head: the position of the newest event, or ``base``.
+        bytes: the total size of the events held.
         lives: how often it has been reset: what was read before that says nothing of it.
     """
 
     __slots__ = (
-        "_bytes",
         "_index",
         "_items",
         "_max_bytes",
@@ -92,6 +92,7 @@ class Chain(Generic[E]):
         "_offset",
         "_start",
         "base",
+        "bytes",
         "epoch",
         "head",
         "lives",
@@ -103,11 +104,11 @@ class Chain(Generic[E]):
         self.epoch = ""
         self.lives = 0
         self.base = self.head = ""
-        self._items: list[E] = _NO_ITEMS
+        self._items: list[E | None] = _NO_ITEMS
         self._start = 0  # where in the list the oldest stands
         self._offset = 0  # the serial number of the list's first item
         self._index = _NO_INDEX
-        self._bytes = 0
+        self.bytes = 0
 
     def __len__(self) -> int:
         return len(self._items) - self._start
@@ -119,7 +120,7 @@ class Chain(Generic[E]):
         self.base = self.head = head.position
         self._items = _NO_ITEMS
         self._index = _NO_INDEX
-        self._start = self._bytes = 0
+        self._start = self.bytes = 0
 
     def offer(self, item: E) -> Link:
         """Take an event in if it follows the head.
@@ -165,6 +166,11 @@ class Chain(Generic[E]):
         """Return the newest event held."""
         return self._items[-1] if len(self) else None
 
+    def trim(self, max_bytes: int) -> None:
+        """Drop the oldest events, or all of them, until at most ``max_bytes`` remain."""
+        while self.bytes > max_bytes:
+            self._drop_oldest()
+
     def _next_serial(self, position: str) -> int:
         serial = self._index.get(position)
         return self._offset + self._start if serial is None else serial + 1
@@ -174,9 +180,9 @@ class Chain(Generic[E]):
             self._items, self._index = [], {}
         self._index[item.position] = self._offset + len(self._items)
         self._items.append(item)
-        self._bytes += item.size
+        self.bytes += item.size
         self.head = item.position
-        while len(self) > self._max_events or (self._bytes > self._max_bytes and len(self) > 1):
+        while len(self) > self._max_events or (self.bytes > self._max_bytes and len(self) > 1):
             self._drop_oldest()
         if self._start > 64:
             del self._items[: self._start]
@@ -185,8 +191,10 @@ class Chain(Generic[E]):
 
     def _drop_oldest(self) -> None:
         oldest = self._items[self._start]
+        assert oldest is not None  # noqa: S101 - only slots before `_start` are empty
+        self._items[self._start] = None
         self._start += 1
-        self._bytes -= oldest.size
+        self.bytes -= oldest.size
         del self._index[oldest.position]
         self.base = oldest.position
 

@@ -11,14 +11,17 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal, Protocol
 
+from tidegate.channel.budget import history_budget
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.continuity import Chain, Link, break_of
 from tidegate.gateway.cursor import HASH_LENGTH, epoch_hash, name_hash
 from tidegate.gateway.frames import EventFrame, Place
 from tidegate.gateway.member import Need
+from tidegate.gateway.page_cache import PageCache
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
@@ -45,6 +48,10 @@ NOWHERE: Final = "0000"
 """The hash of an epoch that is nobody's."""
 
 BURST: Final = 32
+
+_CACHE_SECONDS: Final = 2.0
+_COPIES: Final = 2
+"""A frame holds its payload and its SSE encoding."""
 
 
 class Phase(enum.Enum):
@@ -90,11 +97,14 @@ class LocalChannel:
     """
 
     __slots__ = (
+        "__weakref__",
+        "_healing",
         "_host",
         "_last_read",
         "_members",
         "_monotonic",
         "_oldest_first",
+        "_pages",
         "_prefix",
         "_prefix_epoch",
         "_reader",
@@ -103,6 +113,7 @@ class LocalChannel:
         "_turn",
         "_unlinked",
         "_waiting",
+        "_wake_reader",
         "chain",
         "name",
         "options",
@@ -137,6 +148,20 @@ class LocalChannel:
         self._reader: asyncio.Task[None] | None = None
         self._last_read = float("-inf")
         self._snapshots: asyncio.Task[None] | None = None
+        self._pages: PageCache | None = None
+        self._wake_reader: asyncio.Event | None = None
+        self._healing = False
+
+    @property
+    def retained_bytes(self) -> int:
+        """Estimated memory for the ring and cached pages."""
+        pages = self._pages
+        return _COPIES * (self.chain.bytes + (0 if pages is None else pages.bytes))
+
+    def trim(self, max_bytes: int) -> None:
+        """Shrink to fit the memory budget. Clients read what was dropped from the broker."""
+        self._pages = None
+        self.chain.trim(max_bytes // _COPIES)
 
     @property
     def stale(self) -> bool:
@@ -221,6 +246,7 @@ class LocalChannel:
         self.phase = Phase.READY
         self.verified = self._monotonic()
         self.chain.reset(head)
+        self._pages = None
         self._offer_unlinked()
         if self._stale:
             self._work()
@@ -235,6 +261,7 @@ class LocalChannel:
     def abandon(self) -> None:
         """Forget everything: it is not subscribed to any more."""
         self._unlinked = ()
+        self.trim(0)
         for task in (self._reader, self._snapshots):
             if task is not None:
                 task.cancel()
@@ -300,6 +327,7 @@ class LocalChannel:
         return self._take_frame(frame) is not Link.UNLINKED
 
     def _take_frame(self, frame: EventFrame) -> Link:
+        before = self.chain.bytes
         link = self.chain.offer(frame)
         if link is Link.APPENDED:
             self.verified = self._monotonic()
@@ -307,6 +335,9 @@ class LocalChannel:
             for member in tuple(self.members):
                 if member.live:
                     member.subscription.offer(member, frame)
+            if not before:
+                history_budget.track(self)
+            history_budget.charge(_COPIES * (self.chain.bytes - before))
         return link
 
     def _offer_unlinked(self) -> None:
@@ -331,6 +362,7 @@ class LocalChannel:
         """
         last = self.chain.head
         self.chain.reset(head)
+        self._pages = None
         place = self.head_place()
         earliest = news[0].position if news else None
         live = sum(member.live for member in self.members)
@@ -359,7 +391,26 @@ class LocalChannel:
                 name = f"snapshot of {self.name}"
                 self._snapshots = self._host.start_task(self._fetch_snapshots, name)
         else:
+            if member.catching_up and self._wake_reader is not None:
+                self._wake_reader.set()
             self._work()
+
+    def cached_page(self, position: str) -> tuple[Sequence[EventFrame], int] | None:
+        """Find the events after a position of the current epoch; see `PageCache.find`."""
+        return None if self._pages is None else self._pages.find(position)
+
+    def _cache_page(self, frames: Sequence[EventFrame]) -> None:
+        before = self.retained_bytes
+        if self._pages is None:
+            self._pages = PageCache()
+            history_budget.track(self)
+        self._pages.add(frames)
+        history_budget.charge(self.retained_bytes - before)
+
+    def expire_pages(self, now: float) -> None:
+        """Drop the cached pages if no client has needed a read recently."""
+        if self._pages is not None and now - self._last_read > _CACHE_SECONDS:
+            self._pages = None
 
     def serve(self, member: Member) -> None:
         """A member has what it needed, or has gone."""
@@ -376,12 +427,14 @@ class LocalChannel:
             self._reader = self._host.start_task(self._read, f"reader of {self.name}")
 
     async def _read(self) -> None:
-        """Read history as long as somebody needs it, at most once in `READ_PAUSE` seconds."""
+        """Read history, one page at a time, for as long as it is needed."""
         failures = 0
         try:
             while self._next_job() is not None:
-                pause = min(_MAX_PAUSE, READ_PAUSE * 2**failures) if failures else READ_PAUSE
-                await self._pause(pause)
+                if failures:
+                    await self._pause(min(_MAX_PAUSE, READ_PAUSE * 2 ** min(failures, 10)))
+                else:
+                    await self._gather_requests()
                 job = self._next_job()
                 if job is None:
                     break
@@ -402,6 +455,25 @@ class LocalChannel:
                     failures = 0
         finally:
             self._reader = None
+
+    async def _gather_requests(self) -> None:
+        """Space reads by `READ_PAUSE`, so that clients reconnecting together share one.
+
+        A catch-up in progress skips the pause, or it could never overtake a fast channel.
+        """
+        if self._healing or any(one.catching_up for one in self._waiting.get(Need.PAGE, ())):
+            await asyncio.sleep(0)  # the memory broker never suspends
+            return
+        wake = self._wake_reader = asyncio.Event()
+        try:
+            while (
+                not wake.is_set() and (left := self._last_read + READ_PAUSE - self._monotonic()) > 0
+            ):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(left):
+                        await wake.wait()
+        finally:
+            self._wake_reader = None
 
     def _next_job(self) -> Callable[[], Awaitable[None]] | None:
         """Choose what to read, in turns, so that no kind of reader starves another."""
@@ -427,6 +499,7 @@ class LocalChannel:
         waiting = self._who_wait(Need.FRESH)
         answered, self._unlinked = self._unlinked, ()
         was_stale, self._stale = self._stale, False
+        self._healing = False
         after, lives = chain.head, chain.lives
         try:
             page = await self._history(after=after)
@@ -451,6 +524,7 @@ class LocalChannel:
             # Only the last page answers what was received before it was asked for.
             self._unlinked = [*answered, *self._unlinked]
             self._stale = True
+            self._healing = gap is None and chain.head != after
             return
         if gap is None and answered:
             self.counts.gaps_healed += 1
@@ -546,11 +620,14 @@ class LocalChannel:
                 for member in waiting
                 if member.asks_after()[0] != self.chain.epoch or member.asks_after()[1] >= after
             ]
+        lives = self.chain.lives
         page = await self._history(after=after)
         if self.phase is not Phase.READY:
             return
         frames = self._frames(page.publications)
         self._extend_by(page, frames)
+        if len(self.members) > 1 and (page.epoch, lives) == (self.chain.epoch, self.chain.lives):
+            self._cache_page(frames)
         for member in beginners:
             if member.need is Need.BEGINNING:
                 member.answer_beginning(page, frames)

@@ -77,6 +77,7 @@ class Member:
         start: where it started, until that was told.
         recovered: a resumed stream goes on from its place without a gap.
         live: it is pushed to.
+        catching_up: it has consumed events since its last read, so the next is not delayed.
     """
 
     __slots__ = (
@@ -96,6 +97,7 @@ class Member:
         "_snapshot",
         "_tells_complete",
         "_want",
+        "catching_up",
         "channel",
         "count",
         "index",
@@ -129,6 +131,7 @@ class Member:
         self.start: Place | None = None
         self.recovered = False
         self.live = False
+        self.catching_up = False
         self.need: Need | None = None
         self._want = want
         self._candidates = candidates
@@ -283,6 +286,7 @@ class Member:
                 self._resync("ring_evicted", start, self._page, self._page_next)
                 return None
             self._page_next += 1
+            self.catching_up = True
             self._seen = frame.place
             return frame
         self._set_page((), 0)
@@ -302,10 +306,14 @@ class Member:
                 self._seen = following.place
             return following
         # A ring that has moved on, or one that is behind: then it is brought to its head first.
-        if behind:
-            self._ask_for_more()
-        else:
+        if not behind:
             self._ask(Need.FRESH)
+        elif self.channel.options.recovery == "all" and (
+            cached := self.channel.cached_page(seen.position)
+        ):
+            self._set_page(*cached)
+        else:
+            self._ask_for_more()
         return None
 
     @property
@@ -351,6 +359,7 @@ class Member:
     def step_back(self, head: Place) -> None:
         """Read by itself what comes behind ``head``: more than its stream could be pushed."""
         if self.live:
+            self.catching_up = True
             self._leave_live(head)
             self.subscription.pulls(self)
             self.subscription.wake()
@@ -367,6 +376,7 @@ class Member:
 
     def _served(self) -> None:
         self.need = None
+        self.catching_up = False
         self.channel.serve(self)
 
     def answer_fresh(self) -> None:

@@ -14,7 +14,7 @@ from tidegate.gateway.brokers.base import SNAPSHOT_TTL, HistoryPolicy
 from tidegate.gateway.names import DEFAULT_NAMESPACE, namespace_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
 __all__ = ["Namespace", "Namespaces", "Recovery", "SlowPolicy", "SnapshotProvider"]
 
@@ -50,6 +50,8 @@ class Namespace:
         publish_from_client: users who may read a channel may publish to it.
         snapshot: ``None``, ``"stored"``, the URL of a webhook, or a `SnapshotProvider`.
         snapshot_ttl: minimum seconds that an unused channel keeps its stored snapshot and version.
+        presence: track which users are subscribed to each channel.
+        join_leave: announce users who join or leave. Implies ``presence``.
 
     Raises:
         TypeError: an option has the wrong type.
@@ -67,6 +69,8 @@ class Namespace:
     publish_from_client: bool = False
     snapshot: str | SnapshotProvider | None = None
     snapshot_ttl: float = SNAPSHOT_TTL
+    presence: bool = False
+    join_leave: bool = False
 
     def __post_init__(self) -> None:
         """Refuse what makes no sense."""
@@ -88,9 +92,14 @@ class Namespace:
         _check_choice("slow", self.slow, ("evict", "conflate", "drop_oldest"))
         if self.max_subscribers is not None:
             checked_integer("max_subscribers", self.max_subscribers, 1)
-        for name in ("anonymous", "publish_from_client"):
+        for name in ("anonymous", "publish_from_client", "presence", "join_leave"):
             if not isinstance(getattr(self, name), bool):
                 raise TypeError(f"{name} is true or false")
+        if self.join_leave and not self.linked:
+            raise ValueError(
+                'join_leave needs recovery="all" and a slow policy other than "conflate", because '
+                "a join event would replace the latest value. Use presence instead."
+            )
         self._check_snapshot()
 
     @property
@@ -140,15 +149,21 @@ class Namespaces:
             if namespace.name in self._configured:
                 raise ValueError(f"the namespace {namespace.name} is configured twice")
             self._configured[namespace.name] = namespace
+        self.any_presence = any(one.presence or one.join_leave for one in self._configured.values())
         self._fallback = Namespace() if open_to_all or not self._configured else None
         self._policies = {name: one.policy for name, one in self._configured.items()}
         self._fallback_policy = HistoryPolicy() if self._fallback is None else self._fallback.policy
 
+    def __iter__(self) -> Iterator[Namespace]:
+        """Yield the configured namespaces, then the fallback if there is one."""
+        yield from self._configured.values()
+        if self._fallback is not None:
+            yield self._fallback
+
     @property
     def any_anonymous(self) -> bool:
         """Whether some channels can be read by everybody."""
-        all_of_them = [*self._configured.values(), *([self._fallback] if self._fallback else [])]
-        return any(one.anonymous for one in all_of_them)
+        return any(one.anonymous for one in self)
 
     def of(self, channel: str) -> Namespace:
         """Return the options of a channel.

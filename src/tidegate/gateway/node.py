@@ -358,6 +358,11 @@ class Node:
         many = [channel for channel, count in counts.items() if count > BURST]
         return partial(self._expect, many) if many else None
 
+    def on_burst(self, channel: str, count: int) -> None:
+        """Prepare streams for ``count`` events that a shared broker delivers together."""
+        if count > BURST:
+            self._expect((channel,))
+
     def _expect(self, channels: Iterable[str]) -> None:
         for name in channels:
             local = self._hub.get(name)
@@ -428,6 +433,7 @@ class Node:
         now = self._monotonic()
         due: list[LocalChannel] = []
         for channel in self._hub:
+            channel.expire_pages(now)
             low, high = _CHECK_AFTER
             if (
                 channel.phase is Phase.READY

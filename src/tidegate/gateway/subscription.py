@@ -307,6 +307,9 @@ class Subscription:
         backlog = self.backlog
         slow = member.channel.options.slow
         waited = backlog.waiting
+        if backlog.live_count and slow != "conflate" and self._is_burst(frame):
+            member.step_back(member.channel.place(frame.prev))
+            return
         if slow == "conflate" and backlog.has_event(member):
             reason = backlog.replace_last(member, frame)
         else:
@@ -323,6 +326,22 @@ class Subscription:
         threshold = backlog.due_warning()
         if threshold is not None:
             self._warn(threshold, frame)
+
+    def _is_burst(self, frame: EventFrame) -> bool:
+        """Check whether the backlog is about to trigger a warning although the socket has room.
+
+        The client is not slow then, so it reads the rest from the ring and history. In-process
+        subscribers have no socket, and their caps always apply.
+        """
+        backlog = self.backlog
+        nearly_full = (
+            4 * (backlog.live_count + 1) >= 3 * backlog.max_frames
+            or 4 * (backlog.live_bytes + len(frame.sse)) >= 3 * backlog.max_bytes
+        )
+        if not nearly_full or backlog.warned:
+            return False
+        # A stream whose socket fills up leaves its group, so a shared subscription is never full.
+        return self._sharing > 0 or not getattr(self.on_ready, "full", True)
 
     def move(self, member: Member, place: Place) -> None:
         """Pass over an event of a channel: the cursor moves all the same, in order."""

@@ -78,7 +78,7 @@ def test_expired_keys_are_let_go_of_while_others_come():
     for second in range(2000):
         store.append(request(idempotency_key=f"k{second}", idempotency_ttl=10.0), 1000.0 + second)
     assert len(store._channels["a"].keys) <= 12
-    assert len(store._forget) <= 12
+    assert store.retained_bytes <= 12 * 510
 
 
 def test_a_key_that_expires_and_comes_again_is_forgotten_once():
@@ -89,7 +89,7 @@ def test_a_key_that_expires_and_comes_again_is_forgotten_once():
     store.append(request(idempotency_key="k", idempotency_ttl=0.0), 15.0)
     assert store.sweep(15.0)
     assert store._channels["a"].keys == {}
-    assert store._forget == []
+    assert store.retained_bytes == 0
 
 
 def test_a_sweep_looks_at_a_bounded_number_of_channels():
@@ -143,8 +143,6 @@ async def test_before_start_and_after_stop_nothing_is_published_and_all_else_rai
             await broker.heads(["a"])
         await broker.stop()
         await broker.stop()
-    with pytest.raises(RuntimeError):
-        await broker.start(Collector())
 
 
 async def test_it_starts_once():

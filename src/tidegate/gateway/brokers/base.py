@@ -207,7 +207,11 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BrokerSink(Protocol):
-    """Who is told what happens. Every call is made on the event loop, neither waits nor raises."""
+    """Receives a broker's notifications on the event loop. Methods neither block nor raise.
+
+    A sink may also provide ``on_burst(channel, count)``, to be called before many events are
+    delivered together, and ``history_policy(channel)`` (see `lookup_policy`).
+    """
 
     def on_publication(self, channel: str, publication: Publication) -> None:
         """An event of a subscribed channel. It may come late, twice, out of order, or never."""

@@ -1,22 +1,23 @@
-"""The broker of one node that keeps everything in memory: a restart is a new epoch.
-
-`MemoryStore` is the whole of it, pure and synchronous; `MemoryBroker` is its asynchronous face.
-"""
+"""A single-node broker that keeps history in memory. A restart starts new epochs."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import os
 import time
 from bisect import bisect_left, bisect_right
-from heapq import heappop, heappush
+from collections import deque
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
+from tidegate.channel.budget import history_budget
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
     PAGE_BYTES,
+    SNAPSHOT_TTL,
     BrokerCapabilities,
     Head,
     HistoryPage,
@@ -26,6 +27,7 @@ from tidegate.gateway.brokers.base import (
     PublishRequest,
     PublishResult,
     Snapshot,
+    lookup_policy,
 )
 from tidegate.gateway.position import NONE, is_position, make_position, next_number
 
@@ -42,6 +44,14 @@ KEEP_SECONDS: Final = 24 * 3600.0
 _SWEEP_SECONDS: Final = 10.0
 _SWEEP_CHANNELS: Final = 1000
 
+_EVENT_OVERHEAD: Final = 300
+_TAG_BYTES: Final = 400
+_KEY_OVERHEAD: Final = 500
+"""Estimated memory for the Python objects around a payload, a tag and an idempotency key."""
+
+_WARNING_SECONDS: Final = 60.0
+
+_log = logging.getLogger("tidegate.gateway")
 _position = attrgetter("position")
 
 
@@ -55,6 +65,10 @@ def keep_seconds(policy: HistoryPolicy) -> float:
     return max(KEEP_SECONDS, 2 * policy.ttl, policy.idempotency_ttl)
 
 
+def _memory_size(publication: Publication) -> int:
+    return len(publication.payload) + _EVENT_OVERHEAD + _TAG_BYTES * len(publication.tags or ())
+
+
 _NO_ENTRIES: Final[list[Publication | None]] = []
 _NO_KEYS: Final[dict[str, tuple[float, PublishResult]]] = {}
 """Shared by all channels that have none, and never written to."""
@@ -64,6 +78,7 @@ class _Channel:
     """One channel. Its events are ``entries[first:]``; what lies before is ``None``."""
 
     __slots__ = (
+        "__weakref__",
         "entries",
         "epoch",
         "expires",
@@ -74,8 +89,10 @@ class _Channel:
         "policy",
         "position",
         "prev",
+        "retained_bytes",
         "since",
         "snapshot",
+        "snapshot_ttl",
         "used",
         "version",
     )
@@ -95,6 +112,13 @@ class _Channel:
         self.used = now
         self.policy: HistoryPolicy | None = None
         self.keep = KEEP_SECONDS
+        self.snapshot_ttl = SNAPSHOT_TTL
+        self.retained_bytes = 0
+
+    @property
+    def kept_until(self) -> float:
+        has_state = self.snapshot is not None or self.version is not None
+        return self.used + max(self.keep, self.snapshot_ttl if has_state else 0)
 
     @property
     def head(self) -> Head:
@@ -106,41 +130,62 @@ class _Channel:
 
     def clear(self) -> None:
         self.entries = _NO_ENTRIES
-        self.first = 0
+        self.first = self.retained_bytes = 0
 
     def add(self, publication: Publication, size: int) -> None:
+        if not size:
+            self.clear()
+            return
         if self.entries is _NO_ENTRIES:
             self.entries = []
+            history_budget.track(self)
+        before = self.retained_bytes
+        self.entries.append(publication)
+        self.retained_bytes += _memory_size(publication)
+        while len(self.entries) - self.first > size:
+            self._drop_oldest()
+        history_budget.charge(self.retained_bytes - before)
+
+    def trim(self, max_bytes: int) -> None:
+        while self.retained_bytes > max_bytes:
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
         entries = self.entries
-        entries.append(publication)
-        first = self.first
-        last = len(entries) - size
-        if last > first:
-            # What is dropped is let go at once; its slots are when they are half of the list.
-            for index in range(first, last):
-                entries[index] = None
-            self.first = first = last
-            if first >= 64 and 2 * first >= len(entries):
-                del entries[:first]
-                self.first = 0
+        oldest = entries[self.first]
+        assert oldest is not None  # noqa: S101 - only slots before `first` are empty
+        self.retained_bytes -= _memory_size(oldest)
+        entries[self.first] = None
+        self.first += 1
+        if self.first >= 64 and 2 * self.first >= len(entries):
+            del entries[: self.first]
+            self.first = 0
 
 
 class MemoryStore:
-    """The histories of all channels. Pure: nothing waits, time and randomness come in.
+    """All channel histories, within the process's memory budget. Synchronous, without I/O.
 
-    Almost every call takes ``now``, the time in seconds since 1970. It may go back: positions go on
-    growing all the same.
+    Methods take Unix time as ``now``. Positions keep increasing even if the clock goes back.
 
     Args:
-        random_bytes: returns as many random bytes as it is asked for.
+        random_bytes: returns the given number of random bytes.
     """
 
     def __init__(self, *, random_bytes: Callable[[int], bytes] = os.urandom) -> None:
         self._random_bytes = random_bytes
         self._channels: dict[str, _Channel] = {}
-        # When which key is forgotten, the next one first.
-        self._forget: list[tuple[float, str, str]] = []
+        # Keys in insertion order, with one queue per TTL so that each is also in expiry order.
+        self._key_queues: dict[float, deque[tuple[float, _Channel, str]]] = {}
+        self._key_bytes = 0
+        self._snapshot_bytes = 0
+        self._next_warning = -math.inf
         self._to_sweep: list[str] = []
+        history_budget.reserve(self)
+
+    @property
+    def retained_bytes(self) -> int:
+        """Estimated memory for keys and snapshots. Each channel accounts for its own events."""
+        return self._key_bytes + self._snapshot_bytes
 
     def __len__(self) -> int:
         """How many channels something is known of."""
@@ -205,6 +250,7 @@ class MemoryStore:
             if policy is not channel.policy:
                 channel.policy = policy
                 channel.keep = keep_seconds(policy)
+                channel.snapshot_ttl = policy.snapshot_ttl
             result = PublishResult(channel=name, position=position, epoch=channel.epoch, prev=prev)
         channel.used = now
         if key is not None:
@@ -254,14 +300,22 @@ class MemoryStore:
         found.since = found.position or found.since
         found.position = found.prev = NONE
         found.version = None
-        found.snapshot = None
+        self._drop_snapshot(found)
         return found.head
 
-    def put_snapshot(self, channel: str, state: bytes, position: str, now: float) -> Snapshot:
+    def put_snapshot(
+        self,
+        channel: str,
+        state: bytes,
+        position: str,
+        now: float,
+        policy: HistoryPolicy | None = None,
+    ) -> Snapshot:
         """Store the state at a position.
 
         Raises:
-            SnapshotAhead: as `Broker.put_snapshot` says.
+            BrokerUnavailable: snapshots have used up their share of the memory budget.
+            SnapshotAhead: see `Broker.put_snapshot`.
         """
         found = self._used(channel, now)
         stored = found.snapshot
@@ -272,6 +326,16 @@ class MemoryStore:
             or (stored is not None and stored.epoch == found.epoch and position < stored.position)
         ):
             raise SnapshotAhead(position, found.position)
+        growth = len(state) - (0 if stored is None else len(stored.state))
+        if growth > 0 and self._snapshot_bytes + growth > history_budget.max_bytes // 4:
+            raise BrokerUnavailable(
+                "stored snapshots would exceed a quarter of max_history_bytes "
+                f"({history_budget.max_bytes}); raise it, or use a SQLite or Redis broker"
+            )
+        self._snapshot_bytes += growth
+        history_budget.charge(growth)
+        if policy is not None:
+            found.snapshot_ttl = policy.snapshot_ttl
         found.snapshot = Snapshot(state=state, position=position, epoch=found.epoch)
         return found.snapshot
 
@@ -299,13 +363,18 @@ class MemoryStore:
             channel = self._channels[name]
             channel.expire(now)
             if (
-                now >= channel.used + channel.keep
+                now >= channel.kept_until
                 and not channel.entries
                 and not channel.keys
                 and name not in keep
             ):
-                del self._channels[name]
+                self._drop_snapshot(self._channels.pop(name))
         return not self._to_sweep and forgotten
+
+    def _drop_snapshot(self, channel: _Channel) -> None:
+        if channel.snapshot is not None:
+            self._snapshot_bytes -= len(channel.snapshot.state)
+            channel.snapshot = None
 
     def _create(self, name: str, now: float) -> _Channel:
         channel = self._channels[name] = _Channel(make_epoch(self._random_bytes), now)
@@ -333,22 +402,52 @@ class MemoryStore:
         if channel.keys is _NO_KEYS:
             channel.keys = {}
         channel.keys[key] = (expires, again)
-        heappush(self._forget, (expires, result.channel, key))
+        if seconds not in self._key_queues:
+            self._key_queues[seconds] = deque()
+        self._key_queues[seconds].append((expires, channel, key))
+        before = self._key_bytes
+        self._key_bytes += len(key) + _KEY_OVERHEAD
         self._forget_keys(now, 2)
+        while self._key_bytes > history_budget.max_bytes // 2:
+            self._evict_key(now)
+        history_budget.charge(self._key_bytes - before)
+
+    def _evict_key(self, now: float) -> None:
+        """Drop the oldest key of any TTL, which is the least likely to be retried."""
+        created, ttl = min((queue[0][0] - ttl, ttl) for ttl, queue in self._key_queues.items())
+        self._drop_key(ttl)
+        if self._next_warning <= now < created + ttl:
+            self._next_warning = now + _WARNING_SECONDS
+            _log.warning(
+                "idempotency keys fill half of max_history_bytes and are dropped after %.0f s "
+                "instead of %.0f s, so a later retry is published again. Raise the limit, lower "
+                "idempotency_ttl, or use a SQLite or Redis broker.",
+                now - created,
+                ttl,
+            )
 
     def _forget_keys(self, now: float, limit: int) -> bool:
-        """Forget up to ``limit`` expired keys; return whether none is left."""
-        queue = self._forget
-        for _ in range(limit):
-            if not queue or queue[0][0] > now:
-                return True
-            expires, name, key = heappop(queue)
-            channel = self._channels.get(name)
-            known = None if channel is None else channel.keys.get(key)
-            # Published again after it had expired, it has a later entry in the queue.
-            if channel is not None and known is not None and known[0] == expires:
-                del channel.keys[key]
-        return not queue or queue[0][0] > now
+        """Drop up to ``limit`` expired keys, and return whether none is left."""
+        for ttl, queue in list(self._key_queues.items()):
+            while queue and queue[0][0] <= now:
+                if not limit:
+                    return False
+                limit -= 1
+                self._drop_key(ttl)
+        return True
+
+    def _drop_key(self, ttl: float) -> None:
+        queue = self._key_queues[ttl]
+        expires, channel, key = queue.popleft()
+        if not queue:
+            del self._key_queues[ttl]
+        self._key_bytes -= len(key) + _KEY_OVERHEAD
+        known = channel.keys.get(key)
+        # A key that was reused after it expired has a newer queue entry.
+        if known is not None and known[0] == expires:
+            del channel.keys[key]
+            if not channel.keys:
+                channel.keys = _NO_KEYS  # an emptied dict keeps its table
 
 
 class MemoryBroker:
@@ -372,32 +471,29 @@ class MemoryBroker:
         random_bytes: Callable[[int], bytes] = os.urandom,
     ) -> None:
         self._clock = clock
-        self._store = MemoryStore(random_bytes=random_bytes)
+        self._random_bytes = random_bytes
+        self._reset_store()
         self._subscribed: set[str] = set()
         self._sink: BrokerSink | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = False
 
     async def start(self, sink: BrokerSink) -> None:
-        """Tell ``sink`` from now on.
-
-        Raises:
-            RuntimeError: it has been started or stopped before.
-        """
-        if self._sink is not None or self._stopped:
-            raise RuntimeError("a broker starts once in its life; make a new one")
+        """Start notifying ``sink``. Raises `RuntimeError` if the broker is already running."""
+        if self._sink is not None:
+            raise RuntimeError("this broker is already running; stop it before starting it again")
         self._sink = sink
         self._timer = asyncio.get_running_loop().call_later(_SWEEP_SECONDS, self._sweep)
 
     async def stop(self) -> None:
-        """Let go of everything. Idempotent."""
+        """Discard all history. Idempotent."""
         self._stopped = True
         self._sink = None
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self._subscribed.clear()
-        self._store = MemoryStore()
+        self._reset_store()
 
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Append events and deliver them; see `Broker.publish`."""
@@ -412,6 +508,7 @@ class MemoryBroker:
                 )
                 for request in batch
             ]
+        self._reset_after_fork()
         now = self._clock()
         append = self._store.append
         subscribed = self._subscribed
@@ -467,8 +564,8 @@ class MemoryBroker:
 
     async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
         """Store the state at ``position``; see `Broker.put_snapshot`."""
-        self._running()
-        return self._store.put_snapshot(channel, state, position, self._clock())
+        policy = lookup_policy(self._running(), channel)
+        return self._store.put_snapshot(channel, state, position, self._clock(), policy)
 
     async def get_snapshot(self, channel: str) -> Snapshot | None:
         """Return the stored state, if there is one."""
@@ -482,7 +579,17 @@ class MemoryBroker:
     def _running(self) -> BrokerSink:
         if self._sink is None:
             raise BrokerUnavailable(self._problem)
+        self._reset_after_fork()
         return self._sink
+
+    def _reset_store(self) -> None:
+        self._store = MemoryStore(random_bytes=self._random_bytes)
+        self._pid = os.getpid()
+
+    def _reset_after_fork(self) -> None:
+        """Start new epochs in a forked process, whose history diverges from its parent's."""
+        if self._pid != os.getpid():
+            self._reset_store()
 
     def _sweep(self) -> None:
         done = self._store.sweep(self._clock(), keep=self._subscribed)
