@@ -128,7 +128,11 @@ def data_of(events):
 # -- restarts ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=lambda how: how.name)
+@pytest.mark.parametrize(
+    "how",
+    [pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL],
+    ids=lambda how: how.name,
+)
 async def test_through_restarts_each_event_of_three_channels_comes_once(node, watched, how):
     await watched.open(node.proxy.url, stream(*ROOMS))
     await watched.until_type("stream_open")

@@ -155,7 +155,11 @@ async def test_events_before_the_ring_are_said_to_be_gone(watched):
 # -- restarts ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=lambda how: how.name)
+@pytest.mark.parametrize(
+    "how",
+    [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.long)],
+    ids=lambda how: how.name,
+)
 async def test_a_restart_is_seen_and_every_event_of_the_new_life_comes_once(watched, how):
     async with httpx.AsyncClient(timeout=20, trust_env=False) as http:
 

@@ -373,7 +373,9 @@ def test_a_line_that_the_gateway_refuses_is_found_in_its_batch(cli, served, chan
     assert served.channel_pairs(channel) == [("a", None), ("message", "plain")]
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize(
+    "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
+)
 def test_a_burst_is_published_once_though_the_server_dies_again_and_again(
     channel, tmp_path, number
 ):

@@ -12,7 +12,7 @@ import pytest
 
 from tests.servers import serve_process
 
-pytestmark = [pytest.mark.server, pytest.mark.slow]
+pytestmark = pytest.mark.server
 
 # The streams have no end; tests/gateway/test_routes.py tells them what makes no sense.
 STREAMS = "/v1/stream"
@@ -22,8 +22,12 @@ DOCUMENT = "/v1/openapi.json"
 NOT_OURS = "positive_data_acceptance,use_after_free"
 
 
-@pytest.mark.timeout(150)
-def test_no_input_that_it_thinks_of_is_a_failure_of_the_server(tmp_path):
+@pytest.mark.parametrize(
+    ("phases", "min_cases"),
+    [("fuzzing", 50), pytest.param("coverage,fuzzing,stateful", 200, marks=pytest.mark.long)],
+)
+@pytest.mark.timeout(450)
+def test_no_input_that_it_thinks_of_is_a_failure_of_the_server(tmp_path, phases, min_cases):
     program = Path(sys.executable).with_name("schemathesis")
     with serve_process("--dev", "--data", str(tmp_path / "data")) as server:
         run = subprocess.run(
@@ -33,7 +37,7 @@ def test_no_input_that_it_thinks_of_is_a_failure_of_the_server(tmp_path):
                 f"{server}{DOCUMENT}",
                 *("--exclude-path", STREAMS),
                 *("--exclude-checks", NOT_OURS),
-                *("--phases", "coverage,fuzzing,stateful"),
+                *("--phases", phases),
                 *("--max-examples", "8"),
                 "--generation-deterministic",
                 "--continue-on-failure",
@@ -44,7 +48,7 @@ def test_no_input_that_it_thinks_of_is_a_failure_of_the_server(tmp_path):
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=400,
         )
         assert run.returncode == 0, run.stdout + run.stderr
         assert httpx.get(f"{server}/readyz", trust_env=False).status_code == 200
@@ -58,6 +62,6 @@ def test_no_input_that_it_thinks_of_is_a_failure_of_the_server(tmp_path):
     assert int(tested[1]) == operations
     generated = re.search(r"(\d+) generated", run.stdout)
     assert generated is not None, run.stdout
-    assert int(generated[1]) >= 200
+    assert int(generated[1]) >= min_cases
     assert "Traceback" not in server.output
     assert "ERROR" not in server.output

@@ -85,7 +85,7 @@ async def whole_answer(service):
     raise AssertionError("the stream ended before it was told to")
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
 async def test_a_client_that_is_cut_fifty_times_gets_each_token_once(service, seed):
     rng = random.Random(seed)
     answer = Answer(service)
@@ -111,7 +111,7 @@ async def test_a_client_that_is_cut_fifty_times_gets_each_token_once(service, se
     assert answer.closed
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
 async def test_a_client_that_leaves_and_re_enters_fifty_times_gets_each_token_once(service, seed):
     rng = random.Random(seed)
     answer = Answer(service)

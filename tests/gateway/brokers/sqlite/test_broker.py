@@ -172,7 +172,7 @@ def spawn(code, *args):
     )
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
 async def test_a_kill_in_a_burst_loses_nothing_that_was_acknowledged(path, seed):
     enough = random.Random(seed).randint(50, 1500)
     acknowledged = []
