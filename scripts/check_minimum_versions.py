@@ -28,11 +28,17 @@ INTEGRATIONS = [
     "pymysql",
 ]
 TESTS = [
-    "tests/cli",
+    "tests/cli/test_app.py",
+    "tests/client/test_publisher.py",
     "tests/config",
     "tests/events",
     "tests/gateway/access",
+    "tests/gateway/test_payloads.py",
     "tests/gateway/test_routes.py",
+    "tests/server/test_fast_path.py",
+    "tests/stream/test_detach.py",
+    "tests/stream/test_protocol.py",
+    "tests/test_metrics.py",
 ]
 
 
