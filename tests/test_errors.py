@@ -106,8 +106,8 @@ CASES = [
         "the bus is not started; use `async with bus`, or await bus.start()",
         {"results": ()},
     ),
-    (errors.BusAlreadyStarted(), "the bus was started already; one bus is started once", {}),
-    (errors.BusStopped(), "the bus was stopped; make a new EventBus", {}),
+    (errors.BusAlreadyStarted(), "the bus is already running; stop it before starting it again", {}),
+    (errors.BusStopped(), "the bus was stopped; start it again before using it", {}),
     (
         errors.TxRequired("user.created", "tx is None"),
         "user.created cannot be published in a transaction: tx is None",
@@ -141,6 +141,9 @@ CASES = [
         ),
         {"limit": 4096},
     ),
+    (errors.TransportUnavailable("no gateway"), "no gateway", {}),
+    (errors.DatabaseUnavailable("no database"), "no database", {}),
+    (errors.SchemaMismatch("no tables"), "no tables", {}),
     (
         errors.QueueFull("memory", 1024),
         "a queue of transport memory is full: 1024 events wait in it",

@@ -27,12 +27,15 @@
     ├── EventBusError
     │   ├── BusNotStarted (RuntimeError)    it was not started yet
     │   ├── BusAlreadyStarted (RuntimeError) it was started before
-    │   ├── BusStopped (RuntimeError)       it was stopped, and is not started again
+    │   ├── BusStopped (RuntimeError)       it was stopped
     │   ├── TxRequired (ValueError)         a publish's transaction cannot be used, or is None
     │   ├── TxBackgroundConflict (ValueError) a publish has both tx and background
     │   ├── TransportNotFound (LookupError) a route names a transport that there is not
     │   ├── BackgroundQueueFull             and publishing on the spot failed too
     │   ├── QueueFull                       a transport's queue is full
+    │   ├── TransportUnavailable            a transport's server cannot be reached
+    │   ├── DatabaseUnavailable             the database is unreachable or rejected a statement
+    │   ├── SchemaMismatch                  the tables are missing, or from a newer release
     │   ├── HandlerCrashed                  a handler raised
     │   ├── ShutdownTimeout                 the bus stopped before its work was done
     │   ├── NoRouteMatched (LookupError)    no transport can do what was asked for
@@ -81,6 +84,7 @@ __all__ = [
     "ClientError",
     "ConcurrentConsumers",
     "ConfigError",
+    "DatabaseUnavailable",
     "DelayUnsupported",
     "EventBusError",
     "GatewayError",
@@ -105,6 +109,7 @@ __all__ = [
     "PublishRefused",
     "QueueFull",
     "RunCancelled",
+    "SchemaMismatch",
     "ServeError",
     "SessionError",
     "SessionLimitExceeded",
@@ -123,6 +128,7 @@ __all__ = [
     "SubscriberLimitExceeded",
     "TidegateError",
     "TransportNotFound",
+    "TransportUnavailable",
     "TxBackgroundConflict",
     "TxRequired",
     "UnknownNamespace",
@@ -460,14 +466,14 @@ class BusAlreadyStarted(EventBusError, RuntimeError):
     """The bus was started before."""
 
     def __str__(self) -> str:
-        return "the bus was started already; one bus is started once"
+        return "the bus is already running; stop it before starting it again"
 
 
 class BusStopped(EventBusError, RuntimeError):
-    """The bus was stopped; it takes no more work and is not started again."""
+    """The bus was stopped; it accepts no work until it is started again."""
 
     def __str__(self) -> str:
-        return "the bus was stopped; make a new EventBus"
+        return "the bus was stopped; start it again before using it"
 
 
 class TxRequired(EventBusError, ValueError):
@@ -505,7 +511,7 @@ class TransportNotFound(EventBusError, LookupError):
     """
 
     PLANNED: ClassVar[tuple[str, ...]] = ("outbox", "redis_stream", "jetstream", "live")
-    """Those that a later version will have."""
+    """The built-in transports that the configuration has to enable."""
 
     def __init__(self, name: str, known: Sequence[str], where: str = "") -> None:
         super().__init__(name, tuple(known), where)
@@ -516,8 +522,10 @@ class TransportNotFound(EventBusError, LookupError):
     def __str__(self) -> str:
         where = f", which {self.where} names" if self.where else ""
         known = ", ".join(self.known) or "none"
-        planned = ": it is planned, and not there yet" if self.name in self.PLANNED else ""
-        return f"there is no transport {self.name!a}{where}{planned}; enabled are: {known}"
+        fix = ""
+        if self.name in self.PLANNED:
+            fix = f". Set enabled = true in [events.transports.{self.name}]."
+        return f"there is no transport {self.name!a}{where}; enabled are: {known}{fix}"
 
 
 class BackgroundQueueFull(EventBusError):
@@ -553,6 +561,18 @@ class QueueFull(EventBusError):
 
     def __str__(self) -> str:
         return f"a queue of transport {self.transport} is full: {self.limit} events wait in it"
+
+
+class TransportUnavailable(EventBusError):
+    """A transport's server cannot be reached. The relay waits and does not count an attempt."""
+
+
+class DatabaseUnavailable(EventBusError):
+    """The outbox or inbox database cannot be reached, or rejected a statement."""
+
+
+class SchemaMismatch(EventBusError):
+    """Tidegate's tables are missing, or were created by a newer release."""
 
 
 class HandlerCrashed(EventBusError):

@@ -121,6 +121,10 @@ METRICS: Final[Mapping[str, Metric]] = {
     "broker_up": Metric("gauge", "1 while the broker can be reached, else 0."),
     "broker_reconnects": Metric("counter", "Times that the broker could be reached again."),
     "drain_active": Metric("gauge", "1 from the moment that the node is told to stop, else 0."),
+    "outbox_up": Metric("gauge", "1 while the relay can query the outbox, else 0."),
+    "outbox_backlog": Metric("gauge", "Outbox rows that are due and not delivered yet."),
+    "outbox_oldest_age_seconds": Metric("gauge", "Age of the oldest row in the outbox backlog."),
+    "outbox_dead": Metric("gauge", "Outbox rows that the relay has given up on."),
 }
 """All metrics by their names, without ``tidegate_`` and ``_total``."""
 

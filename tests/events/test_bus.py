@@ -264,9 +264,22 @@ async def test_w3_after_a_stop_nothing_is_taken_and_nothing_hangs():
         await bus.publish(UserCreated("7"))
     with pytest.raises(BusStopped):
         bus.subscribe(UserCreated, lambda: None)
-    with pytest.raises(BusStopped):
-        await bus.start()
     await bus.stop()
+
+
+def test_a_bus_restarts_in_another_event_loop_with_its_subscriptions():
+    bus, seen = EventBus(), []
+    subscription = bus.subscribe("user.*", lambda event: seen.append(event))  # noqa: PLW0108
+
+    async def run(name):
+        async with bus:
+            await subscription.ready()
+            await bus.subscribe("other", lambda: None).ready()
+            await bus.publish(UserCreated(name), background=True)
+
+    for name in "ab":
+        asyncio.run(run(name))
+    assert seen == [UserCreated("a"), UserCreated("b")]
 
 
 async def test_w4_many_idle_subscriptions_hold_up_no_stop():
@@ -550,7 +563,7 @@ async def test_a_stop_during_the_start_undoes_it(step):
     await asyncio.gather(bus.stop(), bus.stop())
     with pytest.raises(BusStopped):
         await starting
-    for call in (bus.start, subscription.ready, lambda: bus.publish(UserCreated("7"))):
+    for call in (subscription.ready, lambda: bus.publish(UserCreated("7"))):
         with pytest.raises(BusStopped):
             await asyncio.wait_for(call(), 10)
 
@@ -599,7 +612,7 @@ async def test_a_start_that_is_cancelled_and_stopped_is_cancelled():
     with pytest.raises(asyncio.CancelledError):
         await starting
     with pytest.raises(BusStopped):
-        await bus.start()
+        await bus.publish(UserCreated("7"))
 
 
 async def test_a_start_that_ignores_its_cancellation_holds_up_no_stop():

@@ -202,13 +202,10 @@ def test_a_transport_without_what_it_promises_is_refused_as_the_bus_is_made(chan
         EventBus(transports=[incomplete])
 
 
-def test_what_is_planned_is_said_to_be():
-    for name in ("OutboxTransport", "RedisStreamTransport", "JetStreamTransport", "LiveTransport"):
-        with pytest.raises(ImportError, match=f"^{name} is planned"):
-            getattr(transports, name)
+def test_a_route_to_a_disabled_transport_names_the_setting():
     with pytest.raises(AttributeError, match="no attribute 'Nothing'"):
         _ = transports.Nothing
-    with pytest.raises(TransportNotFound, match=r"no transport 'outbox', .*: it is planned"):
+    with pytest.raises(TransportNotFound, match=r"enabled = true in \[events.transports.outbox"):
         EventBus(routes=[Route("a", ["outbox"])])
     with pytest.raises(InvalidConfig, match=r"session_factory is .* planned"):
         EventBus(session_factory=dict)

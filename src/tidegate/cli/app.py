@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate.cli import drain, events, pipe, publish, serve, tail, token
+from tidegate.cli import db, drain, events, outbox, pipe, publish, relay, serve, tail, token
 from tidegate.cli.command_words import CommandWords
 from tidegate.cli.console import (
     BROKEN_PIPE,
@@ -34,7 +34,15 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-_COMMANDS = (serve.serve, drain.drain, pipe.pipe, publish.publish, tail.tail, token.token)
+_COMMANDS = (
+    serve.serve,
+    relay.relay,
+    drain.drain,
+    pipe.pipe,
+    publish.publish,
+    tail.tail,
+    token.token,
+)
 for _command in _COMMANDS:
     # The docstring is the help: a paragraph of it is one line there, wrapped to the terminal.
     _paragraphs = inspect.cleandoc(_command.__doc__ or "").split("\n\n")
@@ -44,6 +52,8 @@ for _command in _COMMANDS:
         help="\n\n".join(" ".join(text.split()) for text in _paragraphs),
     )(_command)
 app.add_typer(events.events, name="events")
+app.add_typer(db.db, name="db")
+app.add_typer(outbox.outbox, name="outbox")
 
 
 def _print_version(asked: bool) -> None:

@@ -32,6 +32,7 @@ _MAX_SOURCE: Final = 128
 _NAME: Final = r"[A-Za-z0-9_.-]{1,64}"
 _transport = string("the name of a transport", _NAME)
 _transports = strings("a list of names of transports", _NAME)
+_channels = strings("a list of channels", r"[!-~]{1,256}")
 _pattern = string("a pattern", r"[!-~]{1,256}")
 
 
@@ -42,6 +43,8 @@ class Route(Struct, frozen=True):
     """A glob of event types, with ``*``, ``?``, ``[abc]``, ``[^x]`` and ``\\``."""
     transports: Sequence[str]
     """Their names, in the order in which they are published to."""
+    channel: str | Sequence[str] = ()
+    """Channels for ``live``, such as ``user:{user_id}``, for events that declare none."""
 
 
 def _routes() -> Kind:
@@ -57,17 +60,21 @@ def _routes() -> Kind:
 
 
 def _route(table: Any) -> Route | None:
-    if not isinstance(table, Mapping) or table.keys() != {"pattern", "transports"}:
+    if not isinstance(table, Mapping) or table.keys() - {"channel"} != {"pattern", "transports"}:
         return None
     pattern = _pattern.check(table["pattern"])
     transports = _transports.check(table["transports"])
-    return None if pattern is None or transports is None else Route(pattern, transports)
+    given = table.get("channel", [])
+    channel = _channels.check([given] if isinstance(given, str) else given)
+    if pattern is None or transports is None or channel is None:
+        return None
+    return Route(pattern, transports, channel)
 
 
 def _url(schemes: str) -> Kind:
     return string(
         f'a URL of {schemes.replace("|", ", ")}, or "env:NAME"',
-        rf"env:.{{1,256}}|(?:{schemes})(?:\+[a-z0-9]+)?:[!-~]{{1,2048}}",
+        rf"env:.{{1,256}}|(?:{schemes})(?:\+[a-z0-9_]+)?:[^\x00-\x1f\x7f]{{1,2048}}",
         secret=True,
         from_environ=True,
     )
@@ -98,6 +105,8 @@ class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
 
     enabled: Annotated[bool, boolean()] = False
     """Whether there is one."""
+    relay: Annotated[bool, boolean()] = True
+    """Whether a started bus and ``tidegate serve`` run a relay."""
     sink: Annotated[str, _transport] = "memory"
     """The transport that events are relayed to if their route names no other."""
     relay_interval: Annotated[float, duration()] = 10.0
@@ -167,6 +176,13 @@ class LiveTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fie
 
     enabled: Annotated[bool, boolean()] = False
     """Whether there is one."""
+    url: Annotated[str | None, _url("http|https|redis|rediss|unix|nats|tls")] = None
+    """A gateway's or a shared broker's URL. Without it, ``tidegate serve`` uses its own gateway."""
+    token: Annotated[
+        str | None,
+        string('visible ASCII, or "env:NAME"', r"[!-~]{1,8192}", secret=True, from_environ=True),
+    ] = None
+    """The bearer token for an HTTP ``url``."""
 
 
 class TransportsConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -216,8 +232,10 @@ class MiddlewareConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields
 class DatabaseConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events.database]``: where outbox and inbox are."""
 
-    url: Annotated[str | None, _url("postgresql|mysql|mariadb|sqlite")] = None
-    """Its URL, as SQLAlchemy has it."""
+    url: Annotated[str | None, _url("postgresql|postgres|mysql|mariadb|sqlite")] = None
+    """Its URL, with or without a driver name."""
+    schema: Annotated[str | None, string("a schema name", r"[A-Za-z0-9_-]{1,63}")] = None
+    """The PostgreSQL schema of the tables; by default the search path decides."""
 
 
 class RedisConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):

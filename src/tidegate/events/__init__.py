@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from tidegate.config.events import Route
 from tidegate.errors import (
     BackgroundQueueFull,
     BusAlreadyStarted,
     BusNotStarted,
     BusStopped,
+    DatabaseUnavailable,
     DelayUnsupported,
     EventBusError,
     GroupRequired,
@@ -22,9 +26,11 @@ from tidegate.errors import (
     PayloadTooLarge,
     Permanent,
     QueueFull,
+    SchemaMismatch,
     ShutdownTimeout,
     SubscribeUnsupported,
     TransportNotFound,
+    TransportUnavailable,
     TxBackgroundConflict,
     TxRequired,
     UnknownPayload,
@@ -39,12 +45,16 @@ from tidegate.events.retry import Retry
 from tidegate.events.sending import SendResult
 from tidegate.events.subscriptions import HandlerSubscription
 
+if TYPE_CHECKING:
+    from tidegate.events.sql import outbox_metadata as outbox_metadata
+
 __all__ = [
     "BackgroundQueueFull",
     "BusAlreadyStarted",
     "BusNotStarted",
     "BusStopped",
     "CorrelationMiddleware",
+    "DatabaseUnavailable",
     "Declaration",
     "DelayUnsupported",
     "Delivery",
@@ -70,13 +80,23 @@ __all__ = [
     "RawEvent",
     "Retry",
     "Route",
+    "SchemaMismatch",
     "SendResult",
     "ShutdownTimeout",
     "SubscribeUnsupported",
     "TransportNotFound",
+    "TransportUnavailable",
     "TxBackgroundConflict",
     "TxRequired",
     "UnknownPayload",
     "correlation_id",
     "event",
 ]
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Import `outbox_metadata` on first use, because it needs SQLAlchemy."""
+        if name != "outbox_metadata":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module("tidegate.events.sql").outbox_metadata

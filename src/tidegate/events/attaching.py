@@ -113,6 +113,8 @@ class Attachments:
 
     def begin(self) -> None:
         """A start begins: what went wrong with the one before does not matter any more."""
+        self._stopped = False
+        self._started = asyncio.Event()
         for subscription in self._all:
             subscription.unsettle()
 

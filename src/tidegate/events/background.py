@@ -21,7 +21,7 @@ __all__ = ["Background"]
 _ONCE: Final = Retry(attempts=1)
 
 
-class _Job(Frame, frozen=True):
+class _Job(Frame, frozen=True, kw_only=True):
     """A frame, and what was true where it was published."""
 
     context: contextvars.Context
@@ -182,7 +182,7 @@ class Background:
                 turn.set_result(None)
 
     async def _publish_now(self, job: _Job) -> None:
-        await self._publish(Frame(job.envelope, job.body))
+        await self._publish(Frame(job.envelope, job.body, job.channels, job.deliver_at))
         self._published_at = asyncio.get_running_loop().time()
 
     def _count(self, key: str | None) -> None:
@@ -197,4 +197,5 @@ class Background:
 
 
 def _job(frame: Frame) -> _Job:
-    return _Job(frame.envelope, frame.body, contextvars.copy_context())
+    context = contextvars.copy_context()
+    return _Job(frame.envelope, frame.body, frame.channels, frame.deliver_at, context=context)

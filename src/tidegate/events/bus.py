@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from datetime import UTC, datetime
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
+from msgspec.structs import replace
+
+from tidegate.config import Config
 from tidegate.errors import (
     BusAlreadyStarted,
     BusNotStarted,
@@ -20,10 +24,10 @@ from tidegate.errors import (
 from tidegate.events.attaching import Attachments
 from tidegate.events.background import Background
 from tidegate.events.configured import (
-    config_of,
     given_config,
     given_routes,
     middlewares_of,
+    read_config,
     transports_of,
 )
 from tidegate.events.ending import as_one, check_caller, end_all, end_in_order
@@ -37,10 +41,10 @@ from tidegate.events.stream_inspector import StreamInspector
 from tidegate.events.subscriptions import HandlerSubscription, wanted
 from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.transactions import check_sync_tx, check_tx
+from tidegate.events.transports.base import BusContext
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
-    from datetime import datetime
     from pathlib import Path
     from types import TracebackType
 
@@ -49,7 +53,7 @@ if TYPE_CHECKING:
     from tidegate.events.middleware import MetricsRecorder, Middleware
     from tidegate.events.reporting import ErrorSink
     from tidegate.events.retry import Retry
-    from tidegate.events.transports.base import Frame, Transport
+    from tidegate.events.transports.base import Frame, RelayTransport, Transport
 
 __all__ = ["EventBus"]
 
@@ -78,6 +82,7 @@ class EventBus:
         recorder: where metrics go; it switches them on.
         session_factory: planned; it will make the transactions of an inbox.
         config: the rest of the settings; `from_config` reads them from a file or a ``dict``.
+        relay: whether this process runs the outbox relay; overrides the configuration.
 
     Raises:
         InvalidConfig: routes, transports or settings make no sense.
@@ -99,6 +104,7 @@ class EventBus:
         recorder: MetricsRecorder | None = None,
         session_factory: None = None,
         config: EventsConfig | None = None,
+        relay: bool | None = None,
     ) -> None:
         if session_factory is not None:
             raise InvalidConfig(
@@ -108,10 +114,19 @@ class EventBus:
         self._config = config = given_config(config)
         routes = given_routes(config, routes)
         self._transports = transports_of(config, transports, routes)
+        self._relays = [
+            cast("RelayTransport", one)
+            for one in self._transports.values()
+            if one.capabilities.relays
+        ]
+        if relay is not None:
+            for one in self._relays:
+                one.runs_relay = relay
         self._router = Router(
             routes,
             config.default_transport,
             {name: one.capabilities for name, one in self._transports.items()},
+            {one.name: one.sink for one in self._relays},
         )
         for warning in self._router.warnings:
             _LOG.warning("%s", warning)
@@ -122,14 +137,21 @@ class EventBus:
         self._preparer = Preparer(config.source, self._middlewares)
         ways = self._transports, self._middlewares, config.publish_timeout
         self._senders = Senders(*ways)
-        self._background = Background(
-            self._publish_frame,
-            self._report,
-            size=config.async_queue_size,
-            workers=config.async_workers,
-            patience=config.publish_timeout,
+        self._background = self._create_background()
+        self._patient_senders = Senders(*ways, waiting=lambda: self._background.waiting())  # noqa: PLW0108 - replaced on restart
+        self._context = BusContext(
+            config=Config(events=config),
+            router=self._router,
+            transports=self._transports,
+            send=Senders(*ways, waiting=contextlib.nullcontext).send_to,
+            report=self._report,
         )
-        self._patient_senders = Senders(*ways, waiting=self._background.waiting)
+        self._channel_resolvers = {}
+        for name, transport in self._transports.items():
+            if hasattr(transport, "bind"):
+                transport.bind(self._context)
+            if hasattr(transport, "resolve_channels"):
+                self._channel_resolvers[name] = transport.resolve_channels
         self._threads = DaemonThreads()
         self._attachments = Attachments(
             self._transports, self._router, self._middlewares, self._threads, self._report
@@ -141,7 +163,7 @@ class EventBus:
 
     @classmethod
     def from_config(
-        cls, source: Path | str | Mapping[str, Any] | None = None, **options: Any
+        cls, source: Config | Path | str | Mapping[str, Any] | None = None, **options: Any
     ) -> Self:
         """Make a bus as a configuration says.
 
@@ -154,7 +176,15 @@ class EventBus:
             InvalidConfig: it cannot be read, or makes no sense.
             TransportNotFound: a route names a transport that there is not.
         """
-        return cls(config=config_of(source), **options)
+        config = read_config(source)
+        bus = cls(config=config.events, **options)
+        bus._context.config = config
+        return bus
+
+    @property
+    def transports(self) -> Mapping[str, Transport]:
+        """The transports, by name."""
+        return self._transports
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -176,16 +206,19 @@ class EventBus:
     async def start(self) -> None:
         """Start the transports and attach all subscriptions, or neither.
 
-        If this raises or is cancelled, the bus is as it was before, and can be started again;
-        but not if it was stopped meanwhile.
+        If this raises or is cancelled, the bus is as it was before, and can be started again.
+        A stopped bus can be restarted, also in another event loop, and keeps its subscriptions.
 
         Raises:
-            BusAlreadyStarted: it was started before.
-            BusStopped: it was stopped, perhaps meanwhile.
+            BusAlreadyStarted: it is already running.
+            BusStopped: it is stopping, or was stopped during the start.
             GroupRequired: a subscription needs a group.
         """
-        if self._state != "new":
-            raise BusStopped if self._state in ("stopping", "stopped") else BusAlreadyStarted
+        if self._state == "stopped":
+            self._background = self._create_background()
+            self._ended = asyncio.Event()
+        elif self._state != "new":
+            raise BusStopped if self._state == "stopping" else BusAlreadyStarted
         self._attachments.begin()
         self._state = "starting"
         self._loop = asyncio.get_running_loop()
@@ -208,6 +241,8 @@ class EventBus:
             raise
         self._state = "running"
         self._attachments.open()
+        for one in self._relays:
+            one.start_relay()
 
     async def stop(self, timeout: float = 10.0) -> None:  # noqa: ASYNC109 - it ends in good order
         """Take no more events, and handle those that were accepted.
@@ -490,6 +525,15 @@ class EventBus:
 
         return decorate
 
+    def _create_background(self) -> Background:
+        return Background(
+            self._publish_frame,
+            self._report,
+            size=self._config.async_queue_size,
+            workers=self._config.async_workers,
+            patience=self._config.publish_timeout,
+        )
+
     async def _begin(self, begun: list[Transport]) -> None:
         # Without a limit, until `stop` sets one.
         async with asyncio.timeout(None) as self._starting:
@@ -543,9 +587,23 @@ class EventBus:
         if envelope is None:
             return None
         names = self._router.for_publish(envelope.type, transactional=tx is not NO_TX)
+        if deliver_at is None and not self._channel_resolvers:
+            return frame_of(envelope), names
+        route = self._router.way(envelope.type)
         if deliver_at is not None:
-            raise DelayUnsupported(envelope.type)
-        return frame_of(envelope), names
+            if route.relay is None:
+                raise DelayUnsupported(envelope.type)
+            if getattr(deliver_at, "tzinfo", None) is None:
+                raise ValueError(
+                    f"deliver_at must be a timezone-aware datetime, not {deliver_at!r:.80}. "
+                    "Use datetime.now(UTC) + timedelta(...)."
+                )
+            deliver_at = deliver_at.astimezone(UTC)
+        frame, channels = frame_of(envelope), ()
+        for name in route.relayed or names:
+            if name in self._channel_resolvers:
+                channels = self._channel_resolvers[name](frame, route.channel)
+        return replace(frame, channels=channels, deliver_at=deliver_at), names
 
     def _publish_here(
         self,

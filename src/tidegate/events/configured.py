@@ -7,10 +7,12 @@ from collections.abc import Mapping
 from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.config import Config
 from tidegate.config.events import EventsConfig, Route
 from tidegate.config.load import load_config
 from tidegate.config.section import Section
 from tidegate.errors import ConfigError, InvalidConfig, TransportNotFound
+from tidegate.events import transports as builtin
 from tidegate.events.middleware import Logging, Metrics, Recover, Tracing
 from tidegate.events.middleware.base import check_hooks, in_order
 from tidegate.events.transports.base import Capabilities
@@ -29,6 +31,7 @@ __all__ = [
     "given_config",
     "given_routes",
     "middlewares_of",
+    "read_config",
     "transports_of",
 ]
 
@@ -49,14 +52,21 @@ def config_of(source: EventsConfig | Path | str | Mapping[str, Any] | None) -> E
     Raises:
         InvalidConfig: it cannot be read, or makes no sense.
     """
-    if isinstance(source, Section):
+    return read_config(source).events
+
+
+def read_config(source: Config | EventsConfig | Path | str | Mapping[str, Any] | None) -> Config:
+    """Like `config_of`, but return all sections."""
+    if isinstance(source, Config):
+        return source
+    if isinstance(source, EventsConfig):
         source = {"events": _as_mapping(source)}
     try:
         if not isinstance(source, Mapping):
-            return load_config(source).events
+            return load_config(source)
         # What is given is all; but for secrets it may name variables.
         variables = {name: one for name, one in os.environ.items() if not name.startswith(_SETTING)}
-        return load_config(environ=variables, overrides=source).events
+        return load_config(environ=variables, overrides=source)
     except ConfigError as error:
         raise InvalidConfig(str(error)) from error
 
@@ -164,6 +174,11 @@ def transports_of(
             full_policy=memory.full_policy,
             publish_timeout=memory.publish_timeout or config.publish_timeout,
         )
+    outbox, live = config.transports.outbox, config.transports.live
+    if outbox.enabled and "outbox" not in found:
+        found["outbox"] = builtin.OutboxTransport.from_config(config)
+    if live.enabled and "live" not in found:
+        found["live"] = builtin.LiveTransport(url=live.url, token=live.token)
     for name in TransportNotFound.PLANNED:
         if getattr(config.transports, name).enabled and name not in found:
             raise InvalidConfig(
@@ -196,6 +211,8 @@ def _check_transport(one: Any) -> None:
         methods.append("subscribe")
     if has.transactional:
         methods.append("publish_tx")
+    if has.relays:
+        methods += ["bind", "start_relay", "stop_relay"]
     for method in methods:
         if not callable(getattr(one, method, None)):
             raise InvalidConfig(f"{what} has no method {method}, as one with its capabilities does")

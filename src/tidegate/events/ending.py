@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from tidegate.errors import EventBusError, ShutdownTimeout
 from tidegate.events.dispatch import finish
 from tidegate.events.transports.memory import MemoryTransport
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Coroutine, Iterable, Sequence
 
     from tidegate.events.background import Background
     from tidegate.events.dispatch import Dispatcher
-    from tidegate.events.transports.base import Transport
+    from tidegate.events.transports.base import RelayTransport, Transport
 
 __all__ = ["Queues", "Stoppable", "as_one", "check_caller", "end_all", "end_in_order"]
 
@@ -31,6 +31,11 @@ class Stoppable(Protocol):
 
     async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - it ends in good order
         """Finish its work, within so many seconds."""
+
+
+class _Relay(NamedTuple):
+    name: str
+    stop: Callable[..., Coroutine[Any, Any, None]]
 
 
 class _Queue(Protocol):
@@ -81,17 +86,22 @@ async def end_in_order(
         transports: the latter.
         deadline: by the loop's clock.
     """
-    relays: list[Transport] = []
+    relays: list[Stoppable] = []
+    last: list[Transport] = []
     others: list[Transport] = []
     queues: list[Background | MemoryTransport] = [background]
     for one in transports:
-        if one.capabilities.publish_only:
-            relays.append(one)
+        if one.capabilities.relays:
+            relays.append(_Relay(one.name, cast("RelayTransport", one).stop_relay))
+            last.append(one)
+        elif one.capabilities.publish_only:
+            # Without bind() it may forward events by itself, so it stops before its targets.
+            (last if hasattr(one, "bind") else relays).append(one)
         elif isinstance(one, MemoryTransport):
             queues.append(one)
         else:
             others.append(one)
-    phases: list[Sequence[Stoppable]] = [relays, [Queues(queues), *others], queues]
+    phases: list[Sequence[Stoppable]] = [relays, [Queues(queues), *others], [*queues, *last]]
     time = asyncio.get_running_loop().time
     problems: list[Exception] = []
     try:

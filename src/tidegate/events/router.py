@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tidegate.config.events import Route
 from tidegate.errors import InvalidConfig, NoRouteMatched, TransportNotFound, TxRequired
@@ -40,6 +41,8 @@ class Way(Struct, frozen=True, kw_only=True):
     """What that one relays it to."""
     subscribe: str | None
     """What its subscribers are attached to: the most durable transport that delivers it."""
+    channel: tuple[str, ...] = ()
+    """Channel templates for events that declare none."""
 
 
 class Router:
@@ -149,7 +152,8 @@ class Router:
             raise InvalidConfig(f"{where} names no transport")
         if len(set(names)) < len(names):
             raise InvalidConfig(f"{where} names a transport twice: {', '.join(names)}")
-        return self._way(route.pattern, tuple(names), where)
+        channel = (route.channel,) if isinstance(route.channel, str) else tuple(route.channel)
+        return replace(self._way(route.pattern, tuple(names), where), channel=channel)
 
     def _way(self, rule: str, names: tuple[str, ...], where: str = _DEFAULT) -> Way:
         for name in names:

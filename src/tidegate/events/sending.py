@@ -96,6 +96,10 @@ class Senders:
         _raise_first(results, results)
         return results
 
+    def send_to(self, name: str, frames: Sequence[Frame]) -> Awaitable[Answers]:
+        """Publish frames to one transport, regardless of their routes."""
+        return self._sends[name](frames)
+
     def send_here(self, frame: Frame, names: Sequence[str], tx: Any) -> list[SendResult]:
         """Do `send` without an event loop, in a transaction that is not awaited.
 

@@ -123,7 +123,9 @@ class HandlerSubscription:
 
     def unsettle(self) -> None:
         """Let those who ask from now on wait for the next `settle`."""
-        self._settled.clear()
+        self._attached.clear()  # their transports have stopped
+        if self._settled.is_set():
+            self._settled = asyncio.Event()  # a restart may use another event loop
 
 
 def wanted(events: object) -> tuple[str, Declaration | None]:

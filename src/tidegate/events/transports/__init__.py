@@ -1,10 +1,12 @@
-"""Where events go, and how they come back: the transports of a bus."""
+"""The transports of the event bus."""
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from tidegate.events.transports.base import (
+    BusContext,
     Capabilities,
     Deliver,
     Frame,
@@ -19,7 +21,12 @@ from tidegate.events.transports.base import (
 )
 from tidegate.events.transports.memory import FullPolicy, MemoryTransport
 
+if TYPE_CHECKING:
+    from tidegate.events.transports.live import LiveTransport as LiveTransport
+    from tidegate.events.transports.outbox import OutboxTransport as OutboxTransport
+
 __all__ = [
+    "BusContext",
     "Capabilities",
     "Deliver",
     "Frame",
@@ -35,10 +42,12 @@ __all__ = [
     "TxTransport",
 ]
 
-if not TYPE_CHECKING:  # which would take any name for one that there is
+# These need extras, so they are imported on first use and left out of __all__.
+_MODULES = {"LiveTransport": "live", "OutboxTransport": "outbox"}
+
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        """Say of a transport that is planned that it is."""
-        if name.removesuffix("Transport") in ("Outbox", "RedisStream", "JetStream", "Live"):
-            raise ImportError(f"{name} is planned, and this version of Tidegate has none yet")
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -12,23 +12,29 @@ from typing import TYPE_CHECKING, Any, NotRequired, Protocol, TypedDict
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
 
+    from tidegate.config import Config
     from tidegate.events.envelope import Envelope
     from tidegate.events.retry import Retry
+    from tidegate.events.router import Router
 
 __all__ = [
+    "BusContext",
     "Capabilities",
     "Deliver",
     "Frame",
     "GaveUp",
     "GroupInfo",
+    "RelayTransport",
     "StreamInfo",
     "StreamTransport",
     "SubscriptionSpec",
     "Transport",
     "TransportSubscription",
     "TxTransport",
+    "rounds_by_key",
 ]
 
 
@@ -43,6 +49,8 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
         supports_groups: the subscriptions of one group share the events among them. Without it
             each subscription gets every event.
         publish_only: it cannot be subscribed to.
+        relays: it stores events and forwards them to the other transports of their route; see
+            `RelayTransport`.
     """
 
     durable: bool = False
@@ -51,6 +59,7 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
     at_least_once: bool = False
     supports_groups: bool = False
     publish_only: bool = False
+    relays: bool = False
 
 
 class Frame(msgspec.Struct, frozen=True):
@@ -61,10 +70,31 @@ class Frame(msgspec.Struct, frozen=True):
             sends ``body``.
         body: the payload as JSON. `tidegate.events.codec.encode` makes the event of both that
             travels on a wire.
+        channels: the gateway channels that the ``live`` transport publishes it to.
+        deliver_at: the outbox holds it until this time.
     """
 
     envelope: Envelope
     body: bytes
+    channels: tuple[str, ...] = ()
+    deliver_at: datetime | None = None
+
+
+def rounds_by_key(frames: Sequence[Frame]) -> list[list[int]]:
+    """Split frames into rounds with at most one frame per key, and return their indexes.
+
+    Sending one round at a time keeps each key in order even if a frame is rejected.
+    """
+    rounds: list[list[int]] = []
+    seen: dict[str, int] = {}
+    for index, frame in enumerate(frames):
+        number, key = 0, frame.envelope.key
+        if key is not None:
+            number = seen[key] = seen.get(key, -1) + 1
+        if number == len(rounds):
+            rounds.append([])
+        rounds[number].append(index)
+    return rounds
 
 
 Deliver = Callable[..., Awaitable[None]]
@@ -73,6 +103,24 @@ without it, that is the first time."""
 
 GaveUp = Callable[[BaseException, Frame], None]
 """Is told of an accepted frame that will not be handled, and why. Neither waits nor raises."""
+
+
+class BusContext(msgspec.Struct, kw_only=True):
+    """What a bus passes to the optional ``bind(context)`` method of its transports.
+
+    Attributes:
+        config: the settings. Sections other than ``events`` are filled in by `from_config`.
+        router: resolves event types to routes.
+        transports: all transports of the bus, by name.
+        send: publishes frames to the named transport through the middleware, with a timeout.
+        report: passes an undeliverable event to the error sink.
+    """
+
+    config: Config
+    router: Router
+    transports: Mapping[str, Transport]
+    send: Callable[[str, Sequence[Frame]], Awaitable[Sequence[BaseException | None]]]
+    report: GaveUp
 
 
 class SubscriptionSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -154,6 +202,26 @@ class TxTransport(Transport, Protocol):
         For `EventBus.publish_sync` it is called in the thread of that, also before `start`, with a
         ``tx`` that is not awaited. Then there is no event loop, and it must not wait for anything.
         """
+
+
+class RelayTransport(TxTransport, Protocol):
+    """A transport with the ``relays`` capability."""
+
+    sink: str
+    """The target of events whose route names no other transport."""
+
+    runs_relay: bool
+    """Whether this process forwards events, or only stores them."""
+
+    @property
+    def retry_window(self) -> float:
+        """The most seconds between the first and last attempt, outages excluded."""
+
+    def start_relay(self) -> None:
+        """Start forwarding. The bus calls this once targets and subscriptions are ready."""
+
+    async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Stop forwarding. Publishing keeps working until `stop`."""
 
 
 class GroupInfo(TypedDict):

@@ -215,6 +215,8 @@ async def a_refused_event_refuses_the_rest_of_its_key(bench: TransportBench) -> 
 async def a_stop_loses_nothing_silently(bench: TransportBench) -> None:
     """What was accepted is handled or reported, or is there after the next start."""
     event_type = bench.new_type()
+    if bench.capabilities.publish_only:
+        raise CheckSkipped("the transport only publishes")
     transport = bench.make()
     await transport.start()
     reader = await bench.subscribe(transport, event_type)
@@ -272,6 +274,8 @@ async def a_transactional_transport_answers_for_each_event(bench: TransportBench
 async def a_stop_ends_in_time(bench: TransportBench) -> None:
     """Handlers that still run at the deadline are cancelled and named."""
     event_type = bench.new_type()
+    if bench.capabilities.publish_only:
+        raise CheckSkipped("the transport only publishes")
     transport = bench.make()
     await transport.start()
     reader = await bench.subscribe(transport, event_type)

@@ -1,0 +1,41 @@
+"""``tidegate db``: create the outbox and inbox tables."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Annotated, Literal
+
+import typer
+
+from tidegate.cli.console import write_line
+from tidegate.cli.operations import ConfigOption, UrlOption, load_database_config
+
+__all__ = ["db", "sql", "upgrade"]
+
+db = typer.Typer(help="Create the outbox and inbox tables.", no_args_is_help=True)
+
+_Schema = Annotated[str | None, typer.Option(metavar="NAME", help="The PostgreSQL schema.")]
+
+
+@db.command()
+def upgrade(config: ConfigOption = None, url: UrlOption = None, schema: _Schema = None) -> None:
+    """Create or upgrade the tables. Safe to repeat and to run concurrently."""
+    from tidegate.events.sql import migrations, tables  # noqa: PLC0415 - needs an extra
+
+    database = load_database_config(config, url, schema).events.database
+    asyncio.run(migrations.upgrade(str(database.url), schema=database.schema))
+    write_line(f"Tidegate's tables are at schema version {tables.SCHEMA_VERSION}.")
+
+
+@db.command()
+def sql(
+    dialect: Annotated[
+        Literal["postgresql", "postgres", "mysql", "mariadb", "sqlite"],
+        typer.Option(help="The SQL dialect."),
+    ],
+    schema: _Schema = None,
+) -> None:
+    """Print the SQL that creates the tables, for your own migration tool."""
+    from tidegate.events.sql import schema_sql  # noqa: PLC0415 - needs an extra
+
+    write_line(schema_sql(dialect, schema=schema))

@@ -1,0 +1,194 @@
+"""``tidegate outbox``: inspect and repair the outbox."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+
+import typer
+
+from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.operations import (
+    ConfigOption,
+    JsonOption,
+    UrlOption,
+    load_database_config,
+    print_json,
+    print_table,
+)
+from tidegate.config.kinds import duration
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from pathlib import Path
+
+    from tidegate.events.transports.outbox import OutboxAdmin
+
+__all__ = ["list_rows", "outbox", "purge", "replay", "requeue", "status"]
+
+outbox = typer.Typer(help="Inspect and repair the outbox.", no_args_is_help=True)
+
+_T = TypeVar("_T")
+_MAX_ID = 2**63 - 1
+_Ids = Annotated[
+    list[int] | None, typer.Argument(min=1, max=_MAX_ID, help="Row ids from `outbox list`.")
+]
+_All = Annotated[bool, typer.Option("--all", help="Every row with this status.")]
+_Type = Annotated[str | None, typer.Option("--type", metavar="TYPE", help="Only this event type.")]
+
+
+@outbox.command()
+def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOption = False) -> None:
+    """Show the backlog, its age and the running relays."""
+    found = _run(config, url, lambda admin: admin.status())
+    if as_json:
+        print_json(found)
+        return
+    names = ("pending", "failed", "blocked", "delayed", "dead")
+    print_table(("STATUS", "ROWS"), [(name, getattr(found, name)) for name in names])
+    age = f"The oldest waiting row is {found.oldest_seconds:.1f} s old."
+    write_line(f"\n{age if found.backlog else 'There is no backlog.'}\n")
+    if found.relays:
+        print_table(("RELAY", "PID", "SLOTS"), [(r.host, r.pid, r.slots) for r in found.relays])
+    else:
+        write_line("No relay is running. Start one with `tidegate serve` or `tidegate relay`.")
+
+
+@outbox.command("list")
+def list_rows(
+    *,
+    status: Annotated[
+        Literal["pending", "failed", "blocked", "delayed", "dead", "completed"] | None,
+        typer.Option(help="Only this status. By default, all but completed."),
+    ] = None,
+    event_type: _Type = None,
+    after: Annotated[int, typer.Option(min=0, max=_MAX_ID, help="Start after this row id.")] = 0,
+    limit: Annotated[int, typer.Option(min=1, max=100_000, help="The most rows to show.")] = 50,
+    config: ConfigOption = None,
+    url: UrlOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """List rows, oldest first."""
+    rows = _run(
+        config,
+        url,
+        lambda admin: admin.records(status, event_type=event_type, after=after, limit=limit),
+    )
+    if as_json:
+        print_json(rows)
+        return
+    print_table(
+        ("ID", "STATUS", "TYPE", "KEY", "ATTEMPTS", "CREATED (UTC)", "LAST ERROR"),
+        [
+            (r.id, r.status, r.type, r.key, r.attempts, f"{r.created_at:%F %T}", r.last_error)
+            for r in rows
+        ],
+    )
+    if len(rows) == limit:
+        write_line(f"For the next page, pass --after {rows[-1].id}.")
+
+
+@outbox.command()
+def requeue(
+    ids: _Ids = None,
+    *,
+    everything: _All = False,
+    status: Annotated[Literal["dead", "failed"], typer.Option(help="Which rows.")] = "dead",
+    event_type: _Type = None,
+    config: ConfigOption = None,
+    url: UrlOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Queue dead rows again, or retry failed rows now."""
+    if not (ids or everything or event_type):
+        raise CommandFailed("Select rows by id, or with --type or --all.", 2)
+    count = _run(
+        config, url, lambda admin: admin.requeue(ids or (), status=status, event_type=event_type)
+    )
+    _report("requeued", count, status, ids, as_json=as_json)
+
+
+@outbox.command()
+def purge(
+    ids: _Ids = None,
+    *,
+    everything: _All = False,
+    status: Annotated[
+        Literal["dead", "delayed", "completed"], typer.Option(help="Which rows.")
+    ] = "dead",
+    event_type: _Type = None,
+    older_than: Annotated[
+        str | None, typer.Option(metavar="DURATION", help="Only rows older than this, such as 7d.")
+    ] = None,
+    config: ConfigOption = None,
+    url: UrlOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Permanently delete dead, delayed or completed rows."""
+    if not (ids or everything or event_type or older_than):
+        raise CommandFailed("Select rows by id, or with --type, --older-than or --all.", 2)
+    age = duration(zero=True).check(older_than or 0)
+    if age is None:
+        raise CommandFailed(f"--older-than {older_than!a} is not a duration such as 12h or 7d.", 2)
+    count = _run(
+        config,
+        url,
+        lambda admin: admin.purge(ids or (), status=status, event_type=event_type, older_than=age),
+    )
+    _report("purged", count, status, ids, as_json=as_json)
+
+
+@outbox.command()
+def replay(
+    *,
+    since: Annotated[
+        str, typer.Option(help="A duration such as 2h, or an ISO 8601 time (UTC by default).")
+    ],
+    event_type: _Type = None,
+    transport: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Send only to this transport.")
+    ] = None,
+    config: ConfigOption = None,
+    url: UrlOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Send delivered events again, for example after a broker lost its data."""
+    try:
+        start = datetime.fromisoformat(since)
+    except ValueError:
+        if (age := duration().check(since)) is None:
+            problem = f"--since {since!a} is not a duration (2h) or a time (2030-01-31T12:00Z)."
+            raise CommandFailed(problem, 2) from None
+        start = datetime.now(UTC) - timedelta(seconds=age)
+    count = _run(
+        config, url, lambda admin: admin.replay(start, event_type=event_type, transport=transport)
+    )
+    _report("replayed", count, "completed", None, as_json=as_json)
+
+
+def _run(
+    config: Path | None, url: str | None, operation: Callable[[OutboxAdmin], Awaitable[_T]]
+) -> _T:
+    from tidegate.events.transports import OutboxTransport  # noqa: PLC0415 - needs an extra
+
+    async def run() -> _T:
+        transport = OutboxTransport.from_config(load_database_config(config, url).events)
+        await transport.start()
+        try:
+            return await operation(transport.admin)
+        finally:
+            await transport.stop(0)
+
+    return asyncio.run(run())
+
+
+def _report(verb: str, count: int, status: str, ids: list[int] | None, *, as_json: bool) -> None:
+    if as_json:
+        print_json({verb: count})
+    else:
+        write_line(f"{verb.capitalize()} {count} {status} row{'' if count == 1 else 's'}.")
+    if (missing := len(set(ids or ())) - count) > 0:
+        raise CommandFailed(
+            f"{missing} of the ids matched no {status} row. Check `tidegate outbox list`.", 1
+        )

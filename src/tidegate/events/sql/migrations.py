@@ -1,0 +1,93 @@
+"""Creates the tables and checks their schema version."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import sqlalchemy as sa
+
+from tidegate.backends.sql import DIALECTS, Database
+from tidegate.errors import SchemaMismatch
+from tidegate.events.sql.tables import SCHEMA_VERSION, Tables
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+__all__ = ["check_schema", "schema_sql", "upgrade"]
+
+# Serializes concurrent upgrades. SQLite's write transaction does that by itself.
+_LOCKS: Final = {
+    "postgresql": "SELECT pg_advisory_xact_lock(hashtext('tidegate_schema'))",
+    "mysql": "SELECT GET_LOCK('tidegate_schema', 3600)",  # released on disconnect
+}
+
+
+async def upgrade(url: str, *, schema: str | None = None) -> None:
+    """Create or upgrade Tidegate's tables. Safe to repeat, and to run from several processes.
+
+    Raises:
+        DatabaseUnavailable: the database cannot be reached or rejects a statement.
+        SchemaMismatch: a newer Tidegate release created the tables.
+    """
+    database = Database(url, schema)
+    try:
+        async with database.begin() as connection:
+            await connection.run_sync(_upgrade, database)
+    finally:
+        await database.close()
+
+
+async def check_schema(database: Database) -> None:
+    """Raise `SchemaMismatch` unless the database has tables that this release can use."""
+    if database.dialect == "sqlite" and not Path(database.name).exists():  # noqa: ASYNC240
+        raise database.missing_tables()  # connecting would create an empty file
+    async with database.connect() as connection:
+        await connection.run_sync(_read_version, database)
+
+
+def schema_sql(dialect: str, *, schema: str | None = None) -> str:
+    """Return the SQL that creates the tables in ``postgresql``, ``mysql`` or ``sqlite``."""
+    target = sa.make_url(f"{DIALECTS[dialect]}://").get_dialect()()
+    compiled = (
+        statement.compile(dialect=target, compile_kwargs={"literal_binds": True})
+        for statement in _statements(Tables(sa.MetaData(schema=schema)))
+    )
+    return "\n\n".join(f"{str(statement).strip()};" for statement in compiled)
+
+
+def _statements(tables: Tables) -> Iterator[sa.ClauseElement]:
+    if tables.metadata.schema is not None:
+        yield sa.schema.CreateSchema(tables.metadata.schema, if_not_exists=True)
+    for table in tables.metadata.sorted_tables:
+        yield sa.schema.CreateTable(table)
+        yield from map(sa.schema.CreateIndex, sorted(table.indexes, key=lambda i: str(i.name)))
+    yield tables.version.insert().values(version=SCHEMA_VERSION)
+
+
+def _upgrade(connection: sa.Connection, database: Database) -> None:
+    if database.dialect in _LOCKS:
+        connection.exec_driver_sql(_LOCKS[database.dialect])
+    if database.schema is not None and not sa.inspect(connection).has_schema(database.schema):
+        connection.execute(sa.schema.CreateSchema(database.schema))
+    tables = Tables(sa.MetaData(schema=database.schema))
+    tables.version.create(connection, checkfirst=True)
+    version = _read_version(connection, database)
+    for table in tables.metadata.sorted_tables:
+        table.create(connection, checkfirst=True)
+        # MySQL commits each DDL statement, so an interrupted run can leave indexes missing.
+        for index in table.indexes:
+            index.create(connection, checkfirst=True)
+    if version is None:
+        connection.execute(tables.version.insert().values(version=SCHEMA_VERSION))
+
+
+def _read_version(connection: sa.Connection, database: Database) -> int | None:
+    table = Tables(sa.MetaData(schema=database.schema)).version
+    version: int | None = connection.scalar(sa.select(sa.func.max(table.c.version)))
+    if version is not None and version > SCHEMA_VERSION:
+        raise SchemaMismatch(
+            f"The tables in {database} have schema version {version}, but this release supports "
+            f"version {SCHEMA_VERSION}. Upgrade Tidegate."
+        )
+    return version

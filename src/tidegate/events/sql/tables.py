@@ -1,0 +1,100 @@
+"""Table definitions. Only standard SQLAlchemy types, so that Alembic can render them."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
+
+__all__ = ["SCHEMA_VERSION", "Tables", "outbox_metadata"]
+
+SCHEMA_VERSION: Final = 1
+
+_ID: Final = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
+_TIME: Final = sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
+_BLOB: Final = sa.LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
+# Binary, so that keys compare exactly under every collation and may contain NUL.
+_KEY: Final = sa.LargeBinary().with_variant(sa.VARBINARY(255), "mysql", "mariadb")
+_OPTIONS: Final[dict[str, Any]] = {
+    f"{dialect}_{name}": value
+    for dialect in ("mysql", "mariadb")
+    for name, value in {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}.items()
+}
+
+
+class Tables:
+    """Defines Tidegate's tables in ``metadata``."""
+
+    def __init__(self, metadata: sa.MetaData) -> None:
+        self.metadata = metadata
+        # Empty if the application's own migrations created the tables; that means version 1.
+        self.version = self._table(
+            "tidegate_schema",
+            sa.Column("version", sa.Integer, primary_key=True, autoincrement=False),
+        )
+        self.outbox = self._table(
+            "tidegate_outbox",
+            *_event_columns(),
+            sa.Column("status", sa.String(16), nullable=False),
+            sa.Column("attempts", sa.Integer, nullable=False, server_default="0"),
+            sa.Column("delivered", sa.Text),  # targets that have accepted the event
+            sa.Column("last_error", sa.Text),
+            # Each lookup has a column of its own, so stale statistics cannot select a wrong index.
+            sa.Column("due_at", _TIME),  # delayed and failed rows
+            sa.Column("failed_key", _KEY),  # failed rows
+            sa.Column("blocked_key", _KEY),  # blocked rows
+            sa.Index("tidegate_outbox_status", "status", "id", "slot"),
+            _sparse_index("due_at", "id"),
+            _sparse_index("failed_key"),
+            _sparse_index("blocked_key"),
+            sqlite_autoincrement=True,
+        )
+        self.history = self._table(
+            "tidegate_outbox_history",
+            *_event_columns(),
+            sa.Column("completed_at", _TIME, nullable=False),
+            sa.Index("tidegate_outbox_history_completed_at", "completed_at"),
+            sqlite_autoincrement=True,
+        )
+        self.relay = self._table(
+            "tidegate_outbox_relay",
+            sa.Column("id", sa.String(32), primary_key=True),
+            sa.Column("host", sa.String(255), nullable=False),
+            sa.Column("pid", sa.Integer, nullable=False),
+            sa.Column("pid_namespace", sa.String(255), nullable=False),
+            sa.Column("expires_at", _TIME, nullable=False),
+        )
+        self.slot = self._table(
+            "tidegate_outbox_slot",
+            sa.Column("slot", sa.SmallInteger, primary_key=True, autoincrement=False),
+            sa.Column("owner", sa.String(32)),
+        )
+
+    def _table(self, name: str, *items: sa.schema.SchemaItem, **options: Any) -> sa.Table:
+        return sa.Table(name, self.metadata, *items, keep_existing=True, **_OPTIONS, **options)
+
+
+def outbox_metadata(metadata: sa.MetaData) -> sa.MetaData:
+    """Add Tidegate's tables to an application's metadata, for Alembic or ``create_all``."""
+    return Tables(metadata).metadata
+
+
+def _event_columns() -> list[sa.Column[Any]]:
+    return [
+        sa.Column("id", _ID, sa.Identity(), primary_key=True),
+        sa.Column("slot", sa.SmallInteger, nullable=False),
+        sa.Column("event_id", sa.String(128), nullable=False),
+        sa.Column("event_type", sa.String(128), nullable=False),
+        sa.Column("event_key", _KEY),
+        sa.Column("frame", _BLOB, nullable=False),  # a CloudEvents JSON event
+        sa.Column("targets", sa.Text, nullable=False),  # transport names, separated by spaces
+        sa.Column("channels", sa.Text, nullable=False),  # likewise
+        sa.Column("created_at", _TIME, nullable=False),
+    ]
+
+
+def _sparse_index(*columns: str) -> sa.Index:
+    present = sa.text(f"{columns[0]} IS NOT NULL")
+    name = f"tidegate_outbox_{columns[0]}"
+    return sa.Index(name, *columns, postgresql_where=present, sqlite_where=present)

@@ -1,0 +1,243 @@
+"""The ``live`` transport: publishes bus events to gateway channels."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+
+from tidegate.channel.names import event_type_problem
+from tidegate.errors import (
+    BrokerUnavailable,
+    BusStopped,
+    ClientError,
+    InvalidChannelName,
+    InvalidConfig,
+    InvalidEvent,
+    Permanent,
+    PublishRefused,
+    SubscribeUnsupported,
+    TransportUnavailable,
+    UnknownNamespace,
+    UnknownPayload,
+)
+from tidegate.events.declaration import RawEvent, declaration_of
+from tidegate.events.transports.base import Capabilities, rounds_by_key
+from tidegate.gateway.names import checked_name
+from tidegate.gateway.namespaces import Namespaces
+from tidegate.gateway.publishing import Publishable
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.client import Publisher
+    from tidegate.events.transports.base import (
+        BusContext,
+        Deliver,
+        Frame,
+        RelayTransport,
+        SubscriptionSpec,
+        TransportSubscription,
+    )
+    from tidegate.gateway import Gateway
+
+__all__ = ["LiveTransport"]
+
+_FIELD: Final = re.compile(r"\{([^{}]*)\}")
+_IDEMPOTENCY_KEY: Final = re.compile(r"[!-~]+")
+_MAX_REQUEST_EVENTS: Final = 500
+_MAX_REQUEST_BYTES: Final = 512 * 1024
+
+
+class LiveTransport:
+    """Publishes each event to its gateway channels, with the envelope id as idempotency key.
+
+    Args:
+        gateway: a gateway in this process. Start it before the bus.
+        url: instead of ``gateway``, the URL of a gateway or of its shared broker.
+        token: the bearer token for an HTTP ``url``.
+        name: the name that routes use.
+    """
+
+    capabilities = Capabilities(ordered=True, publish_only=True)
+
+    def __init__(
+        self,
+        gateway: Gateway | None = None,
+        *,
+        url: str | None = None,
+        token: str | None = None,
+        name: str = "live",
+    ) -> None:
+        if isinstance(cast("object", gateway), str) or (gateway is not None and url is not None):
+            raise TypeError("Use either LiveTransport(gateway) or LiveTransport(url=...).")
+        self.name = name
+        self._gateway = gateway
+        self._url = url
+        self._token = token
+        self._publisher: Publisher | None = None
+        self._context: BusContext | None = None
+        self._known_namespaces = None if gateway is None else gateway.namespaces
+        self._running = False
+
+    def bind(self, context: BusContext) -> None:
+        """Attach the transport to its bus."""
+        self._context = context
+
+    def resolve_channels(self, frame: Frame, templates: Sequence[str]) -> tuple[str, ...]:
+        """Return the event's channels, so that a bad one fails the publish and not the relay.
+
+        The route's ``templates`` apply if the event class declares no channel.
+        """
+        event, event_type = frame.envelope.payload, frame.envelope.type
+        if (problem := event_type_problem(event_type)) is not None:
+            raise InvalidEvent(*problem)
+        channels = [] if type(event) is RawEvent else declaration_of(type(event)).channels_of(event)
+        channels = channels or [_fill(template, frame) for template in templates]
+        if not channels:
+            raise InvalidConfig(
+                f"{event_type} is routed to {self.name} but has no channel. "
+                "Set channel in @event(...) or in the route."
+            )
+        for channel in channels:
+            self._namespaces.of(checked_name(channel))
+        return tuple(dict.fromkeys(channels))
+
+    async def start(self) -> None:
+        """Validate the settings. An HTTP gateway does not have to be reachable yet."""
+        if self._context is not None and not self._check_routes(self._context):
+            return
+        if self._url is not None:
+            from tidegate.client import Publisher  # noqa: PLC0415 - needs the client extra
+
+            namespaces = () if self._context is None else self._context.config.namespaces
+            publisher = Publisher(
+                self._url, token=self._token, namespaces=namespaces, retries=False
+            )
+            self._publisher = await publisher.__aenter__()
+        elif self._gateway is None:
+            raise InvalidConfig(
+                "The live transport has no gateway. Set events.transports.live.url, pass "
+                "transports=[LiveTransport(gateway)], or route events through the outbox and "
+                "pass relay=False to leave delivery to `tidegate serve`."
+            )
+        self._running = True
+
+    async def stop(self, timeout: float) -> None:  # noqa: ARG002, ASYNC109
+        """Close the connections."""
+        self._running = False
+        publisher, self._publisher = self._publisher, None
+        if publisher is not None:
+            await publisher.aclose()
+
+    async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
+        """Publish frames. A frame is accepted when all its channels have stored it."""
+        if not self._running:
+            raise BusStopped
+        errors: list[BaseException | None] = [None] * len(frames)
+        failed: dict[str | None, BaseException] = {}
+        for indexes in rounds_by_key(frames):
+            for index in indexes:
+                errors[index] = failed.get(frames[index].envelope.key)
+            todo = [(i, one) for i in indexes if errors[i] is None for one in _items(frames[i])]
+            results = await self._send([item for _, item in todo]) if todo else []
+            for (index, _), error in zip(todo, results, strict=True):
+                # A channel that can still succeed takes precedence over one that cannot.
+                if error is not None and not isinstance(errors[index], TransportUnavailable):
+                    errors[index] = failed[frames[index].envelope.key] = error
+        return errors
+
+    async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:  # noqa: ARG002
+        """Raise `SubscribeUnsupported`; clients subscribe at the gateway."""
+        raise SubscribeUnsupported(self.name)
+
+    @property
+    def _namespaces(self) -> Namespaces:
+        if self._known_namespaces is None:
+            config = None if self._context is None else self._context.config
+            self._known_namespaces = Namespaces(() if config is None else config.namespaces)
+        return self._known_namespaces
+
+    def _check_routes(self, context: BusContext) -> bool:
+        """Check that retries are deduplicated, and return whether this process sends anything."""
+        routes = [route for route in context.router.ways if self.name in route.transports]
+        relays = [cast("RelayTransport", context.transports[r.relay]) for r in routes if r.relay]
+        window = max((one.retry_window for one in relays if one.runs_relay), default=0)
+        for namespace in self._namespaces:
+            if (ttl := namespace.policy.idempotency_ttl) <= window:
+                raise InvalidConfig(
+                    f"Namespace {namespace.name} keeps idempotency keys for {ttl:g} s, but the "
+                    f"relay may retry for {window:.0f} s and would deliver duplicates. Raise "
+                    f"namespaces.{namespace.name}.idempotency_ttl or lower outbox.max_retries."
+                )
+        return not routes or window > 0 or len(relays) < len(routes)
+
+    async def _send(self, items: list[dict[str, Any]]) -> list[BaseException | None]:
+        """Publish items, splitting the request to fit the limits and to isolate a rejected item."""
+        size = sum(len(item["data"]) for item in items)
+        if len(items) == 1 or (len(items) <= _MAX_REQUEST_EVENTS and size <= _MAX_REQUEST_BYTES):
+            try:
+                results = await self._request(items)
+            except Exception as error:  # noqa: BLE001 - returned for each item
+                classified = _classify(error)
+                if len(items) == 1 or isinstance(classified, TransportUnavailable):
+                    return [classified] * len(items)
+            else:
+                return [_classify(one) if isinstance(one, Exception) else None for one in results]
+        half = len(items) // 2
+        return await self._send(items[:half]) + await self._send(items[half:])
+
+    async def _request(self, items: list[dict[str, Any]]) -> Sequence[object]:
+        if self._gateway is not None:
+            return await self._gateway.publish_many([Publishable(**item) for item in items])
+        if self._publisher is None:
+            raise BusStopped
+        return await self._publisher.publish_many(items)
+
+
+def _items(frame: Frame) -> list[dict[str, Any]]:
+    key = frame.envelope.id
+    if _IDEMPOTENCY_KEY.fullmatch(key) is None:
+        key = hashlib.sha256(key.encode()).hexdigest()
+    # In JSON a literal line break is only ever whitespace, but it would end an SSE line.
+    data = msgspec.Raw(frame.body.translate(None, b"\r\n"))
+    return [
+        {"channel": channel, "type": frame.envelope.type, "data": data, "idempotency_key": key}
+        for channel in frame.channels or ("",)  # the gateway rejects the empty name
+    ]
+
+
+def _classify(error: Exception) -> Exception:
+    """Map an error to what the relay should do: give up, retry (unchanged) or wait."""
+    status, code = (error.status, error.code) if isinstance(error, PublishRefused) else (0, None)
+    if isinstance(error, UnknownNamespace) or code in ("unknown_namespace", "access_denied"):
+        return error
+    result: Exception
+    if (
+        isinstance(error, InvalidEvent | InvalidChannelName)
+        or status == 413
+        or (status == 400 and code)
+    ):
+        result = Permanent(str(error))
+    elif isinstance(error, BrokerUnavailable | ClientError | PublishRefused | RuntimeError):
+        # RuntimeError: the gateway in this process is not running.
+        result = TransportUnavailable(str(error))
+    else:
+        return error
+    result.__cause__ = error
+    return result
+
+
+def _fill(template: str, frame: Frame) -> str:
+    data = msgspec.json.decode(frame.body) if "{" in template else None
+
+    def value(field: re.Match[str]) -> str:
+        found = data.get(field[1]) if isinstance(data, dict) else None
+        if not isinstance(found, str | int) or found == "":
+            problem = f"channel {template} needs a string or an integer in the field {field[1]!a}"
+            raise UnknownPayload(frame.envelope.type, problem)
+        return str(found)
+
+    return _FIELD.sub(value, template)

@@ -1,0 +1,201 @@
+"""Inserts outbox rows through the caller's session or connection."""
+
+from __future__ import annotations
+
+import inspect
+import sqlite3
+import zlib
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
+from sqlalchemy.orm import Session, scoped_session
+
+from tidegate.backends.sql import DIALECTS, is_missing_table
+from tidegate.errors import TxRequired
+from tidegate.events.codec import encode
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.backends.sql import Database
+    from tidegate.events.transports.base import Frame
+
+__all__ = ["EVENT_COLUMNS", "NOTIFY_CHANNEL", "SLOTS", "Writer", "build_row"]
+
+SLOTS: Final = 64
+"""Part of the stored format: changing it would move keys between slots and reorder them."""
+
+NOTIFY_CHANNEL: Final = "tidegate_outbox"
+EVENT_COLUMNS: Final = (
+    *("slot", "event_id", "event_type", "event_key", "frame", "targets", "channels"),
+)
+
+_DBAPI_DRIVERS: Final = {"postgresql": "psycopg2", "mysql": "pymysql", "sqlite": "pysqlite"}
+
+
+def build_row(frame: Frame, targets: Sequence[str]) -> dict[str, Any]:
+    """Return the insert parameters for a frame."""
+    envelope = frame.envelope
+    key = None if envelope.key is None else envelope.key.encode()
+    delayed = frame.deliver_at is not None and frame.deliver_at > datetime.now(UTC)
+    return {
+        "slot": zlib.crc32(key or envelope.id.encode()) % SLOTS,
+        "event_id": envelope.id,
+        "event_type": envelope.type,
+        "event_key": key,
+        "frame": encode(envelope, frame.body),
+        "targets": " ".join(targets),
+        "channels": " ".join(frame.channels),
+        "status": "delayed" if delayed else "pending",
+        "due_at": frame.deliver_at if delayed else None,
+    }
+
+
+class Writer:
+    """Builds the statements that add or delete rows, and validates callers' transactions."""
+
+    def __init__(self, database: Database, table: sa.Table, *, notify: bool) -> None:
+        self._database = database
+        self._table = table
+        self._notify = notify
+        names = (*EVENT_COLUMNS, "status", "due_at")
+        values = (sa.bindparam(name, type_=table.c[name].type).label(name) for name in names)
+        self.insert = self._insert_from(sa.select(*values))
+        url = sa.make_url(f"{database.dialect}+{_DBAPI_DRIVERS[database.dialect]}://")
+        style = "named" if database.dialect == "sqlite" else "pyformat"
+        self._compiled = self.insert.compile(dialect=url.get_dialect()(paramstyle=style))  # type: ignore[call-arg]
+
+    def copy(self, source: sa.Table, ids: Sequence[int], *order: Any, **values: Any) -> sa.Insert:
+        """Return a statement that appends copies of rows to the queue, with new ids."""
+        columns = {name: source.c[name] for name in EVENT_COLUMNS}
+        columns |= {"status": sa.literal("pending"), **values}  # type: ignore[dict-item]
+        rows = sa.select(*(column.label(name) for name, column in columns.items()))
+        return self._insert_from(rows.where(source.c.id.in_(ids)).order_by(*order, source.c.id))
+
+    def delete(self, table: sa.Table, ids: Sequence[int]) -> sa.Executable:
+        """Return a statement that deletes rows by id."""
+        if self._database.dialect != "mysql":
+            return table.delete().where(table.c.id.in_(ids))
+        # MySQL would scan a small table, and wait there for other transactions' new rows.
+        sql = f"DELETE t FROM {table.name} AS t FORCE INDEX (PRIMARY) WHERE id IN :ids"
+        return sa.text(sql).bindparams(sa.bindparam("ids", ids, expanding=True))
+
+    async def write(self, tx: Any, rows: list[dict[str, Any]]) -> None:
+        """Insert rows in ``tx``. With a synchronous ``tx`` this never suspends.
+
+        Raises:
+            TxRequired: ``tx`` is not a transaction on the outbox's database.
+            SchemaMismatch: the table is missing.
+        """
+        if isinstance(tx, scoped_session | async_scoped_session):
+            tx = tx()
+        try:
+            if isinstance(tx, AsyncSession | AsyncConnection):
+                await tx.run_sync(self._write_sqlalchemy, rows)
+            elif isinstance(tx, Session | sa.Connection):
+                self._write_sqlalchemy(tx, rows)
+            else:
+                self._write_dbapi(tx, rows)
+        except Exception as error:
+            if is_missing_table(error):
+                raise self._database.missing_tables() from error
+            raise
+
+    def _insert_from(self, rows: sa.Select[*tuple[Any, ...]]) -> sa.Insert:
+        if self._database.dialect == "postgresql":
+            # The relay's read floor requires the transaction id to exist before the row id.
+            rows = rows.where(sa.text("pg_current_xact_id() IS NOT NULL"))
+            if self._notify:
+                # In every statement, because a rolled-back savepoint discards its notification.
+                rows = rows.where(sa.text(f"pg_notify('{NOTIFY_CHANNEL}', '')::text IS NOT NULL"))
+        names = [*rows.selected_columns.keys(), "created_at"]
+        return self._table.insert().from_select(names, rows.add_columns(self._database.now()))
+
+    def _write_sqlalchemy(self, tx: Session | sa.Connection, rows: list[dict[str, Any]]) -> None:
+        connection = tx if isinstance(tx, sa.Connection) else tx.connection()
+        if not connection.in_transaction():
+            connection.begin()
+        pooled: Any = connection.connection
+        dialect = DIALECTS.get(connection.dialect.name, connection.dialect.name)
+        autocommit = connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
+        name = connection.engine.url.database
+        if dialect == "sqlite":
+            autocommit = autocommit and not pooled.driver_connection.in_transaction
+            name = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
+        self._check(rows, dialect, name, autocommit=autocommit)
+        # A session flushes first, so its row locks are taken before the event gets its id.
+        tx.execute(self.insert, rows)
+
+    def _write_dbapi(self, tx: Any, rows: list[dict[str, Any]]) -> None:
+        described = _describe(tx)
+        if described is None:
+            raise TxRequired(
+                rows[0]["event_type"],
+                f"tx is a {type(tx).__name__}. Pass a SQLAlchemy session or connection, Django's "
+                "connection, or a synchronous sqlite3, psycopg or PyMySQL connection.",
+            )
+        dialect, name, autocommit = described
+        self._check(rows, dialect, name, autocommit=autocommit)
+        sql, defaults = str(self._compiled), self._compiled.params
+        if dialect == "sqlite" and not isinstance(tx, sqlite3.Connection):
+            for parameter in sorted(defaults, key=len, reverse=True):  # Django's placeholders
+                sql = sql.replace(f":{parameter}", f"%({parameter})s")
+        with closing(tx.cursor()) as cursor:
+            for row in rows:
+                values = defaults | row
+                if row["due_at"] is not None and dialect != "postgresql":
+                    values["due_at"] = f"{row['due_at']:%Y-%m-%d %H:%M:%S.%f}"
+                cursor.execute(sql, values)
+
+    def _check(
+        self, rows: list[dict[str, Any]], dialect: str, name: str | None, *, autocommit: bool
+    ) -> None:
+        database = self._database
+        if dialect == "sqlite" and name != database.name:
+            name = str(Path(name).resolve()) if name else ":memory:"
+        # Hosts are not compared: the application may connect through a pooler or a socket.
+        if dialect != database.dialect or (name and database.name and name != database.name):
+            raise TxRequired(
+                rows[0]["event_type"],
+                f"tx is connected to the {dialect} database {name!r}, but the relay reads "
+                f"{database}. Set events.database.url to the application's database.",
+            )
+        if autocommit:
+            raise TxRequired(
+                rows[0]["event_type"],
+                "the connection is in AUTOCOMMIT mode, so a rollback would not undo the event. "
+                "Begin a transaction first; in Django, use transaction.atomic().",
+            )
+
+
+def _describe(tx: Any) -> tuple[str, str | None, bool] | None:
+    """Return the dialect, database name and autocommit state of a synchronous connection."""
+    if hasattr(tx, "in_atomic_block"):  # Django
+        autocommit = tx.get_autocommit()
+        name = _sqlite_path(tx.connection) if tx.vendor == "sqlite" else tx.settings_dict["NAME"]
+        return tx.vendor, name, autocommit
+    if isinstance(tx, sqlite3.Connection):
+        autocommit = tx.isolation_level is None or getattr(tx, "autocommit", None) is True
+        return "sqlite", _sqlite_path(tx), autocommit and not tx.in_transaction
+    if inspect.iscoroutinefunction(getattr(tx, "commit", None)):
+        return None
+    if hasattr(getattr(tx, "info", None), "dbname"):  # psycopg 2 and 3
+        return "postgresql", tx.info.dbname, tx.autocommit and not tx.info.transaction_status
+    if hasattr(tx, "get_autocommit"):  # PyMySQL and mysqlclient
+        in_transaction = getattr(tx, "server_status", 0) & 1
+        with closing(tx.cursor()) as cursor:
+            cursor.execute("SELECT DATABASE() AS name")
+            row = cursor.fetchone()
+        name = row["name"] if isinstance(row, dict) else row[0]
+        return "mysql", name, tx.get_autocommit() and not in_transaction
+    return None
+
+
+def _sqlite_path(connection: sqlite3.Connection) -> str:
+    with closing(connection.cursor()) as cursor:
+        cursor.row_factory = None
+        return str(cursor.execute("PRAGMA database_list").fetchone()[2])
