@@ -14,7 +14,6 @@ from tidegate.stream.detach import DetachedSocket
 from tidegate.stream.engine import Engine, group, sweep
 
 STREAMS = 300
-JOINS = 10_000
 
 
 class Follower(Client):
@@ -43,8 +42,9 @@ class Follower(Client):
 
 
 @pytest.mark.parametrize("write_each", **BOTH_WRITES)
+@pytest.mark.parametrize("joins", [2_000, pytest.param(10_000, marks=pytest.mark.long)])
 async def test_a_descriptor_that_is_used_again_never_gets_a_strangers_event(
-    monkeypatch, write_each
+    monkeypatch, write_each, joins
 ):
     """Every leave and every join is in the middle of a sweep."""
     monkeypatch.setattr(sweep, "write_each", write_each)
@@ -65,7 +65,7 @@ async def test_a_descriptor_that_is_used_again_never_gets_a_strangers_event(
         return follower
 
     followers = [join() for _ in range(STREAMS)]
-    while counts["joined"] < JOINS + STREAMS:
+    while counts["joined"] < joins + STREAMS:
         await eventually(lambda: engine.statistics().grouped == STREAMS)
         for name, channel in channels.items():
             channel.publish("n", name)
@@ -88,10 +88,10 @@ async def test_a_descriptor_that_is_used_again_never_gets_a_strangers_event(
     for follower in followers:
         last = channels[follower.name].last_event_id
         await follower.until(lambda f, last=last: f.start + f.check() == last)
-    assert counts["used again"] >= JOINS
-    assert counts["left in its own sweep"] > JOINS / 2
-    assert counts["left before its turn"] > JOINS / 4
-    assert counts["events"] > JOINS
+    assert counts["used again"] >= joins
+    assert counts["left in its own sweep"] > joins / 2
+    assert counts["left before its turn"] > joins / 4
+    assert counts["events"] > joins
     engine.close()
     for follower in followers:
         follower.sock.close()
