@@ -164,7 +164,7 @@ async def test_it_is_drained_by_calling_its_drain():
         assert (await gateway.publish("a", "m")).id
 
 
-@pytest.mark.parametrize("url", ["memory", "nothing:", "redis://localhost", ""])
+@pytest.mark.parametrize("url", ["memory", "nothing:", "redis://", ""])
 def test_a_url_that_names_no_broker_is_refused(url):
     with pytest.raises(ConfigError):
         Gateway(url)

@@ -126,6 +126,8 @@ class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Bytes that may wait for all streams together."""
     max_history_bytes: Annotated[int | None, whole(_MIB)] = None
     """The process's budget for in-memory history; ``None`` keeps the default of 256 MiB."""
+    presence_ttl: Annotated[float, duration()] = 30.0
+    """The time within which a dead node's streams leave presence."""
     unsubscribe_delay: Annotated[float, duration(zero=True)] = 1.0
     """How long a channel is followed after its last subscriber left."""
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
+from tidegate.gateway.cluster.base import NodeInfo  # noqa: TC001 - msgspec reads the hints
 from tidegate.gateway.payloads import one_of, page_limit
 from tidegate.stream.input import BadInput, decoded
 
@@ -22,6 +23,7 @@ __all__ = [
     "EventGroupState",
     "EventStreamList",
     "EventStreamState",
+    "NodeList",
     "RevokeBody",
     "StreamInspector",
     "StreamList",
@@ -70,10 +72,11 @@ class EventStreamList(msgspec.Struct):
     streams: list[EventStreamState]
 
 
-class StreamState(msgspec.Struct):
+class StreamState(msgspec.Struct, omit_defaults=True):
     """An open stream: whose it is, what it was asked for, and since when it is open.
 
-    The time is in seconds since 1970; a session is called session/ID.
+    The time is in seconds since 1970; a session is called session/ID. The node is named if the
+    broker is shared.
     """
 
     id: str
@@ -81,14 +84,22 @@ class StreamState(msgspec.Struct):
     address: str
     channels: list[str]
     since: float
+    node: str | None = None
 
 
-class StreamList(msgspec.Struct):
-    """A part of the open streams of this node, how many there are, and where to go on."""
+class StreamList(msgspec.Struct, omit_defaults=True):
+    """A page of streams, their total, the next page's cursor, and nodes that did not reply."""
 
     streams: list[StreamState]
     count: int
     next: str | None
+    unreachable: list[str] = []
+
+
+class NodeList(msgspec.Struct):
+    """The live nodes."""
+
+    nodes: list[NodeInfo]
 
 
 class DisconnectedAnswer(msgspec.Struct):
@@ -139,7 +150,7 @@ async def states_of_events(inspector: StreamInspector | None) -> EventStreamList
     return EventStreamList(enabled=True, streams=streams)
 
 
-def state_of(stream: OpenStream) -> StreamState:
+def state_of(stream: OpenStream, node: str | None = None) -> StreamState:
     """Return what is told of a stream."""
     since = math.floor(stream.since * 1000) / 1000
-    return StreamState(stream.id, stream.user, stream.address, list(stream.channels), since)
+    return StreamState(stream.id, stream.user, stream.address, list(stream.channels), since, node)

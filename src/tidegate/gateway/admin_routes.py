@@ -1,4 +1,4 @@
-"""The routes of those who look after a node: who is connected, and who is to go."""
+"""Admin routes: list nodes and streams, disconnect and revoke."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate.gateway.admin_payloads import (
     DisconnectedAnswer,
-    StreamList,
+    NodeList,
     parse_revocation,
     parse_streams_query,
-    state_of,
     states_of_events,
 )
 from tidegate.stream.answers import error_answer, json_answer
@@ -58,6 +57,7 @@ class AdminRoutes:
         self._check = check
         self._body = body
         self.endpoints: dict[str, dict[str, Endpoint]] = {
+            "/v1/nodes": {"GET": self._nodes},
             "/v1/streams": {"GET": self._streams},
             "/v1/streams/{stream}/disconnect": {"POST": self._disconnect_stream},
             # A user may be called by a path, as by the URL of an account.
@@ -69,16 +69,17 @@ class AdminRoutes:
     async def _streams(self, request: Request) -> Response:
         await self._check(request)
         after, limit = parse_streams_query(request.query_params)
-        streams = self._gateway.open_streams
-        page = streams.page(after=after, limit=limit)
-        end = page[-1].id if len(page) == limit else None
-        return json_answer(StreamList([state_of(one) for one in page], len(streams), end))
+        return json_answer(await self._gateway.cluster.streams(after=after, limit=limit))
+
+    async def _nodes(self, request: Request) -> Response:
+        await self._check(request)
+        return json_answer(NodeList(await self._gateway.cluster.nodes()))
 
     async def _disconnect_stream(self, request: Request) -> Response:
         await self._check(request)
         stream = request.path_params["stream"]
         if not await self._gateway.disconnect(stream_id=stream):
-            return error_answer(404, "stream_not_found", f"no stream {shown(stream)} is open here")
+            return error_answer(404, "stream_not_found", f"no stream {shown(stream)} is open")
         return json_answer(DisconnectedAnswer(1))
 
     async def _disconnect_user(self, request: Request) -> Response:

@@ -13,12 +13,14 @@ from tidegate.channel.budget import history_budget
 from tidegate.channel.event import encode_json
 from tidegate.channel.options import checked_integer
 from tidegate.config import AccessConfig, Config, load_config
-from tidegate.errors import BrokerUnavailable, InvalidEvent
+from tidegate.errors import BrokerUnavailable, ConfigError, InvalidEvent
 from tidegate.gateway.access.access import is_own_origin
 from tidegate.gateway.access.configured import access_of
 from tidegate.gateway.access.grant import id_to_text
 from tidegate.gateway.addresses import LOOPBACK, Proxies
 from tidegate.gateway.brokers.base import PublishError
+from tidegate.gateway.cluster.coordinator import Coordinator, open_stores
+from tidegate.gateway.cluster.presence import PresenceOptions
 from tidegate.gateway.cursor import MAX_SLOTS
 from tidegate.gateway.limits import StreamLimits
 from tidegate.gateway.names import checked_name
@@ -62,6 +64,8 @@ if TYPE_CHECKING:
         PublishResult,
         Snapshot,
     )
+    from tidegate.gateway.cluster.base import PresencePage
+    from tidegate.gateway.cluster.presence import Callback
     from tidegate.gateway.namespaces import Namespace
     from tidegate.gateway.publishing import Published
     from tidegate.metrics import Metrics, Readings
@@ -114,6 +118,12 @@ class Gateway:
             ``authorize`` goes by; such as ``https://app.example``.
         access: says the same by tokens, keys or a webhook, as `from_config` makes it.
         stream_inspector: that of an `EventBus`, whose streams admins can then see.
+        presence_ttl: seconds within which a dead node's streams leave presence. Heartbeats are
+            sent every tenth of it, and a node is considered dead after a third.
+        on_channel_occupied: called with a channel's name when it gets its first stream.
+        on_channel_vacated: called with a channel's name when its last stream closes.
+        on_user_offline: called with a user id when the user's last stream closes. All three may
+            be async, count the streams of all nodes, and run on one node.
         clock: the time in seconds since 1970.
         rng: draws from [0, 1), for jitter.
 
@@ -149,6 +159,10 @@ class Gateway:
         allow_origins: Iterable[str] = (),
         access: Access | None = None,
         stream_inspector: StreamInspector | None = None,
+        presence_ttl: float = 30.0,
+        on_channel_occupied: Callback | None = None,
+        on_channel_vacated: Callback | None = None,
+        on_user_offline: Callback | None = None,
         clock: Callable[[], float] = time.time,
         rng: Callable[[], float] = random.random,
     ) -> None:
@@ -160,6 +174,8 @@ class Gateway:
             raise ValueError("heartbeat, write_timeout and max_age must be positive, in seconds")
         if drain_seconds is not None and drain_seconds < 0:
             raise ValueError(f"drain_seconds must not be negative, not {drain_seconds}")
+        if not 0 < presence_ttl < math.inf:
+            raise ValueError(f"presence_ttl must be positive, in seconds, not {presence_ttl}")
         if access is not None and authorize is not None:
             raise ValueError("give either authorize or access, which may have one")
         self.access = (
@@ -174,6 +190,7 @@ class Gateway:
         )
         self.access.warn_if_open = not allow_unauthenticated
         self._broker = _broker_of(broker)
+        namespaces = tuple(namespaces)
         self.namespaces = Namespaces(namespaces, open_to_all=open_to_all)
         self.node = Node(
             self._broker,
@@ -196,6 +213,15 @@ class Gateway:
         self.revocations = self.access.revocations
         self.open_streams = OpenStreams(
             limits, self.revocations, retry_ms=retry_ms, clock=clock, rng=rng
+        )
+        self._per_user = limits.per_user
+        self._presence = PresenceOptions(
+            ttl=presence_ttl,
+            in_any_namespace=any(one.presence or one.join_leave for one in namespaces),
+            publish=self.publish_many,
+            on_channel_occupied=on_channel_occupied,
+            on_channel_vacated=on_channel_vacated,
+            on_user_offline=on_user_offline,
         )
         self._proxies = Proxies(trusted_proxies)
         self._max_backlog_bytes = checked_integer("max_backlog_bytes", max_backlog_bytes, 1)
@@ -269,6 +295,7 @@ class Gateway:
             "trusted_proxies": gateway.trusted_proxies,
             "max_backlog_bytes": gateway.max_backlog_bytes,
             "max_history_bytes": gateway.max_history_bytes,
+            "presence_ttl": gateway.presence_ttl,
             "unsubscribe_delay": gateway.unsubscribe_delay,
         }
         if "access" not in options:
@@ -332,6 +359,18 @@ class Gateway:
             stack.push_async_callback(self.node.stop)
             await stack.enter_async_context(self.access)
             await self.node.start()
+            self._cluster = Coordinator(
+                await stack.enter_async_context(open_stores(self._broker)),
+                self.node,
+                streams=self.open_streams,
+                access=self.access,
+                drain=self.drain,
+                presence=self._presence,
+                per_user=self._per_user,
+                shared=self._broker.capabilities.shared,
+                since=self._clock(),
+            )
+            await stack.enter_async_context(self._cluster.run())
             if self._owns_drain:
                 await stack.enter_async_context(self.drain)
             engine_of_loop().pressure.max_backlog_bytes = self._max_backlog_bytes
@@ -510,26 +549,49 @@ class Gateway:
         address = self._proxies.client(None if client is None else client[0], forwarded)
         return OpenStream(self.open_streams, grant, address, channels)
 
+    @property
+    def cluster(self) -> Coordinator:
+        """Lists the ``nodes()``, ``streams()`` and ``channels()`` of the whole cluster."""
+        self._check_running()
+        return self._cluster
+
+    async def presence(self, name: str, *, after: str = "", limit: int = 100) -> PresencePage:
+        """List the streams subscribed to a channel on all nodes.
+
+        Args:
+            name: the channel.
+            after: the previous page's ``next``.
+            limit: the page size; 0 returns only the totals.
+
+        Raises:
+            ConfigError: the channel's namespace does not track presence.
+            InvalidChannelName: as `channel` does; so are the other errors.
+        """
+        self._check(name)
+        checked_integer("limit", limit, 0)
+        options = self.namespaces.of(name)
+        if not (options.presence or options.join_leave):
+            raise ConfigError(f"presence is off for {name}. Set presence = true in its namespace.")
+        page = await self._cluster.stores.presence.page(name, after, limit and limit + 1)
+        if len(page.members) > limit:
+            page.members.pop()
+            page.next = page.members[-1].key
+        return page
+
     async def disconnect(
         self, *, stream_id: str | None = None, user: str | int | UUID | None = None
     ) -> int:
-        """End a stream of this node, or all of a user; their clients may come back, and resume.
-
-        Returns within a second, when they have ended.
-
-        Args:
-            stream_id: which.
-            user: whose, instead.
+        """Close a stream, or all streams of a user, on any node. The clients may resume.
 
         Returns:
-            How many there were.
+            The number of streams closed.
+
+        Raises:
+            BrokerUnavailable: the other nodes cannot be contacted.
         """
         if (stream_id is None) == (user is None):
             raise ValueError("give either stream_id or user")
-        if user is not None:
-            return await self.open_streams.disconnect(self.open_streams.of_user(str(user)))
-        found = self.open_streams.get(stream_id or "")
-        return await self.open_streams.disconnect([] if found is None else [found])
+        return await self._cluster.disconnect(stream_id, id_to_text(user)) if self._running else 0
 
     async def revoke(
         self,
@@ -538,29 +600,30 @@ class Gateway:
         user: str | int | UUID | None = None,
         until: float | None = None,
     ) -> int:
-        """Let a token, or all that a user has, count no more, and end the streams of this node.
+        """Revoke a token or a user on all nodes, and close their streams.
 
-        Returns within a second, when they have ended. Their clients are told not to come back, and
-        are refused when they do.
+        A durable broker stores the revocation. One made before the start is stored on start.
 
         Args:
-            token_id: the ``jti`` of the token.
-            user: who is refused, instead, whatever he brings.
-            until: when the credentials will have expired, in seconds since 1970; ``None``: not
-                before this gateway ends.
+            token_id: the token's ``jti``.
+            user: instead, a user to refuse whatever credentials they present.
+            until: the Unix time at which the credentials expire; ``leeway`` is added to it.
+                ``None`` makes the revocation permanent.
 
         Returns:
-            How many streams there were.
+            The number of streams closed.
+
+        Raises:
+            BrokerUnavailable: the revocation applies on this node, which keeps trying to store it.
         """
-        token_id, user = id_to_text(token_id), id_to_text(user)
-        self.revocations.revoke(
-            token_id=token_id,
-            user=user,
-            until=math.inf if until is None else until + self.access.leeway,
-        )
-        streams = self.open_streams
-        found = streams.of_token(token_id) if token_id is not None else streams.of_user(user or "")
-        return await streams.dismiss(found)
+        if (token_id is None) == (user is None):
+            raise ValueError("give either token_id or user")
+        kind, name = ("user", str(user)) if token_id is None else ("token", str(token_id))
+        until = math.inf if until is None else until + self.access.leeway
+        if self._running:
+            return await self._cluster.revoke(kind, name, until)
+        self.revocations.merge([(kind, name, until)])
+        return 0
 
     # -- channels --------------------------------------------------------------------------
 

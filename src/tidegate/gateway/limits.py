@@ -9,6 +9,8 @@ import msgspec
 from tidegate.gateway.addresses import counted_as, is_loopback
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from tidegate.channel.frames import StreamErrorKind
 
 __all__ = ["LimitReached", "Limits", "Rate", "StreamLimits"]
@@ -22,7 +24,7 @@ class StreamLimits(msgspec.Struct, frozen=True, kw_only=True):
     Clients on the machine itself have no limit.
 
     Attributes:
-        per_user: streams of one user.
+        per_user: streams of one user; approximate across the nodes of a cluster.
         per_address: streams of one address, or of IPv6 of one /64; those of users count too.
         per_second: streams that begin in a second, of all clients together.
 
@@ -108,18 +110,28 @@ class Limits:
         """How many users and addresses have streams."""
         return len(self._users) + len(self._addresses)
 
-    def take(self, user: str | None, address: str, now: float) -> LimitReached | None:
+    def take(
+        self,
+        user: str | None,
+        address: str,
+        now: float,
+        full_in_cluster: Callable[[str], bool] | None = None,
+    ) -> LimitReached | None:
         """Count one stream more, or say why it may not be: then nothing was counted.
 
         Args:
             user: whose; ``None``: nobody's in particular, it counts by its address alone.
             address: where from.
             now: a time in seconds that only grows.
+            full_in_cluster: returns whether a user is at the limit, counting all nodes.
         """
         if is_loopback(address):
             return None
         limits = self._limits
-        if user is not None and _is_full(self._users, user, limits.per_user):
+        if user is not None and (
+            _is_full(self._users, user, limits.per_user)
+            or (full_in_cluster is not None and full_in_cluster(user))
+        ):
             return LimitReached(
                 "stream_limit",
                 f"this user has {limits.per_user} streams already; close one, or come back later",

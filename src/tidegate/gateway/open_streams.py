@@ -16,7 +16,7 @@ from tidegate.stream.opening import OpeningDenied, OpeningRefused
 from tidegate.stream.refusal import REVOKED
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from tidegate.gateway.access.grant import Grant
     from tidegate.gateway.access.revocation import Revocations
@@ -110,6 +110,10 @@ class OpenStreams:
         clock: the time in seconds since 1970.
         now: a time in seconds that only grows.
         rng: draws from [0, 1), for jitter.
+
+    Attributes:
+        on_change: called with a stream and ``True`` when it opens, ``False`` when it closes.
+        user_limit_reached: returns whether a user is at the cluster-wide stream limit.
     """
 
     def __init__(
@@ -130,6 +134,11 @@ class OpenStreams:
         self._rng = rng
         self._streams: dict[str, OpenStream] = {}
         self._leaving: list[_Leaving] = []
+        self.on_change: Callable[[OpenStream, bool], None] | None = None
+        self.user_limit_reached: Callable[[str], bool] | None = None
+
+    def __iter__(self) -> Iterator[OpenStream]:
+        return iter(self._streams.values())
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -145,7 +154,9 @@ class OpenStreams:
         """
         if self._is_revoked(stream):
             raise OpeningDenied(403, REVOKED, _GONE)
-        reached = self._limits.take(stream.user, stream.address, self._now())
+        reached = self._limits.take(
+            stream.user, stream.address, self._now(), self.user_limit_reached
+        )
         if reached is not None:
             raise OpeningRefused(reached.kind, reached.error)
 
@@ -153,6 +164,8 @@ class OpenStreams:
         """Take note of a stream that has begun."""
         stream.since = self._clock()
         self._streams[stream.id] = stream
+        if self.on_change is not None:
+            self.on_change(stream, True)
         if self._is_revoked(stream):
             # While it waited for its channels. Not at once: it is not ready for its end yet.
             asyncio.get_running_loop().call_soon(self._dismiss, stream)
@@ -162,6 +175,8 @@ class OpenStreams:
         began = stream.stream is not None
         if began:
             self._streams.pop(stream.id, None)
+            if self.on_change is not None:
+                self.on_change(stream, False)
             for leaving in self._leaving:
                 leaving.discard(stream)
         self._limits.release(stream.user, stream.address, began=began)

@@ -12,10 +12,12 @@ from tidegate.channel.names import RESERVED_TYPES
 from tidegate.gateway.admin_payloads import (
     DisconnectedAnswer,
     EventStreamList,
+    NodeList,
     RevokeBody,
     StreamList,
 )
 from tidegate.gateway.brokers.base import HISTORY_LIMIT
+from tidegate.gateway.cluster.base import PresencePage
 from tidegate.gateway.payloads import (
     MAX_TICKET_SECONDS,
     ChannelList,
@@ -45,6 +47,8 @@ _SHAPES: Final = (
     ErrorAnswer,
     EventStreamList,
     HistoryAnswer,
+    NodeList,
+    PresencePage,
     PublishAnswer,
     PublishBody,
     list[PublishBody],
@@ -253,7 +257,7 @@ def _paths() -> dict[str, Any]:
         "/v1/channels": {
             "get": _operation(
                 "channels",
-                "List the channels that streams of this node have.",
+                "List the channels that have subscribers on any node.",
                 _json_answer("The channels.", "ChannelList"),
             )
         },
@@ -309,6 +313,22 @@ def _paths() -> dict[str, Any]:
                 errors=(400, 408, 409, 413, 503),
             ),
         },
+        f"{one}/presence": {
+            "parameters": [_channel()],
+            "get": _operation(
+                "presence",
+                "List the streams subscribed to a channel on all nodes.",
+                _json_answer("The members.", "PresencePage"),
+                parameters=[
+                    _parameter("after", "The previous page's next.", {"type": "string"}),
+                    _parameter("limit", "The page size.", _LIMIT),
+                    _parameter(
+                        "count", "Return only the totals.", {"enum": ["0", "1", "true", "false"]}
+                    ),
+                ],
+                errors=(400, 404),
+            ),
+        },
         "/v1/tickets": {
             "post": _operation(
                 "ticket",
@@ -335,10 +355,15 @@ def _paths() -> dict[str, Any]:
 def _admin_paths() -> dict[str, Any]:
     ended = _json_answer("How many streams were ended.", "DisconnectedAnswer")
     return {
+        "/v1/nodes": {
+            "get": _operation(
+                "nodes", "List the live nodes.", _json_answer("The nodes.", "NodeList")
+            )
+        },
         "/v1/streams": {
             "get": _operation(
                 "streams",
-                "List the open streams of this node, in the order of their ids.",
+                "List the open streams of all nodes, in the order of their ids.",
                 _json_answer("The streams.", "StreamList"),
                 parameters=[
                     _parameter("after", "Only streams behind this id.", {"type": "string"}),

@@ -49,6 +49,7 @@ __all__ = [
     "outcome",
     "page_limit",
     "parse_history_query",
+    "parse_presence_query",
     "parse_publish",
     "parse_snapshot",
     "parse_stream_body",
@@ -164,7 +165,7 @@ class PublishAnswer(msgspec.Struct):
 
 
 class ChannelState(msgspec.Struct):
-    """Where a channel is, and how many streams of this node have it."""
+    """Where a channel is, and how many streams subscribe to it."""
 
     channel: str
     epoch: str
@@ -172,10 +173,11 @@ class ChannelState(msgspec.Struct):
     subscribers: int
 
 
-class ChannelList(msgspec.Struct):
-    """The channels that streams of this node have."""
+class ChannelList(msgspec.Struct, omit_defaults=True):
+    """The channels that have subscribers on any node, and the nodes that did not reply."""
 
     channels: list[ChannelState]
+    unreachable: list[str] = []
 
 
 class WireEvent(msgspec.Struct, omit_defaults=True):
@@ -350,6 +352,18 @@ def parse_history_query(query: QueryParams) -> tuple[str | None, int]:
     if after is not None:
         _check_position(after)
     return after, page_limit(query)
+
+
+def parse_presence_query(query: QueryParams) -> tuple[str, int]:
+    """Return the cursor and size of a presence page. ``?count=1`` makes the size 0.
+
+    Raises:
+        BadInput: a parameter is invalid.
+    """
+    count, limit = one_of(query, "count"), page_limit(query)
+    if count not in {None, "0", "1", "true", "false"}:
+        raise BadInput("invalid_count", f"count must be 1 or 0, not {shown(count or '')}")
+    return one_of(query, "after") or "", 0 if count in {"1", "true"} else limit
 
 
 def page_limit(query: QueryParams) -> int:

@@ -17,6 +17,7 @@ from starlette.routing import Match, Route
 from tidegate.errors import (
     AccessDenied,
     BrokerUnavailable,
+    ConfigError,
     InvalidChannelName,
     InvalidEvent,
     SnapshotAhead,
@@ -28,12 +29,12 @@ from tidegate.gateway.access.denial import denial_answer
 from tidegate.gateway.access.door import Door
 from tidegate.gateway.admin_routes import AdminRoutes
 from tidegate.gateway.brokers.base import PublishError
+from tidegate.gateway.cluster.presence import JOIN, LEAVE
 from tidegate.gateway.frames import event_envelope
 from tidegate.gateway.names import checked_name
 from tidegate.gateway.openapi import document
 from tidegate.gateway.payloads import (
     MAX_PUBLISH_BYTES,
-    ChannelList,
     PublishAnswer,
     RemovedAnswer,
     StoredAnswer,
@@ -41,6 +42,7 @@ from tidegate.gateway.payloads import (
     channel_cursor,
     outcome,
     parse_history_query,
+    parse_presence_query,
     parse_publish,
     parse_snapshot,
     parse_stream_body,
@@ -138,6 +140,7 @@ class GatewayRoutes:
             "/v1/channels": {"GET": self._channels},
             f"{one}/history": {"GET": self._history, "DELETE": self._remove_history},
             f"{one}/snapshot": {"GET": self._get_snapshot, "PUT": self._put_snapshot},
+            f"{one}/presence": {"GET": self._presence},
             one: {"GET": self._channel},
             "/v1/tickets": {"POST": self._ticket},
             **AdminRoutes(gateway, check=self._check_admin, body=self._body).endpoints,
@@ -290,7 +293,7 @@ class GatewayRoutes:
             if refusal is not None:
                 return self._refuse(request, refusal)
         source = self._gateway.subscription_of(asked, knows_cursor=True)
-        place = self._gateway.place_of(request, grant, asked.channels)
+        place = source.place = self._gateway.place_of(request, grant, asked.channels)
         return EventStream(
             source, request, place=place, expires=grant.expires, **self._stream_options
         )
@@ -348,6 +351,13 @@ class GatewayRoutes:
             where = f"event {number}: " if len(items) > 1 else ""
             try:
                 requests += self._gateway.encode(item.publishable(), item.targets)
+                if item.type in {JOIN, LEAVE} and any(
+                    self._gateway.namespaces.of(name).join_leave for name in item.targets
+                ):
+                    raise BadInput(
+                        "invalid_event_type",
+                        f"{where}{item.type} is reserved where join_leave is on; use another type",
+                    )
             except InvalidEvent as bad:
                 raise BadInput(bad.code, f"{where}{bad.problem}") from None
             except InvalidChannelName as bad:
@@ -415,10 +425,19 @@ class GatewayRoutes:
 
     async def _channels(self, request: Request) -> Response:
         await self._check_admin(request)
-        return json_answer(ChannelList(self._gateway.channels()))
+        return json_answer(await self._gateway.cluster.channels())
 
     async def _channel(self, request: Request) -> Response:
         return json_answer(await self._gateway.channel(await self._readable(request)))
+
+    async def _presence(self, request: Request) -> Response:
+        name = checked_name(request.path_params["channel"])
+        await self._check(request, "presence", name)
+        after, limit = parse_presence_query(request.query_params)
+        try:
+            return json_answer(await self._gateway.presence(name, after=after, limit=limit))
+        except ConfigError as error:
+            return error_answer(404, "presence_disabled", str(error))
 
     async def _history(self, request: Request) -> Response:
         name = await self._readable(request, whole=True)

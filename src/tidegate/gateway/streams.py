@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.backlog import Entry
     from tidegate.gateway.local import LocalChannel
     from tidegate.gateway.node import Node
+    from tidegate.gateway.open_streams import OpenStream
     from tidegate.gateway.subscription import StreamRequest, Subscription
     from tidegate.stream import Drain
 
@@ -159,6 +160,9 @@ class StreamSubscription(GatewaySubscription):
             one in it.
         drain: what ends the streams that are made of it.
         knows_cursor: the request has the cursor of the client, if that brings one.
+
+    Attributes:
+        place: if set, channels that the node denies are removed from it, and so from presence.
     """
 
     def __init__(
@@ -174,6 +178,7 @@ class StreamSubscription(GatewaySubscription):
         self._request = request
         self._drain = drain
         self.knows_cursor = knows_cursor
+        self.place: OpenStream | None = None
 
     @property
     def drain(self) -> Drain | None:
@@ -211,7 +216,7 @@ class StreamSubscription(GatewaySubscription):
         except BaseException:
             stream.abort()
             raise
-        return Opened(feed=GatewayFeed(stream), stream_id=stream.stream_id, headers=headers)
+        return self._finish_opening(stream, headers)
 
     def open_wire_now(self, cursor: str | None, *, max_queued: int | None) -> Opened | None:
         """Make a stream if all its channels are here and it is known at once where it starts."""
@@ -229,6 +234,11 @@ class StreamSubscription(GatewaySubscription):
             stream.abort()
             return None
         headers = _start_of(stream, request)
+        return self._finish_opening(stream, headers)
+
+    def _finish_opening(self, stream: Subscription, headers: Mapping[str, str]) -> Opened:
+        if stream.denied and (place := self.place) is not None:
+            place.channels = tuple(name for name in place.channels if name not in stream.denied)
         return Opened(feed=GatewayFeed(stream), stream_id=stream.stream_id, headers=headers)
 
     def _joined(self, channels: Sequence[LocalChannel], request: StreamRequest) -> Opened | None:

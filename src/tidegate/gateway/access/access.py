@@ -100,7 +100,7 @@ class Access:
         may_call: MayCall | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self._tickets = tickets
+        self.tickets = tickets
         self._tokens = tokens
         self._api_keys = ApiKeys(()) if api_keys is None else api_keys
         self._authorize = authorize
@@ -163,7 +163,7 @@ class Access:
         """
         ends = self._clock() + ttl
         ends = int(ends if grant.expires is None else min(ends, grant.expires))
-        return self._tickets.make(grant, channels, ends), ends
+        return self.tickets.make(grant, channels, ends), ends
 
     def _find_now(self, scope: Scope, channels: Sequence[str] | None) -> Grant | None:
         bearer = bearer_of(scope)
@@ -177,7 +177,7 @@ class Access:
                 raise AccessDenied(401, "unauthorized", "that is no key of this server")
         ticket = ticket_of(scope)
         if ticket is not None and is_reading(scope):
-            return self._tickets.grant_of(ticket, self._clock())
+            return self.tickets.grant_of(ticket, self._clock())
         cookie = None if self._tokens is None else cookie_of(scope, self._cookie)
         if cookie is not None and self._tokens is not None:
             self._check_origin(scope)

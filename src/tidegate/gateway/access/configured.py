@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -116,7 +115,7 @@ def _tokens_of(
 
 def _ticket_key(
     config: AccessConfig, key: str | None, secret: str | None, *, everyone: bool
-) -> bytes:
+) -> bytes | None:
     """Find what tickets are signed with: the same after a restart, wherever that can be."""
     if config.ticket_key is not None:
         if looks_like_path(config.ticket_key) or looks_like_url(config.ticket_key):
@@ -133,4 +132,4 @@ def _ticket_key(
     if everyone and not config.is_set:
         # Whoever forges one may do all that it allows without it.
         return b"everyone"
-    return secrets.token_bytes(32)
+    return None

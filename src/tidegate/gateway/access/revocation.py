@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import heapq
+import logging
 import time
 from typing import TYPE_CHECKING, Final
 
 from tidegate.channel.options import checked_integer
-from tidegate.gateway.access.grant import id_to_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from tidegate.gateway.access.grant import Grant
 
 __all__ = ["Revocations"]
+
+_log = logging.getLogger("tidegate.gateway")
 
 _SIZE: Final = 100_000
 
@@ -50,15 +53,33 @@ class Revocations:
         """
         if (token_id is None) == (user is None):
             raise ValueError("give either token_id or user")
-        token_id, user = id_to_text(token_id), id_to_text(user)
-        key = ("user", user) if token_id is None else ("token", token_id)
-        assert key[1] is not None  # noqa: S101 - one of them is given
-        known = self._ends.pop((key[0], key[1]), until)
-        if len(self._ends) >= self._size:
-            self._forget(self._clock())
-        if len(self._ends) >= self._size:
-            del self._ends[min(self._ends, key=self._ends.__getitem__)]
-        self._ends[key[0], key[1]] = max(known, until)
+        kind, name = ("user", user) if token_id is None else ("token", token_id)
+        self.merge([(kind, str(name), until)])
+
+    def merge(self, entries: Iterable[tuple[str, str, float]]) -> bool:
+        """Add ``(kind, id, until)`` entries and return whether any was new or extended."""
+        now, changed = self._clock(), False
+        for kind, name, until in entries:
+            if until > self._ends.get((kind, name), now):
+                self._ends[kind, name] = until
+                changed = True
+        if len(self._ends) > self._size:
+            self._forget(now)
+        if (excess := len(self._ends) - self._size) > 0:
+            _log.error(
+                "more than %d revocations: dropping the %d that lapse first. "
+                "Pass until when revoking, or rotate the signing key.",
+                self._size,
+                excess,
+            )
+            for key in heapq.nsmallest(excess, self._ends, key=self._ends.__getitem__):
+                del self._ends[key]
+        return changed
+
+    def entries(self) -> list[tuple[str, str, float]]:
+        """Return the revocations in force, as `merge` takes them."""
+        self._forget(self._clock())
+        return [(kind, name, until) for (kind, name), until in self._ends.items()]
 
     def is_revoked(self, grant: Grant) -> bool:
         """Tell whether what a grant was made of, or its user, is revoked."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import TYPE_CHECKING
 
@@ -35,11 +36,17 @@ class Tickets:
     """Makes and reads tickets. Who has the secret can do both: all nodes of a cluster.
 
     Args:
-        secret: what they are signed with.
+        secret: the signing secret. ``None`` generates one, which nodes share through the broker.
     """
 
-    def __init__(self, secret: bytes) -> None:
-        # Of its own: the secret may sign other things too.
+    def __init__(self, secret: bytes | None) -> None:
+        self.generated = secret is None
+        self.set_secret(secrets.token_bytes(32) if secret is None else secret)
+
+    def set_secret(self, secret: bytes) -> None:
+        """Sign and verify with ``secret`` from now on."""
+        self.secret = secret
+        # Derived, because the secret may also sign JWTs.
         self._key = hmac.digest(secret, b"tidegate ticket 1", "sha256")
 
     def make(self, grant: Grant, channels: Iterable[str], ends: int) -> str:

@@ -1,0 +1,23 @@
+"""State shared between nodes: the node registry, control messages, revocations and presence."""
+
+from tidegate.gateway.cluster.base import (
+    ClusterStores,
+    Controller,
+    Member,
+    NodeInfo,
+    PresencePage,
+    PresenceStore,
+    RevocationStore,
+    SharedRevocationStore,
+)
+
+__all__ = [
+    "ClusterStores",
+    "Controller",
+    "Member",
+    "NodeInfo",
+    "PresencePage",
+    "PresenceStore",
+    "RevocationStore",
+    "SharedRevocationStore",
+]

@@ -1,0 +1,288 @@
+"""One node's part in the cluster: heartbeats, and requests that run on every node."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import logging
+import math
+import secrets
+from contextlib import asynccontextmanager, nullcontext, suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.admin_payloads import StreamList, state_of
+from tidegate.gateway.cluster.base import ClusterStores, NodeInfo, RevocationStore
+from tidegate.gateway.cluster.memory import MemoryController, MemoryPresence
+from tidegate.gateway.cluster.messages import (
+    Disconnect,
+    ListChannels,
+    ListStreams,
+    Message,
+    RecountUsers,
+    Reply,
+    Revoke,
+)
+from tidegate.gateway.cluster.presence import PresenceTracker
+from tidegate.gateway.cluster.revocations import RevocationSync
+from tidegate.gateway.cluster.tasks import Tasks
+from tidegate.gateway.cluster.user_limit import UserLimit
+from tidegate.gateway.payloads import ChannelList, ChannelState
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from contextlib import AbstractAsyncContextManager
+
+    from tidegate.gateway.access.access import Access
+    from tidegate.gateway.brokers.base import Broker
+    from tidegate.gateway.cluster.messages import Request
+    from tidegate.gateway.cluster.presence import PresenceOptions
+    from tidegate.gateway.node import Node
+    from tidegate.gateway.open_streams import OpenStreams
+    from tidegate.stream import Drain
+
+__all__ = ["Coordinator", "open_stores"]
+
+_log = logging.getLogger("tidegate.gateway")
+
+_REPLY_SECONDS: Final = 2.0
+_LEAVE_SECONDS: Final = 5.0
+_BATCH_SECONDS: Final = 0.02
+_MAX_TASKS: Final = 256
+
+
+def open_stores(broker: Broker) -> AbstractAsyncContextManager[ClusterStores]:
+    """Open a started broker's cluster state, or the in-memory default if it has none."""
+    if (open_own := getattr(broker, "open_cluster_stores", None)) is not None:
+        stores: AbstractAsyncContextManager[ClusterStores] = open_own()
+        return stores
+    revocations = broker if isinstance(broker, RevocationStore) else None
+    return nullcontext(ClusterStores(MemoryController(), MemoryPresence(), revocations))
+
+
+class Coordinator:
+    """Serves one lifespan of a gateway, as ``gateway.cluster``.
+
+    Its methods raise `BrokerUnavailable` if the other nodes cannot be contacted.
+    """
+
+    def __init__(
+        self,
+        stores: ClusterStores,
+        node: Node,
+        *,
+        streams: OpenStreams,
+        access: Access,
+        drain: Drain,
+        presence: PresenceOptions,
+        per_user: int | None,
+        shared: bool,
+        since: float,
+    ) -> None:
+        self.stores = stores
+        self._id = secrets.token_hex(6)
+        self._node = node
+        self._streams = streams
+        self._access = access
+        self._drain = drain
+        self._ttl = presence.ttl
+        self._shared = shared
+        self._since = since
+        self._tasks = Tasks()
+        self._request_ids = itertools.count(1)
+        self._waiting: dict[tuple[int, str], asyncio.Future[Reply]] = {}
+        self._limit = None
+        if shared and per_user is not None:
+            self._limit = UserLimit(per_user, stores.presence, self._announce_recount)
+        self._tracker = PresenceTracker(
+            self._id,
+            stores.presence,
+            streams=streams,
+            namespaces=node.namespaces,
+            options=presence,
+            limit=self._limit,
+        )
+        self._revocations = None
+        if stores.revocations is not None:
+            self._revocations = RevocationSync(stores.revocations, access.revocations, streams)
+
+    @asynccontextmanager
+    async def run(self) -> AsyncIterator[None]:
+        """Join the cluster and load its revocations; leave it on exit."""
+        # Register first: a concurrent revocation is then either loaded or sent to this node.
+        await self._heartbeat()
+        if self._revocations is not None:
+            await self._revocations.sync()
+            self._tasks.repeat("revocation sync", self._revocations.sync, self._ttl / 10)
+        if self._shared:
+            self._tasks.repeat("node heartbeat", self._heartbeat, self._ttl / 10)
+            self._tasks.repeat("control inbox", self._receive)
+        if self._limit is not None:
+            self._streams.user_limit_reached = self._limit.is_reached
+            self._tasks.repeat("user limit refresh", self._limit.refresh, _BATCH_SECONDS)
+        if self._tracker.enabled:
+            self._streams.on_change = self._tracker.record
+            pause = _BATCH_SECONDS if self._shared else 0.0
+            self._tasks.repeat("presence update", self._tracker.write_changes, pause)
+            self._tasks.repeat("presence callbacks", self._tracker.run_callback)
+        try:
+            yield
+        finally:
+            await self._leave()
+
+    async def nodes(self) -> list[NodeInfo]:
+        """List the live nodes, ordered by name."""
+        info = NodeInfo(
+            id=self._id,
+            name=self._node.name,
+            since=round(self._since, 3),
+            streams=len(self._streams),
+            channels=len(self._node.channels()),
+            draining=self._drain.draining,
+        )
+        nodes = await self.stores.controller.heartbeat(info, self._ttl / 3)
+        return sorted(nodes, key=lambda node: (node.name, node.id))
+
+    async def streams(self, *, after: str = "", limit: int = 100) -> StreamList:
+        """List a page of all nodes' streams, ordered by id."""
+        replies, unreachable = await self._ask_all(ListStreams(after, limit))
+        found = (stream for reply in replies for stream in reply.streams)
+        page = heapq.nsmallest(limit, found, key=lambda stream: stream.id)
+        cursor = page[-1].id if page and len(page) == limit else None
+        return StreamList(page, sum(reply.count for reply in replies), cursor, unreachable)
+
+    async def channels(self) -> ChannelList:
+        """List the channels that have subscribers on any node."""
+        replies, unreachable = await self._ask_all(ListChannels())
+        merged: dict[str, ChannelState] = {}
+        for state in (state for reply in replies for state in reply.channels):
+            first = merged.setdefault(state.channel, state)
+            if first is not state:
+                first.subscribers += state.subscribers
+        return ChannelList(list(merged.values()), unreachable)
+
+    async def disconnect(self, stream_id: str | None, user: str | None) -> int:
+        """Close a stream, or a user's streams, on any node. Return how many were closed."""
+        request = Disconnect(stream_id, user)
+        if self._streams.get(stream_id or "") is not None:
+            return (await self._handle(request)).count
+        replies, _ = await self._ask_all(request)
+        return sum(reply.count for reply in replies)
+
+    async def revoke(self, kind: str, name: str, until: float) -> int:
+        """Store a revocation and apply it on all nodes. Return how many streams were closed."""
+        request = Revoke(kind, name, None if until == math.inf else until)
+        # This node goes first, so that it is protected even if the broker is unavailable.
+        local = await self._handle(request)
+        if self._revocations is not None:
+            await self._revocations.save((kind, name, until))
+        replies, _ = await self._ask_peers(request)
+        return local.count + sum(reply.count for reply in replies)
+
+    async def _heartbeat(self) -> None:
+        self._tracker.schedule_audit({node.id for node in await self.nodes()})
+        tickets = self._access.tickets
+        if tickets.generated:
+            tickets.set_secret(await self.stores.controller.share_secret(tickets.secret))
+
+    async def _leave(self) -> None:
+        self._streams.on_change = self._streams.user_limit_reached = None
+        try:
+            async with asyncio.timeout(_LEAVE_SECONDS if self._node.available else 1.0):
+                if self._tracker.enabled:
+                    await self._tracker.withdraw()
+                await self._tasks.aclose()
+                await self.stores.controller.leave(self._id)
+        except (TimeoutError, BrokerUnavailable):
+            _log.warning("stopping with presence updates or callbacks unfinished")
+        finally:
+            await self._tasks.aclose()
+
+    async def _peers(self) -> dict[str, str]:
+        return {node.id: node.name for node in await self.nodes() if node.id != self._id}
+
+    async def _send(
+        self, node_ids: list[str], body: Request | RecountUsers | Reply, request_id: int = 0
+    ) -> None:
+        await self.stores.controller.send(
+            node_ids, msgspec.json.encode(Message(self._id, request_id, body))
+        )
+
+    async def _announce_recount(self, users: list[str]) -> None:
+        await self._send(list(await self._peers()), RecountUsers(users))
+
+    async def _ask_all(self, request: Request) -> tuple[list[Reply], list[str]]:
+        local = await self._handle(request)
+        replies, unreachable = await self._ask_peers(request)
+        return [local, *replies], unreachable
+
+    async def _ask_peers(self, request: Request) -> tuple[list[Reply], list[str]]:
+        """Return the replies, and the names of the nodes that sent none in time."""
+        peers = await self._peers()
+        if not peers:
+            return [], []
+        request_id = next(self._request_ids)
+        futures = {peer: asyncio.Future[Reply]() for peer in peers}
+        self._waiting.update({(request_id, peer): future for peer, future in futures.items()})
+        try:
+            await self._send(list(peers), request, request_id)
+            done, _ = await asyncio.wait(futures.values(), timeout=_REPLY_SECONDS)
+        finally:
+            for peer in peers:
+                self._waiting.pop((request_id, peer), None)
+        unreachable = [peers[peer] for peer, future in futures.items() if future not in done]
+        if unreachable:
+            _log.warning("no reply to %s from nodes %a", type(request).__name__, unreachable)
+        return [future.result() for future in done], unreachable
+
+    async def _receive(self) -> None:
+        for raw in await self.stores.controller.receive(self._id):
+            try:
+                message = msgspec.json.decode(raw, type=Message)
+            except msgspec.DecodeError as error:
+                _log.warning("ignoring an unknown control message: %s", error)
+                continue
+            body = message.body
+            if isinstance(body, Reply):
+                if future := self._waiting.pop((message.id, message.sender), None):
+                    future.set_result(body)
+            elif isinstance(body, RecountUsers):
+                if self._limit is not None:
+                    self._limit.recount(body.users)
+            elif len(self._tasks.running) < _MAX_TASKS:
+                self._tasks.spawn("control request", self._respond(message, body))
+            else:
+                await self._respond(message, body)
+
+    async def _respond(self, message: Message, request: Request) -> None:
+        reply = await self._handle(request)
+        with suppress(BrokerUnavailable):  # The sender reports the missing reply.
+            await self._send([message.sender], reply, message.id)
+
+    async def _handle(self, request: Request) -> Reply:
+        streams = self._streams
+        match request:
+            case ListStreams():
+                node = self._node.name if self._shared else None
+                page = streams.page(after=request.after, limit=request.limit)
+                return Reply(len(streams), [state_of(one, node) for one in page])
+            case ListChannels():
+                return Reply(
+                    channels=[
+                        ChannelState(one.name, one.chain.epoch, one.chain.head, one.streams)
+                        for one in self._node.channels()
+                    ]
+                )
+            case Disconnect():
+                if request.user is not None:
+                    return Reply(await streams.disconnect(streams.of_user(request.user)))
+                found = streams.get(request.stream_id or "")
+                return Reply(await streams.disconnect([found] if found else []))
+            case Revoke():
+                until = math.inf if request.until is None else request.until
+                self._access.revocations.merge([(request.kind, request.name, until)])
+                find = streams.of_user if request.kind == "user" else streams.of_token
+                return Reply(await streams.dismiss(find(request.name)))

@@ -1,0 +1,73 @@
+"""Control messages between nodes, as JSON. A node ignores fields and types it does not know."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from tidegate.gateway.admin_payloads import StreamState  # noqa: TC001 - msgspec reads the hints
+from tidegate.gateway.payloads import ChannelState  # noqa: TC001
+
+__all__ = [
+    "Disconnect",
+    "ListChannels",
+    "ListStreams",
+    "Message",
+    "RecountUsers",
+    "Reply",
+    "Request",
+    "Revoke",
+]
+
+
+class ListStreams(msgspec.Struct, tag="streams"):
+    """Request a page of the node's streams."""
+
+    after: str
+    limit: int
+
+
+class ListChannels(msgspec.Struct, tag="channels"):
+    """Request the channels that have subscribers on the node."""
+
+
+class Disconnect(msgspec.Struct, tag="disconnect"):
+    """Close one stream, or all streams of a user."""
+
+    stream_id: str | None
+    user: str | None
+
+
+class Revoke(msgspec.Struct, tag="revoke"):
+    """Apply a revocation. ``until`` is ``None`` if it is permanent."""
+
+    kind: str
+    name: str
+    until: float | None
+
+
+class RecountUsers(msgspec.Struct, tag="recount"):
+    """These users reached their stream limit or dropped below it. Needs no reply."""
+
+    users: list[str]
+
+
+class Reply(msgspec.Struct, tag="reply", omit_defaults=True):
+    """One node's part of a result."""
+
+    count: int = 0
+    streams: list[StreamState] = []
+    channels: list[ChannelState] = []
+
+
+Request = ListStreams | ListChannels | Disconnect | Revoke
+
+
+class Message(msgspec.Struct):
+    """The envelope. A reply repeats the ``id`` of its request."""
+
+    sender: str
+    id: int
+    body: Request | RecountUsers | Reply
+    v: Literal[1] = 1

@@ -1,0 +1,316 @@
+"""Cluster state in Redis: standalone, Sentinel or Cluster.
+
+The ``v1`` in each key is the format version. Expiry uses the Redis clock.
+
+- ``{cluster}:v1:nodes``: a hash of node id to ``EXPIRY JSON``.
+- ``{cluster}:v1:inbox:NODE``: a list of messages.
+- ``{cluster}:v1:secret``: the generated ticket key.
+- ``{cluster}:v1:revocations``: a sorted set of ``KIND:ID``, scored by expiry.
+- ``{cluster}:v1:revocation-log``: the latest additions as ``NONCE EXPIRY KIND:ID``, newest first.
+- ``{presence-N}:v1``: one shard of presence; see `RedisPresence`.
+"""
+
+from __future__ import annotations
+
+import secrets
+import zlib
+from collections import defaultdict
+from contextlib import aclosing, asynccontextmanager
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from tidegate.backends.redis import REDIS_ERRORS, create_client
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.cluster.base import ClusterStores, Member, Membership, NodeInfo, PresencePage
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
+
+    from tidegate.backends.redis import RedisUrl
+    from tidegate.gateway.cluster.base import Revocation
+
+__all__ = ["RedisController", "RedisPresence", "RedisRevocations", "open_redis_stores"]
+
+_SHARDS: Final = 16
+_PAGE: Final = 1000
+
+# Control data is small, and a full Redis must not prevent a revocation or a node's start.
+_ALLOW_OOM: Final = "#!lua flags=allow-oom\n"
+
+_HEARTBEAT: Final = f"""{_ALLOW_OOM}
+local time = redis.call('TIME')
+local now = time[1] + time[2] / 1e6
+redis.call('HSET', KEYS[1], ARGV[1], (now + ARGV[2]) .. ' ' .. ARGV[3])
+local nodes, live = redis.call('HGETALL', KEYS[1]), {{}}
+for i = 1, #nodes, 2 do
+  local expires, info = string.match(nodes[i + 1], '^(%S+) (.*)$')
+  if tonumber(expires) > now then live[#live + 1] = info
+  else redis.call('HDEL', KEYS[1], nodes[i]) end
+end
+return live
+"""
+
+_SEND: Final = f"""{_ALLOW_OOM}
+for _, inbox in ipairs(KEYS) do
+  redis.call('RPUSH', inbox, ARGV[1])
+  redis.call('LTRIM', inbox, -10000, -1)
+  redis.call('EXPIRE', inbox, 10)
+end
+"""
+
+_SHARE_SECRET: Final = f"""{_ALLOW_OOM}
+return redis.call('SET', KEYS[1], ARGV[1], 'NX', 'GET') or ARGV[1]
+"""
+
+# The empty member keeps the set alive. If either key was lost, a new log forces a full load.
+_OPEN_LOG: Final = f"""{_ALLOW_OOM}
+if redis.call('EXISTS', KEYS[1], KEYS[2]) < 2 then
+  redis.call('ZADD', KEYS[1], 'inf', '')
+  redis.call('DEL', KEYS[2])
+  redis.call('LPUSH', KEYS[2], ARGV[1])
+end
+"""
+
+_REVOKE: Final = f"""{_OPEN_LOG}
+redis.call('ZADD', KEYS[1], 'GT', ARGV[2], ARGV[3])
+redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', redis.call('TIME')[1])
+redis.call('LPUSH', KEYS[2], table.concat(ARGV, ' '))
+redis.call('LTRIM', KEYS[2], 0, 999)
+"""
+
+_POLL: Final = f"""{_OPEN_LOG}
+return redis.call('LRANGE', KEYS[2], 0, redis.call('LPOS', KEYS[2], ARGV[2]) or 0)
+"""
+
+_COUNT: Final = """
+local key = KEYS[1]
+local function count(prefix)
+  return redis.call('ZLEXCOUNT', key, '[' .. prefix .. ',', '(' .. prefix .. '-')
+end
+"""
+
+_UPDATE: Final = f"""{_COUNT}
+local function set(row, present)
+  if present then redis.call('ZADD', key, 0, row) else redis.call('ZREM', key, row) end
+end
+local owner, present, sizes = ARGV[1], ARGV[3] == '1', {{}}
+for i = 4, #ARGV do
+  local user_in_group, group, user = string.match(ARGV[i], '^(([^,]*),([^,]*))')
+  set('m,' .. ARGV[i], present)
+  set('o,' .. owner .. ',' .. ARGV[i], present)
+  if user ~= '' then set('u,' .. user_in_group, present or count('m,' .. user_in_group) > 0) end
+  sizes[i - 3] = count('m,' .. group)
+end
+local old = redis.call('ZRANGEBYLEX', key, '[v,' .. owner .. ',', '(v,' .. owner .. '-')[1] or false
+local new = count('o,' .. owner) > 0 and 'v,' .. owner .. ',' .. ARGV[2]
+if old then set(old, false) end
+if new then set(new, true) end
+return {{old, new, sizes}}
+"""
+
+_SIZES: Final = f"""{_COUNT}
+local sizes = {{}}
+for i, group in ipairs(ARGV) do sizes[i] = count('m,' .. group) end
+return sizes
+"""
+
+_MEMBERS: Final = f"""{_COUNT}
+local prefix, rows = 'm,' .. ARGV[1], {{}}
+if ARGV[3] ~= '0' then
+  rows = redis.call(
+    'ZRANGEBYLEX', key, '(' .. prefix .. ',' .. ARGV[2], '(' .. prefix .. '-', 'LIMIT', 0, ARGV[3])
+end
+return {{rows, count(prefix), count('u,' .. ARGV[1])}}
+"""
+
+
+@asynccontextmanager
+async def open_redis_stores(url: RedisUrl) -> AsyncIterator[ClusterStores]:
+    """Open the stores on their own client, so that they never delay a publish."""
+    async with aclosing(create_client(url)) as client:
+        prefix = f"{url.prefix}{{cluster}}:v1:"
+        yield ClusterStores(
+            RedisController(client, prefix),
+            RedisPresence(client, url.prefix),
+            RedisRevocations(client, prefix),
+        )
+
+
+async def _call(command: Awaitable[Any]) -> Any:
+    try:
+        return await command
+    except REDIS_ERRORS as error:
+        # The error's text may quote credentials or arguments, and this message reaches clients.
+        raise BrokerUnavailable(
+            f"the cluster state in Redis is unavailable ({type(error).__name__}); "
+            "check the connection and the Redis user's ACL"
+        ) from error
+
+
+class RedisController:
+    """A `Controller` with one list per node, which survives a dropped connection."""
+
+    def __init__(self, client: Any, prefix: str) -> None:
+        self._client = client
+        self._nodes = f"{prefix}nodes"
+        self._inbox = f"{prefix}inbox:"
+        self._secret = f"{prefix}secret"
+
+    async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
+        """See `Controller.heartbeat`."""
+        info = msgspec.json.encode(node)
+        live = await _call(self._client.eval(_HEARTBEAT, 1, self._nodes, node.id, ttl, info))
+        return [msgspec.json.decode(row, type=NodeInfo) for row in live]
+
+    async def leave(self, node_id: str) -> None:
+        """See `Controller.leave`."""
+        await _call(self._client.hdel(self._nodes, node_id))
+
+    async def send(self, node_ids: Sequence[str], message: bytes) -> None:
+        """See `Controller.send`."""
+        if keys := [self._inbox + node_id for node_id in node_ids]:
+            await _call(self._client.eval(_SEND, len(keys), *keys, message))
+
+    async def receive(self, node_id: str) -> list[bytes]:
+        """See `Controller.receive`."""
+        popped = await _call(self._client.blpop([self._inbox + node_id], 2))
+        return [popped[1]] if popped else []
+
+    async def share_secret(self, proposal: bytes) -> bytes:
+        """See `Controller.share_secret`."""
+        return bytes(await _call(self._client.eval(_SHARE_SECRET, 1, self._secret, proposal)))
+
+
+class RedisRevocations:
+    """A `SharedRevocationStore`. A poll reads the log back to the last entry it has seen."""
+
+    def __init__(self, client: Any, prefix: str) -> None:
+        self._client = client
+        self._keys = f"{prefix}revocations", f"{prefix}revocation-log"
+        self._seen = b""
+
+    async def add_revocation(self, kind: str, name: str, until: float) -> None:
+        """See `RevocationStore.add_revocation`."""
+        await self._run(_REVOKE, until, f"{kind}:{name}")
+
+    async def load_revocations(self) -> list[Revocation]:
+        """See `RevocationStore.load_revocations`."""
+        found: list[Revocation] = []
+        cursor = 0
+        while True:
+            cursor, rows = await _call(self._client.zscan(self._keys[0], cursor, count=_PAGE))
+            found += [_parse_revocation(until, subject) for subject, until in rows if subject]
+            if not cursor:
+                return found
+
+    async def poll_revocations(self) -> list[Revocation] | None:
+        """See `SharedRevocationStore.poll_revocations`."""
+        rows = await self._run(_POLL, self._seen)
+        seen, self._seen = self._seen, rows[0]
+        if rows[-1] != seen:
+            return None
+        return [_parse_revocation(*row.split(b" ", 2)[1:]) for row in rows[:-1]]
+
+    async def _run(self, script: str, *args: object) -> Any:
+        return await _call(self._client.eval(script, 2, *self._keys, secrets.token_hex(8), *args))
+
+
+def _parse_revocation(until: bytes | float, subject: bytes) -> Revocation:
+    kind, _, name = subject.decode().partition(":")
+    return kind, name, float(until)
+
+
+class RedisPresence:
+    """A `PresenceStore`, sharded by group.
+
+    A shard is a single sorted set in lexicographic order, so eviction, failover and slot migration
+    cannot separate its indexes, and a count takes O(log n). Its rows, with percent-encoded names:
+
+    - ``m,GROUP,USER,STREAM``: a member.
+    - ``u,GROUP,USER``: a distinct user.
+    - ``o,NODE,GROUP,USER,STREAM``: the members by owner.
+    - ``v,NODE,NONCE``: replaced on every update. An unexpected value reveals a lost write.
+
+    ``-`` follows ``,`` in ASCII, so it ends the range of a prefix.
+    """
+
+    def __init__(self, client: Any, prefix: str) -> None:
+        self._client = client
+        self._keys = [f"{prefix}{{presence-{shard}}}:v1" for shard in range(_SHARDS)]
+        self._versions: dict[tuple[str, str], bytes] = {}
+        self._damaged: set[str] = set()
+
+    async def update(
+        self, owner: str, entries: Sequence[Membership], *, present: bool
+    ) -> list[int]:
+        """See `PresenceStore.update`."""
+        rows = [f"{quote(group)},{member.key}" for group, member in entries]
+        sizes: dict[int, int] = {}
+        for key, indexes in self._partition(entry.group for entry in entries).items():
+            args = owner, secrets.token_hex(8), int(present), *(rows[index] for index in indexes)
+            old, new, counts = await _call(self._client.eval(_UPDATE, 1, key, *args))
+            self._track_version(key, owner, old, new)
+            sizes.update(zip(indexes, counts, strict=True))
+        return [sizes[index] for index in range(len(entries))]
+
+    async def sizes(self, groups: Sequence[str]) -> list[int]:
+        """See `PresenceStore.sizes`."""
+        sizes: dict[int, int] = {}
+        for key, indexes in self._partition(groups).items():
+            names = [quote(groups[index]) for index in indexes]
+            counts = await _call(self._client.eval(_SIZES, 1, key, *names))
+            sizes.update(zip(indexes, counts, strict=True))
+        return [sizes[index] for index in range(len(groups))]
+
+    async def page(self, group: str, after: str, limit: int) -> PresencePage:
+        """See `PresenceStore.page`."""
+        (key,) = self._partition([group])
+        rows, count, users = await _call(
+            self._client.eval(_MEMBERS, 1, key, quote(group), after, limit)
+        )
+        return PresencePage(
+            [Member.from_key(row.decode().split(",", 2)[2]) for row in rows], count, users
+        )
+
+    async def owned_by(self, owner: str) -> list[Membership]:
+        """See `PresenceStore.owned_by`."""
+        found = []
+        for key in self._keys:
+            async for row in self._scan(key, f"o,{owner}"):
+                _, _, group, member = row.decode().split(",", 3)
+                found.append(Membership(unquote(group), Member.from_key(member)))
+        return found
+
+    async def audit(self, owner: str) -> tuple[bool, set[str]]:
+        """See `PresenceStore.audit`."""
+        owners: set[str] = set()
+        for key in self._keys:
+            versions = {row.decode().split(",")[1]: row async for row in self._scan(key, "v")}
+            self._track_version(key, owner, versions.get(owner), versions.get(owner))
+            owners.update(versions)
+        damaged, self._damaged = self._damaged, set()
+        return owner not in damaged, owners
+
+    async def _scan(self, key: str, prefix: str) -> AsyncIterator[bytes]:
+        after = f"{prefix},".encode()
+        while True:
+            rows = await _call(self._client.zrangebylex(key, b"(" + after, f"({prefix}-", 0, _PAGE))
+            for row in rows:
+                yield row
+            if len(rows) < _PAGE:
+                return
+            after = rows[-1]
+
+    def _track_version(self, key: str, owner: str, old: bytes | None, new: bytes | None) -> None:
+        if self._versions.pop((key, owner), None) != old:
+            self._damaged.add(owner)
+        if new is not None:
+            self._versions[key, owner] = new
+
+    def _partition(self, groups: Iterable[str]) -> dict[str, list[int]]:
+        indexes = defaultdict(list)
+        for index, group in enumerate(groups):
+            indexes[self._keys[zlib.crc32(group.encode()) % _SHARDS]].append(index)
+        return indexes

@@ -1,0 +1,67 @@
+"""Keeps a node's in-memory revocations and the store in agreement."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from tidegate.gateway.cluster.base import SharedRevocationStore
+
+if TYPE_CHECKING:
+    from tidegate.gateway.access.revocation import Revocations
+    from tidegate.gateway.cluster.base import Revocation, RevocationStore
+    from tidegate.gateway.open_streams import OpenStreams
+
+__all__ = ["RevocationSync"]
+
+
+class RevocationSync:
+    """Loads revocations this node missed, and stores again those the store lost."""
+
+    def __init__(self, store: RevocationStore, local: Revocations, streams: OpenStreams) -> None:
+        self._store = store
+        self._poll = store.poll_revocations if isinstance(store, SharedRevocationStore) else None
+        self._local = local
+        self._streams = streams
+        self._stale = True
+        # Written but not yet seen in a poll, so a failover could lose them unnoticed.
+        self._unconfirmed: set[Revocation] = set()
+
+    async def save(self, revocation: Revocation) -> None:
+        """Store a revocation. If that fails, `sync` retries it."""
+        try:
+            await self._store.add_revocation(*revocation)
+        except BaseException:
+            self._stale = True
+            raise
+        if self._poll is not None:
+            self._unconfirmed.add(revocation)
+
+    async def sync(self) -> None:
+        """Exchange changes with the store and close the streams they revoke."""
+        stale, self._stale = self._stale, False
+        expected, self._unconfirmed = self._unconfirmed, set()
+        try:
+            added = [] if self._poll is None else await self._poll()
+            if stale or added is None or not expected.issubset(added):
+                await self._reload()
+            elif added:
+                self._unconfirmed.difference_update(added)
+                await self._apply(added)
+        except BaseException:
+            self._stale = True
+            raise
+
+    async def _reload(self) -> None:
+        stored = await self._store.load_revocations()
+        await self._apply(stored)
+        ends = {(kind, name): until for kind, name, until in stored}
+        for kind, name, until in self._local.entries():
+            if ends.get((kind, name), -math.inf) < until:
+                await self.save((kind, name, until))
+
+    async def _apply(self, revocations: list[Revocation]) -> None:
+        if self._local.merge(revocations):
+            await self._streams.dismiss(
+                [one for one in self._streams if self._local.covers(one.token_id, one.user)]
+            )
