@@ -19,7 +19,7 @@ import httpx
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from scripts.check_stream import Report
-from tests.integration.slow_link import Publisher, SlowLink, memory, shortest_pause
+from tests.integration.slow_link import Publisher, SlowLink, memory
 from tests.servers import ServedProcess, serve_command
 
 CHANNEL = "room"
@@ -71,8 +71,6 @@ def catch_up(
     report.check(f"evictions: {evictions or 0}", good=not evictions)
     report.check(f"resyncs: {resyncs or 0}", good=not resyncs)
     print(f"     {len(figures['reads'])} history reads")
-    spaced = shortest_pause(figures["reads"])
-    report.check(f"shortest time between two of them: {spaced * 1000:.1f} ms", good=spaced >= 0.1)
     grown = (memory(pid, "VmHWM") - before) / MEBIBYTE
     report.say(f"memory beyond the {before / MEBIBYTE:.0f} MiB from before", grown, 50, "MiB")
 

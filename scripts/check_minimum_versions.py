@@ -28,11 +28,13 @@ INTEGRATIONS = [
     "pymysql",
 ]
 TESTS = [
+    "tests/backends",
     "tests/cli/test_app.py",
     "tests/client/test_publisher.py",
     "tests/config",
     "tests/events",
     "tests/gateway/access",
+    "tests/gateway/brokers/test_redis.py",
     "tests/gateway/test_payloads.py",
     "tests/gateway/test_routes.py",
     "tests/server/test_fast_path.py",
