@@ -64,7 +64,7 @@ CASES = [
     ),
     (
         errors.InvalidChannelName("a b\n"),
-        r"a channel name is 1 to 200 of A-Z a-z 0-9 . _ ~ : @ -, not . or .., and not 'a b\n'",
+        r"a channel name is 1 to 200 of A-Z a-z 0-9 . _ ~ : @ | + = -, not . or .., and not 'a b\n'",
         {"name": "a b\n"},
     ),
     (

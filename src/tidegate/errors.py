@@ -16,7 +16,7 @@
     │   ├── RunCancelled                    a run ended before its generator did
     │   └── SnapshotConflict (ValueError)   a snapshot's place does not fit the channel
     ├── GatewayError
-    │   ├── InvalidChannelName (ValueError) not 1 to 200 of A-Z a-z 0-9 . _ ~ : @ -, or . or ..
+    │   ├── InvalidChannelName (ValueError) not 1 to 200 of A-Z a-z 0-9 . _ ~ : @ | + = -
     │   ├── UnknownNamespace (LookupError)  namespaces are configured, and this is none of them
     │   ├── InvalidEvent (ValueError)       an event that no channel takes
     │   ├── SnapshotAhead (ValueError)      a snapshot's position is none that fits the channel
@@ -319,7 +319,7 @@ class InvalidChannelName(GatewayError, ValueError):
 
     def __str__(self) -> str:
         return (
-            "a channel name is 1 to 200 of A-Z a-z 0-9 . _ ~ : @ -, not . or .., "
+            "a channel name is 1 to 200 of A-Z a-z 0-9 . _ ~ : @ | + = -, not . or .., "
             f"and not {_shown(self.name)}"
         )
 
