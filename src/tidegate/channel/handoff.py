@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import deque
 from typing import TYPE_CHECKING, Final
@@ -14,6 +15,13 @@ __all__ = ["Handoff"]
 
 _SLICE: Final = 64
 _MAX_PENDING: Final = 1_048_576
+
+# One lock for all channels: a fork waits for it, so no child inherits a half-finished publish.
+_LOCK: Final = threading.RLock()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release
+    )
 
 
 class Handoff:
@@ -31,7 +39,7 @@ class Handoff:
 
     def __init__(self, run: Callable[[tuple[object, ...]], None]) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
-        self.lock = threading.RLock()
+        self.lock = _LOCK
         self._run = run
         self._pending: deque[tuple[object, ...]] = deque()
         self._scheduled = False
