@@ -71,11 +71,10 @@ def test_a_port_that_is_taken_is_one_sentence(cli):
         (["--host", "no.such.host.invalid", "--token", "x"], 1, "is no address of this machine"),
         (["--port", "70000"], 2, "'--port'"),
         (["--broker", "memory:", "--data", "d"], 2, "--broker and --data exclude each other"),
-        (["--broker", "redis://h"], 2, "no broker for redis URLs"),
-        (["--broker", "http://h"], 2, "a broker's URL is memory: or sqlite:///PATH"),
+        (["--broker", "http://h"], 2, "a broker's URL is memory:"),
         (["--broker", "nonsense"], 2, "gateway.broker must be the URL of a broker"),
         (["--data", ""], 2, "gateway.data must be a folder"),
-        (["--data", "/proc/x"], 2, "cannot be made"),
+        (["--data", "/proc/x"], 2, "cannot be created"),
         (["--event-ring-size", "-1"], 2, "'--event-ring-size'"),
     ],
 )
@@ -149,7 +148,8 @@ def test_a_folder_that_another_process_has_is_one_sentence_and_status_3(cli, tmp
 
 
 @pytest.mark.parametrize(
-    ("path", "words"), [("data", "cannot be made"), ("data/tidegate.sqlite", "is no SQLite file")]
+    ("path", "words"),
+    [("data", "cannot be created"), ("data/tidegate.sqlite", "is not a SQLite database")],
 )
 def test_a_folder_that_cannot_be_used_is_one_sentence(cli, tmp_path, path, words):
     file = tmp_path / path

@@ -22,6 +22,7 @@ from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.limits import StreamLimits
 from tidegate.server.digest import DIGEST_SECONDS, EvictionDigest
 from tidegate.server.direct import DirectStreams
+from tidegate.server.events import build_bus
 from tidegate.server.fast_path import FastPath
 from tidegate.server.guard import METRICS_PATH, Guard, may_call
 from tidegate.server.pages import index_page, login_page
@@ -113,7 +114,8 @@ def create_app(settings: ServerSettings) -> Starlette:
     )
     token = None if settings.token is None else TokenCheck(settings.token)
     digest = EvictionDigest(lambda: gateway.node.statistics().evictions, sessions.evictions)
-    local_metrics = gateway.metrics(sessions.readings)
+    bus, bus_readings = build_bus(settings, gateway)
+    local_metrics = gateway.metrics(sessions.readings, *bus_readings)
     all_metrics = WorkerMetrics(local_metrics, settings.workers) if settings.workers > 1 else None
     metrics = Route(METRICS_PATH, (all_metrics or local_metrics).endpoint, methods=["GET"])
     session_routes = sessions.routes if settings.workers == 1 else _disable(sessions.routes)
@@ -126,6 +128,7 @@ def create_app(settings: ServerSettings) -> Starlette:
             Repeated(digest, DIGEST_SECONDS),
             sessions if settings.workers == 1 else nullcontext(),
             gateway,
+            bus or nullcontext(),
             scrapes,
         ):
             yield {STATE_KEY: drain}
@@ -146,6 +149,7 @@ def create_app(settings: ServerSettings) -> Starlette:
     app.state.gateway = gateway
     app.state.metrics = all_metrics
     app.state.worker = 0
+    app.state.bus = bus
     app.state.drain = drain
     app.state.fast_path = FastPath(
         {_STREAMS: gateway.stream_now},

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from tidegate.channel.options import MAX_RING_SIZE
 from tidegate.config import AccessConfig, GatewayConfig
+from tidegate.config.events import EventsConfig
 from tidegate.errors import ServeError
 from tidegate.server.hosts import is_loopback, is_origin
 
@@ -68,6 +69,8 @@ class ServerSettings:
     """What channels are served with, and where their histories live."""
     access: AccessConfig = field(default_factory=AccessConfig)
     """Who may do what, beside who bears the token."""
+    events: EventsConfig = field(default_factory=EventsConfig)
+    """The event bus whose outbox this server relays."""
     namespaces: tuple[Namespace, ...] = ()
     """The options of channels, by namespace; none at all: every channel has the defaults."""
 
@@ -116,7 +119,7 @@ class ServerSettings:
         """
         server = {name: getattr(config.server, name) for name in config.server.__struct_fields__}
         given: dict[str, Any] = {"gateway": config.gateway, "access": config.access}
-        return cls(**given, namespaces=config.namespaces, **server | flags)
+        return cls(**given, events=config.events, namespaces=config.namespaces, **server | flags)
 
     @property
     def on_loopback(self) -> bool:
