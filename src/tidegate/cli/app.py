@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate.cli import db, drain, events, outbox, pipe, publish, relay, serve, tail, token
+from tidegate.cli import db, demo, drain, events, outbox, pipe, publish, relay, serve, tail, token
 from tidegate.cli.command_words import CommandWords
 from tidegate.cli.console import (
     BROKEN_PIPE,
@@ -35,6 +35,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 _COMMANDS = (
+    demo.demo,
     serve.serve,
     relay.relay,
     drain.drain,
