@@ -1,4 +1,4 @@
-"""What is quoted of a run: the file that is kept, and the README's table of it.
+"""What is quoted of a run: the file that is kept, and the published table of it.
 
 ``python -m bench.streams.quote`` takes both from the last full run.
 """
@@ -12,14 +12,14 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-__all__ = ["KEPT", "README", "main", "quoted", "table"]
+__all__ = ["KEPT", "PAGE", "main", "quoted", "table"]
 
 _ROOT: Final = Path(__file__).resolve().parents[2]
 _LAST: Final = _ROOT / "bench" / "results" / "streams.json"
 KEPT: Final = _ROOT / "bench" / "figures.json"
 """The figures of the run that is quoted; those of each pass, without the load client's reports."""
 
-README: Final = _ROOT / "README.md"
+PAGE: Final = _ROOT / "docs" / "benchmarks.md"
 _PLACE: Final = re.compile(r"<!-- figures -->\n.*?<!-- /figures -->\n", re.DOTALL)
 
 _SERVERS: Final = {
@@ -53,7 +53,7 @@ def quoted(run: dict[str, Any]) -> dict[str, Any]:
 
 
 def table(run: dict[str, Any]) -> str:
-    """Return the README's table: medians of a run's passes, in Markdown."""
+    """Return the published table: medians of a run's passes, in Markdown."""
     rows = [["", *_COLUMNS], ["---", *("---:" for _ in _COLUMNS)]]
     for server, name in _SERVERS.items():
         cells = [_cell(run["figures"], server, keys) for keys in _COLUMNS.values()]
@@ -74,7 +74,7 @@ def _cell(
 
 
 def main() -> int:
-    """Keep the last run, and put its table into the README."""
+    """Keep the last run, and put its table into docs/benchmarks.md."""
     run = json.loads(_LAST.read_text(encoding="utf-8"))
     if run["quick"]:
         print("the last run was a quick one, whose figures show nothing", file=sys.stderr)
@@ -82,9 +82,7 @@ def main() -> int:
     text = json.dumps(quoted(run), indent=1, ensure_ascii=False)
     KEPT.write_text(text + "\n", encoding="utf-8")
     made = f"<!-- figures -->\n{table(run)}<!-- /figures -->\n"
-    README.write_text(
-        _PLACE.sub(lambda _: made, README.read_text(encoding="utf-8")), encoding="utf-8"
-    )
+    PAGE.write_text(_PLACE.sub(lambda _: made, PAGE.read_text(encoding="utf-8")), encoding="utf-8")
     return 0
 
 

@@ -28,7 +28,7 @@ PAUSE_SECONDS = 2
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="make demo")
+    parser = argparse.ArgumentParser(prog="make demo-sessions")
     parser.add_argument("--port", type=int, default=PORT, help="of 127.0.0.1; 0 takes a free one")
     port = free_port(parser.parse_args().port)
     try:

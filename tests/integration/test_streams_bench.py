@@ -33,7 +33,7 @@ from bench.streams.measure import client_command, measure
 from bench.streams.place import Processors
 from bench.streams.plan import ALONE, Load, Run, plan, slow_rate, steady, top_streams
 from bench.streams.programs import Programs, build
-from bench.streams.quote import KEPT, README, table
+from bench.streams.quote import KEPT, PAGE, table
 
 needs_tools = pytest.mark.skipif(
     shutil.which("gcc") is None or shutil.which("taskset") is None, reason="needs gcc and taskset"
@@ -386,12 +386,10 @@ def test_the_client_is_told_shape_runs_and_header():
     assert command[-1] == "--private"
 
 
-def test_the_readme_quotes_the_run_that_is_kept_and_nothing_else():
+def test_the_docs_quote_the_run_that_is_kept_and_nothing_else():
     run = json.loads(KEPT.read_text(encoding="utf-8"))
     assert run["passes"] >= 5
-    assert f"<!-- figures -->\n{table(run)}<!-- /figures -->\n" in README.read_text(
-        encoding="utf-8"
-    )
+    assert f"<!-- figures -->\n{table(run)}<!-- /figures -->\n" in PAGE.read_text(encoding="utf-8")
 
 
 def test_a_server_that_does_not_hold_the_full_rate_is_quoted_at_its_own():
