@@ -106,8 +106,7 @@ class Appended(NamedTuple):
 class _State(NamedTuple):
     """A copy of the store."""
 
-    channels: dict[str, Any]
-    forget: list[tuple[float, str, str]]
+    store: MemoryStore
     tips: dict[str, int | None]
 
 
@@ -181,9 +180,7 @@ class FaultyStore:
         """Drop all events of a history but the ``keep`` newest ones."""
         found = self._channels.get(channel)
         if found is not None:
-            entries = [entry for entry in found.entries if entry is not None]
-            found.entries = entries[max(0, len(entries) - keep) :]
-            found.first = 0
+            found.keep_newest(keep)
         self.counts["trimmed"] += 1
 
     def new_epoch(self, channel: str) -> Head:
@@ -198,9 +195,7 @@ class FaultyStore:
     def forget(self, channel: str) -> None:
         """Lose all that is known of a channel, as a flush does; nobody is told."""
         self._channels.pop(channel, None)
-        store = self._store
-        store._forget = [item for item in store._forget if item[1] != channel]  # noqa: SLF001
-        store._to_sweep = []  # noqa: SLF001
+        self._store._to_sweep = []  # noqa: SLF001
         self._tips.pop(channel, None)
         self.counts["epochs"] += 1
 
@@ -224,10 +219,7 @@ class FaultyStore:
             return False
         state = self._copy
         # The copy may be gone back to again.
-        self._channels.clear()
-        self._channels.update(_twins(state.channels))
-        self._store._forget = list(state.forget)  # noqa: SLF001
-        self._store._to_sweep = []  # noqa: SLF001
+        self._store = _copy_store(state.store)
         self._tips = dict(state.tips)
         self.counts["tails_lost"] += 1
         return True
@@ -281,8 +273,7 @@ class FaultyStore:
         return self._store._channels  # noqa: SLF001 - this is its evil twin
 
     def _state(self) -> _State:
-        forget = list(self._store._forget)  # noqa: SLF001
-        return _State(_twins(self._channels), forget, dict(self._tips))
+        return _State(_copy_store(self._store), dict(self._tips))
 
     def _happen(self, channel: str) -> None:
         """Ask for each fault whether it happens now."""
@@ -300,6 +291,16 @@ class FaultyStore:
             self.lose_tail()
         if draw() < faults.disconnect:
             self.disconnect(self._rng.choice(self._brokers), self._rng.uniform(0.0, 1.0))
+
+
+def _copy_store(store: MemoryStore) -> MemoryStore:
+    """Copy a store's mutable state, sharing its events and its random source."""
+    clone = copy.copy(store)
+    state = vars(clone)
+    state["_channels"] = _twins(state["_channels"])
+    state["_key_queues"] = {ttl: queue.copy() for ttl, queue in state["_key_queues"].items()}
+    state["_to_sweep"] = []
+    return clone
 
 
 def _twins(channels: dict[str, Any]) -> dict[str, Any]:

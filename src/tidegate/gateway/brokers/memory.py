@@ -142,9 +142,12 @@ class _Channel:
         before = self.retained_bytes
         self.entries.append(publication)
         self.retained_bytes += _memory_size(publication)
-        while len(self.entries) - self.first > size:
-            self._drop_oldest()
+        self.keep_newest(size)
         history_budget.charge(self.retained_bytes - before)
+
+    def keep_newest(self, count: int) -> None:
+        while len(self.entries) - self.first > count:
+            self._drop_oldest()
 
     def trim(self, max_bytes: int) -> None:
         while self.retained_bytes > max_bytes:
@@ -175,7 +178,7 @@ class MemoryStore:
         self._random_bytes = random_bytes
         self._channels: dict[str, _Channel] = {}
         # Keys in insertion order, with one queue per TTL so that each is also in expiry order.
-        self._key_queues: dict[float, deque[tuple[float, _Channel, str]]] = {}
+        self._key_queues: dict[float, deque[tuple[float, str, str]]] = {}
         self._key_bytes = 0
         self._snapshot_bytes = 0
         self._next_warning = -math.inf
@@ -404,7 +407,7 @@ class MemoryStore:
         channel.keys[key] = (expires, again)
         if seconds not in self._key_queues:
             self._key_queues[seconds] = deque()
-        self._key_queues[seconds].append((expires, channel, key))
+        self._key_queues[seconds].append((expires, result.channel, key))
         before = self._key_bytes
         self._key_bytes += len(key) + _KEY_OVERHEAD
         self._forget_keys(now, 2)
@@ -438,13 +441,14 @@ class MemoryStore:
 
     def _drop_key(self, ttl: float) -> None:
         queue = self._key_queues[ttl]
-        expires, channel, key = queue.popleft()
+        expires, name, key = queue.popleft()
         if not queue:
             del self._key_queues[ttl]
         self._key_bytes -= len(key) + _KEY_OVERHEAD
-        known = channel.keys.get(key)
+        channel = self._channels.get(name)
+        known = None if channel is None else channel.keys.get(key)
         # A key that was reused after it expired has a newer queue entry.
-        if known is not None and known[0] == expires:
+        if channel is not None and known is not None and known[0] == expires:
             del channel.keys[key]
             if not channel.keys:
                 channel.keys = _NO_KEYS  # an emptied dict keeps its table
