@@ -317,32 +317,51 @@ async def test_a_batch_is_limited_in_bytes(url):
     assert [len(call) for call in sink.calls] == [9, 3]
 
 
-@pytest.mark.parametrize("analyzed", ["while empty", "while full"])
-async def test_the_batch_query_uses_its_index_with_all_rows_in_one_slot(url, analyzed):
-    dialect = url.split(":")[0]
-    analyze = f"ANALYZE {'TABLE' * (dialect == 'mysql')} tidegate_outbox"
-    await sql(url, analyze)
+async def fill_one_slot(url):
+    """Store 8,192 delayed rows followed by 8,192 pending ones."""
     async with make_bus(url, relay=False) as bus:
-        tomorrow = datetime.now(UTC) + timedelta(1)
-        await bus.publish_batch(map(item, range(1000)), key="k", deliver_at=tomorrow)
-        await bus.publish_batch(map(item, range(4000)), key="k")
-    if analyzed == "while full":
-        await sql(url, analyze)
-    plans = []
-    explain = {"postgresql": "EXPLAIN", "mysql": "EXPLAIN", "sqlite": "EXPLAIN QUERY PLAN"}
+        await bus.publish(item(0), key="k")
+    names = "slot, event_id, event_type, event_key, frame, targets, channels, created_at, status"
+    for _ in range(14):
+        await sql(url, f"INSERT INTO tidegate_outbox ({names}) SELECT {names} FROM tidegate_outbox")
+    delay = "status = 'delayed', due_at = '2999-01-01 00:00:00.000000'"
+    await sql(url, f"UPDATE tidegate_outbox SET {delay} WHERE id <= 8192")
 
-    def record(_connection, cursor, statement, parameters, *_):
-        if "bytes_before" in statement and len(plans) < 2:
-            cursor.execute(f"{explain[dialect]} {statement}", parameters)
+
+@pytest.mark.parametrize("analyzed", [False, True])
+async def test_the_batch_queries_use_their_indexes(url, analyzed):
+    dialect = url.split(":")[0]
+    await fill_one_slot(url)
+    if analyzed:
+        await sql(url, f"ANALYZE {'TABLE' * (dialect == 'mysql')} tidegate_outbox")
+    plans = []
+
+    def explain(_connection, cursor, statement, parameters, *_):
+        if "bytes_before" in statement:
+            cursor.execute(
+                f"EXPLAIN {'QUERY PLAN' * (dialect == 'sqlite')} {statement}", parameters
+            )
             plans.append(str([tuple(row) for row in cursor.fetchall()]))
 
-    sa.event.listen(sa.Engine, "before_cursor_execute", record)
+    def auto_explain(connection, _record):
+        def on_notice(_driver, notice):
+            if "bytes_before" in notice.message:
+                plans.append(notice.message)
+
+        setup = "SET auto_explain.log_min_duration = 0; SET auto_explain.log_level = notice"
+        connection.run_async(lambda driver: driver.execute(f"LOAD 'auto_explain'; {setup}"))
+        connection.driver_connection.add_log_listener(on_notice)
+
+    hook = (sa.Engine, "before_cursor_execute", explain)
+    if dialect == "postgresql":
+        hook = (sa.Pool, "connect", auto_explain)
+    sa.event.listen(*hook)
     try:
         async with make_bus(url):
-            await eventually(lambda: len(plans) == 2)
+            await eventually(lambda: len(plans) >= 2)
     finally:
-        sa.event.remove(sa.Engine, "before_cursor_execute", record)
-    for plan, index in zip(plans, ("due_at", "status"), strict=True):
+        sa.event.remove(*hook)
+    for plan, index in zip(plans, ("due_at", "status"), strict=False):
         assert f"tidegate_outbox_{index}" in plan
         assert "tidegate_outbox_failed_key" in plan
         for step in ("Seq Scan", "Sort ", "SCAN tidegate_outbox", "'tidegate_outbox', 'ALL'"):

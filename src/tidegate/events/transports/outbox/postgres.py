@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -15,7 +16,7 @@ from tidegate.events.transports.outbox.store import Row, Store
 from tidegate.events.transports.outbox.writer import NOTIFY_CHANNEL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import AsyncIterator, Callable
 
     from tidegate.backends.sql import Database
 
@@ -25,6 +26,12 @@ _SAMPLE_ROWS: Final = 1000
 """The floor is worth raising once reads start this many ids before their first row."""
 _SAMPLE_INTERVAL: Final = 0.05
 _RESCAN_INTERVAL: Final = 30.0
+# A queue's statistics are always stale, so leave the planner no choice but the ordered index scan.
+_BEGIN_READ: Final = (
+    "BEGIN READ ONLY; SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; "
+    "SET LOCAL enable_sort = off; SET LOCAL jit = off; "
+    "SET LOCAL max_parallel_workers_per_gather = 0"
+)
 
 
 class PostgresStore(Store):
@@ -49,6 +56,7 @@ class PostgresStore(Store):
         self._complete = (
             self._archive(delete.returning(outbox).cte("done")) if self._history else delete
         )
+        self._compiled: dict[sa.ClauseElement, Any] = {}
         self._sampled_at = 0.0
         self.rewind()
 
@@ -76,27 +84,51 @@ class PostgresStore(Store):
 
     async def complete(self, ids: list[int]) -> None:
         """Finish a batch in one fenced statement."""
-        if not (await self._execute(self._complete, ids=ids, lease=self._lease.id)).rowcount:
+        async with self._driver() as driver:
+            status = await driver.execute(
+                *self._bind(self._complete, ids=ids, lease=self._lease.id)
+            )
+        if status.endswith(" 0"):
             raise LeaseLost
 
     async def _settle(self) -> None:
         query = "SELECT pg_current_xact_id()::text, pg_snapshot_xmin(pg_current_snapshot())::text"
-        own, oldest = map(int, (await self._execute(sa.text(query))).one())
+        async with self._driver() as driver:
+            own, oldest = map(int, await driver.fetchrow(query))
         if self._candidate is not None and oldest > self._candidate[1]:
             self._settled, self._candidate = self._candidate[0], None
         if self._candidate is None:
             self._candidate = self._seen, own
 
     async def _read(self, query: sa.Select[*tuple[Any, ...]], limit: int) -> list[Row]:
-        rows = await self._execute(query, limit=limit, slots=self._lease.slots, floor=self._floor)
-        return [Row(*row) for row in rows.all()]
+        arguments = self._bind(query, limit=limit, slots=self._lease.slots, floor=self._floor)
+        async with self._driver() as driver:
+            await driver.execute(_BEGIN_READ)
+            rows = await driver.fetch(*arguments)
+            await driver.execute("COMMIT")
+        return [Row(*row) for row in rows]
 
-    async def _execute(
-        self, statement: sa.Executable, **values: Any
-    ) -> sa.CursorResult[*tuple[Any, ...]]:
+    def _bind(self, statement: sa.ClauseElement, **values: Any) -> list[Any]:
+        """Return a statement's SQL followed by its arguments."""
+        if statement not in self._compiled:
+            self._compiled[statement] = statement.compile(dialect=self._database.engine.dialect)
+        compiled = self._compiled[statement]
+        values = compiled.params | values
+        return [compiled.string, *(values[name] for name in compiled.positiontup)]
+
+    @asynccontextmanager
+    async def _driver(self) -> AsyncIterator[Any]:
+        """Borrow a bare asyncpg connection, which saves SQLAlchemy's cost per batch."""
         async with self._database.connect() as connection:
-            await connection.execution_options(isolation_level="AUTOCOMMIT", preserve_rowcount=True)
-            return await connection.execute(statement, values)
+            driver: Any = (await connection.get_raw_connection()).driver_connection
+            try:
+                yield driver
+            except BaseException as error:
+                driver.terminate()  # it may be broken, or inside a transaction
+                await connection.invalidate()
+                if isinstance(error, Exception):
+                    raise sa.exc.DBAPIError(None, None, error) from error
+                raise
 
     def _select_pending(self) -> sa.Select[*tuple[Any, ...]]:
         # "pending" sorts after every other status. With `status = 'pending'` the planner could
@@ -107,11 +139,6 @@ class PostgresStore(Store):
     def _owned(self) -> sa.ColumnElement[bool]:
         slots = sa.bindparam("slots", type_=ARRAY(sa.SmallInteger))
         return sa.func.array_position(slots, self._outbox.c.slot).is_not(None)
-
-    def _limit(self) -> sa.ColumnElement[int]:
-        # A limit that the planner cannot see makes it prefer the ordered index scan, also when its
-        # statistics date from an empty queue.
-        return sa.select(super()._limit()).scalar_subquery()
 
 
 class Listener:

@@ -149,9 +149,6 @@ class Store:
     def _owned(self) -> sa.ColumnElement[bool]:
         return self._outbox.c.slot.in_(sa.bindparam("slots", expanding=True))
 
-    def _limit(self) -> sa.ColumnElement[int]:
-        return sa.bindparam("limit", type_=sa.Integer)
-
     def _select(self, condition: sa.ColumnElement[bool], index: str) -> sa.Select[*tuple[Any, ...]]:
         """Build the query for one batch in index order, limited in rows and in bytes."""
         outbox, names = self._outbox, Row.__struct_fields__[:-1]
@@ -160,7 +157,7 @@ class Store:
             .with_hint(outbox, f"FORCE INDEX (tidegate_outbox_{index})", "mysql")
             .where(condition, self._owned())
             .order_by(outbox.c[index], outbox.c.id)
-            .limit(self._limit())
+            .limit(sa.bindparam("limit", type_=sa.Integer))
             .subquery()
         )
         size = sa.func.length(first.c.frame)
@@ -171,7 +168,6 @@ class Store:
             sa.select(*batch.c[names], failed.scalar_subquery())
             .where(batch.c.bytes_before < _MAX_BATCH_BYTES)
             .order_by(batch.c[index], batch.c.id)
-            .limit(sa.bindparam("limit", type_=sa.Integer))
         )
 
     def _archive(self, source: sa.FromClause, *conditions: sa.ColumnElement[bool]) -> sa.Insert:

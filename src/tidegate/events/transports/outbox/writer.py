@@ -63,8 +63,11 @@ class Writer:
         self._table = table
         self._notify = notify
         names = (*EVENT_COLUMNS, "status", "due_at")
-        values = (sa.bindparam(name, type_=table.c[name].type).label(name) for name in names)
-        self.insert = self._insert_from(sa.select(*values))
+        values = {name: sa.bindparam(name, type_=table.c[name].type) for name in names}
+        if database.dialect == "postgresql":
+            self.insert = self._insert_from(sa.select(*(values[n].label(n) for n in names)))
+        else:  # INSERT ... SELECT would take InnoDB's table-wide AUTO-INC lock
+            self.insert = table.insert().inline().values(**values, created_at=database.now())
         url = sa.make_url(f"{database.dialect}+{_DBAPI_DRIVERS[database.dialect]}://")
         style = "named" if database.dialect == "sqlite" else "pyformat"
         self._compiled = self.insert.compile(dialect=url.get_dialect()(paramstyle=style))  # type: ignore[call-arg]
@@ -80,9 +83,11 @@ class Writer:
         """Return a statement that deletes rows by id."""
         if self._database.dialect != "mysql":
             return table.delete().where(table.c.id.in_(ids))
-        # MySQL would scan a small table, and wait there for other transactions' new rows.
-        sql = f"DELETE t FROM {table.name} AS t FORCE INDEX (PRIMARY) WHERE id IN :ids"
-        return sa.text(sql).bindparams(sa.bindparam("ids", ids, expanding=True))
+        # With IN (...), InnoDB may scan the table and wait for other transactions' new rows.
+        return sa.text(
+            "DELETE t FROM JSON_TABLE(:ids, '$[*]' COLUMNS (id BIGINT PATH '$')) AS chosen "
+            f"STRAIGHT_JOIN {table.name} AS t FORCE INDEX (PRIMARY) ON t.id = chosen.id"
+        ).bindparams(ids=str(list(ids)))
 
     async def write(self, tx: Any, rows: list[dict[str, Any]]) -> None:
         """Insert rows in ``tx``. With a synchronous ``tx`` this never suspends.
