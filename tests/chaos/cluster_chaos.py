@@ -3,6 +3,8 @@
 The seed fixes the sequence of faults; their timing depends on the machine. Three checks find a
 silent gap: an event does not name the client's last one as ``prev``; an acknowledged event lies
 between two that the client received in a row; or the client never reaches the last event.
+
+An event received twice is a duplicate, unless a resync moved the client back to before it.
 """
 
 # ruff: noqa: T201
@@ -62,15 +64,25 @@ class Client(Follower):
     def __init__(self, *channels):
         super().__init__(*channels)
         self.steps = []
+        self.repeats = Counter()
         self._last = {}
+        self._received = {}
+        self._rewound = set()
 
     def saw_anchor(self, channel, at, reason):
         self._last[channel] = at.position
+        if reason in {"history_rewound", "epoch_reset"}:
+            self._rewound |= {p for p in self._received.values() if p[0] == at.epoch and p > at}
 
     def saw_event(self, channel, envelope):
         super().saw_event(channel, envelope)
         self.steps.append((envelope["epoch"], self._last[channel], envelope["id"]))
         self._last[channel] = envelope["id"]
+        place = (envelope["epoch"], envelope["id"])
+        if envelope["data"] in self._received:
+            self.repeats["replayed after a rewind" if place in self._rewound else "duplicates"] += 1
+        self._rewound.discard(place)
+        self._received[envelope["data"]] = place
 
 
 class Chaos:
@@ -132,7 +144,8 @@ class Chaos:
     async def evict(self):
         """Lower maxmemory until Redis has evicted some of its keys."""
         server = self.rng.choice(self.redis.primaries)
-        evicted, limit = read_info(server, "evicted_keys"), read_info(server, "used_memory")
+        evicted = read_info(server, "evicted_keys")
+        limit = read_info(server, "used_memory") - read_info(server, "mem_not_counted_for_evict")
         while read_info(server, "evicted_keys") == evicted and server.command("DBSIZE"):
             limit = max(1, int(limit * 0.99))
             server.command(
@@ -175,7 +188,7 @@ class Chaos:
                 response = await http.post(f"{node}/v1/publish", json=event)
                 assert response.is_success or response.status_code == 503, response.text
                 if response.is_success:
-                    result = response.json()
+                    (result,) = response.json()["results"]
                     self.acknowledged[number] = (result["epoch"], result["id"])
                     if is_last:
                         return number
@@ -233,7 +246,7 @@ class Chaos:
                 if bisect_right(positions[epoch], start) < bisect_left(positions[epoch], end)
             ]
             totals.update(client.reasons, delivered=len(client.data))
-            totals["duplicates"] += len(client.data) - len(set(client.data))
+            totals.update(client.repeats)
         totals["silent gaps"] = len(gaps)
         for gap in gaps[:3]:
             print(f"  {gap}")
@@ -267,6 +280,7 @@ def main():
     parser.add_argument("--only", choices=DEPLOYMENTS, action="append")
     parser.add_argument("--without-continuity-check", action="store_true", help="must fail")
     options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the servers too.
     totals = Counter()
     for name in options.only or DEPLOYMENTS:
         seed = f"{options.seed} {name}"
