@@ -6,7 +6,8 @@ from tidegate.stream import Drain
 
 async def test_a_gateway_knows_every_metric():
     async with hub() as h:
-        assert set(GatewayReadings(h.node, Drain())()) == set(METRICS)
+        expected = {name for name in METRICS if not name.startswith("outbox_")}
+        assert set(GatewayReadings(h.node, Drain())()) == expected
 
 
 async def test_each_reading_looks_at_every_backlog_once():

@@ -566,7 +566,7 @@ def test_a_history_that_is_dropped_begins_a_new_epoch(served):
         ("GET", "/v1/channels/a%2Fb", 400, "invalid_channel"),
         ("PUT", "/v1/channels/a%2fb/snapshot", 400, "invalid_channel"),
         ("GET", "/v1/channels/", 404, "not_found"),
-        ("GET", "/v1/channels/a/presence", 404, "not_found"),
+        ("GET", "/v1/channels/a/presence", 404, "presence_disabled"),
         ("POST", "/v1/channels/a/b", 404, "not_found"),
         ("DELETE", "/v1/channels/a%20b/history", 400, "invalid_channel"),
         ("PUT", "/v1/channels/a%20b/snapshot", 400, "invalid_channel"),

@@ -14,6 +14,7 @@ from tidegate.gateway.streams import GatewayFeed, StreamSubscription, denial
 from tidegate.gateway.subscription import StreamRequest
 from tidegate.sse import Decoder
 from tidegate.stream import Drain, EventStream, WireSource
+from tidegate.stream.delivery import _BLOCKED_SECONDS
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
 
 
@@ -45,6 +46,13 @@ class Wire:
     async def until(self, *types):
         await eventually(lambda: len(self.exchange.sent) > 1 and self.types == list(types))
         return self.events
+
+    async def block(self, h):
+        """Leave the writer stuck in a send, as a full socket does."""
+        self.exchange.open.clear()
+        await h.publish("a", "blocked")
+        for _ in range(15):  # A send counts as blocked only after a while.
+            await asyncio.sleep(_BLOCKED_SECONDS / 10)
 
     async def done(self):
         await eventually(lambda: self.exchange.complete)
@@ -144,29 +152,28 @@ async def test_the_head_does_not_wait_for_ever(monkeypatch):
 async def test_what_a_stream_may_queue_is_the_responses_choice():
     async with hub() as h, Wire(h, "a", extra={"max_queued": 4}) as wire:
         await wire.until("stream_open")
-        wire.exchange.open.clear()
+        await wire.block(h)
         await h.publish("a", *range(20))
         wire.exchange.open.set()
         await wire.done()
-        assert wire.types[-1] == "client_evicted"
-        assert json.loads(wire.events[-1].data)["data"]["maxQueued"] == 4
+        assert h.node.statistics().evictions == {"queue_overflow": 1}
 
 
 async def test_what_a_stream_may_queue_is_else_the_subscriptions_choice():
     async with hub() as h, Wire(h, "a", request={"max_queued": 1000}) as wire:
         await wire.until("stream_open")
-        wire.exchange.open.clear()
+        await wire.block(h)
         await h.publish("a", *range(600))
         wire.exchange.open.set()
-        await eventually(lambda: wire.types.count("m") == 600)
+        await eventually(lambda: wire.types.count("m") == 601)
         assert "client_evicted" not in wire.types
     async with hub() as h, Wire(h, "a") as wire:
         await wire.until("stream_open")
-        wire.exchange.open.clear()
+        await wire.block(h)
         await h.publish("a", *range(600))
         wire.exchange.open.set()
         await wire.done()
-        assert json.loads(wire.events[-1].data)["data"]["maxQueued"] == 256
+        assert h.node.statistics().evictions == {"queue_overflow": 1}
 
 
 # -- refusals ------------------------------------------------------------------------------

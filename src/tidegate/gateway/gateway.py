@@ -190,7 +190,6 @@ class Gateway:
         )
         self.access.warn_if_open = not allow_unauthenticated
         self._broker = _broker_of(broker)
-        namespaces = tuple(namespaces)
         self.namespaces = Namespaces(namespaces, open_to_all=open_to_all)
         self.node = Node(
             self._broker,
@@ -217,7 +216,6 @@ class Gateway:
         self._per_user = limits.per_user
         self._presence = PresenceOptions(
             ttl=presence_ttl,
-            in_any_namespace=any(one.presence or one.join_leave for one in namespaces),
             publish=self.publish_many,
             on_channel_occupied=on_channel_occupied,
             on_channel_vacated=on_channel_vacated,

@@ -47,7 +47,6 @@ class PresenceOptions:
     """The gateway's presence settings, and how to publish join and leave events."""
 
     ttl: float
-    in_any_namespace: bool
     publish: Callable[[list[Publishable]], Awaitable[Sequence[object]]]
     on_channel_occupied: Callback | None
     on_channel_vacated: Callback | None
@@ -89,7 +88,7 @@ class PresenceTracker:
         self._all_channels = (
             options.on_channel_occupied is not None or options.on_channel_vacated is not None
         )
-        self._any_channels = self._all_channels or options.in_any_namespace
+        self._any_channels = self._all_channels or namespaces.any_presence
         self.enabled = (
             self._any_channels or limit is not None or options.on_user_offline is not None
         )
