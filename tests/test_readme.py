@@ -209,7 +209,7 @@ def test_the_app_with_sessions_publishes_what_its_generator_yields(tmp_path):
     with served("chat.py", tmp_path) as url:
         answer = httpx.post(f"{url}/ask/a1", params={"question": "why?"}, timeout=TIMEOUT).json()
         words = []
-        with connect_sync(f"{url}{answer['events']}", last_event_id=0) as stream:
+        with connect_sync(f"{url}{answer['events']}") as stream:
             for event in stream:
                 if event.type == "done":
                     break
