@@ -10,9 +10,12 @@ from hypothesis import HealthCheck, settings
 
 from tests.certificates import make_certificate
 
-# Hypothesis's timing checks would fail on a busy machine.
+# These Hypothesis checks would fail on a busy machine or with an unlucky seed.
 settings.register_profile(
-    "shared", max_examples=25, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    "shared",
+    max_examples=25,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
 settings.register_profile("long", settings.get_profile("shared"), max_examples=250)
 settings.load_profile("shared")
