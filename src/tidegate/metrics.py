@@ -125,6 +125,15 @@ METRICS: Final[Mapping[str, Metric]] = {
     "outbox_backlog": Metric("gauge", "Outbox rows that are due and not delivered yet."),
     "outbox_oldest_age_seconds": Metric("gauge", "Age of the oldest row in the outbox backlog."),
     "outbox_dead": Metric("gauge", "Outbox rows that the relay has given up on."),
+    "events_consumed": Metric(
+        "counter",
+        "Outcomes of deliveries to consumer groups.",
+        ("outcome",),
+        [("handled",), ("failed",), ("dead",), ("quarantined",)],
+    ),
+    "event_streams_over_limit": Metric(
+        "gauge", "Streams above max_len_approx because a consumer group is behind."
+    ),
 }
 """All metrics by their names, without ``tidegate_`` and ``_total``."""
 

@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from tests.events.support import Undone, UserCreated, frame
+from tidegate.config import EventsConfig
 from tidegate.errors import BusStopped
 from tidegate.events.attaching import Attachments
+from tidegate.events.delivering import Pipelines
 from tidegate.events.router import Router
 from tidegate.events.subscriptions import HandlerSubscription
 from tidegate.events.threads import DaemonThreads
@@ -37,7 +39,8 @@ class Transport:
 def attachments(transport):
     transports = {"stored": transport}
     router = Router([], "stored", {"stored": transport.capabilities})
-    return Attachments(transports, router, [], DaemonThreads(), Undone())
+    pipelines = Pipelines(EventsConfig(), transports, [], DaemonThreads(), None)
+    return Attachments(transports, router, pipelines, Undone())
 
 
 def subscribed(subject, handler, **options):

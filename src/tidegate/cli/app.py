@@ -8,7 +8,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate.cli import db, demo, drain, events, outbox, pipe, publish, relay, serve, tail, token
+from tidegate.cli import (
+    db,
+    demo,
+    dlq,
+    drain,
+    events,
+    outbox,
+    pipe,
+    publish,
+    relay,
+    serve,
+    tail,
+    token,
+    worker,
+)
 from tidegate.cli.command_words import CommandWords
 from tidegate.cli.console import (
     BROKEN_PIPE,
@@ -38,6 +52,7 @@ _COMMANDS = (
     demo.demo,
     serve.serve,
     relay.relay,
+    worker.worker,
     drain.drain,
     pipe.pipe,
     publish.publish,
@@ -55,6 +70,7 @@ for _command in _COMMANDS:
 app.add_typer(events.events, name="events")
 app.add_typer(db.db, name="db")
 app.add_typer(outbox.outbox, name="outbox")
+app.add_typer(dlq.dlq, name="dlq")
 
 
 def _print_version(asked: bool) -> None:

@@ -1,22 +1,28 @@
-"""``tidegate events``: what a configuration says of domain events."""
+"""``tidegate events``: inspect routes and streams."""
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
 from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.operations import ConfigOption, JsonOption, print_json, print_table
 from tidegate.errors import ConfigError, InvalidEventType, TransportNotFound
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from tidegate.events import EventBus
     from tidegate.events.inspector import Inspector
 
-__all__ = ["events", "explain", "routes"]
+__all__ = ["events", "explain", "routes", "run_on_storage", "streams"]
 
 events = typer.Typer(help="See where domain events go.", no_args_is_help=True)
 
+_T = TypeVar("_T")
 _Config = Annotated[
     Path | None,
     typer.Option(
@@ -63,6 +69,47 @@ def explain(
             f"only the program knows what {', '.join(unknown)} can do: bus.inspector.explain"
         ]
     write_line("\n".join(lines))
+
+
+@events.command()
+def streams(config: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Show each stream's consumer groups, pending entries and lag."""
+    found = run_on_storage(config, lambda bus: bus.stream_inspector.streams(), outbox=False)
+    if as_json:
+        print_json(found)
+        return
+    rows: list[tuple[object, ...]] = []
+    for info in found:
+        stream = info["stream"], info["length"]
+        rows += [
+            (*stream, g["name"], g["consumers"], g["pending"], g["lag"]) for g in info["groups"]
+        ]
+        if not info["groups"]:
+            rows.append((*stream, None, None, None, None))
+    print_table(("STREAM", "LENGTH", "GROUP", "CONSUMERS", "PENDING", "LAG"), rows)
+    if errors := [f"{info['stream']}: {info['error']}" for info in found if "error" in info]:
+        raise CommandFailed("; ".join(errors), 1)
+
+
+def run_on_storage(
+    config: Path | None, operation: Callable[[EventBus], Awaitable[_T]], *, outbox: bool = True
+) -> _T:
+    """Connect to the configured durable transports and run an operation."""
+    from tidegate.events import configured, standalone  # noqa: PLC0415 - needs an extra
+
+    try:
+        bus = standalone.build_admin_bus(configured.config_of(config), outbox=outbox)
+    except ConfigError as error:
+        raise CommandFailed(str(error), 2) from None
+    if not bus.dlq.enabled:
+        kind = "durable" if outbox else "stream"
+        raise CommandFailed(f"No {kind} transport is enabled. Pass the application's --config.", 2)
+
+    async def run() -> _T:
+        async with bus:
+            return await operation(bus)
+
+    return asyncio.run(run())
 
 
 def _inspector(config: Path | None, given: list[str]) -> Inspector:

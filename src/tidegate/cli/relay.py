@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import signal
-from typing import TYPE_CHECKING, Annotated
-
-import typer
-
-from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.console import CommandFailed
 from tidegate.cli.operations import ConfigOption, UrlOption, load_database_config
+from tidegate.cli.service import (
+    MetricsHostOption,
+    MetricsPortOption,
+    configure_logging,
+    run_service,
+)
 from tidegate.errors import ConfigError, TransportNotFound
-
-if TYPE_CHECKING:
-    from tidegate.events import EventBus
 
 __all__ = ["relay"]
 
@@ -22,10 +18,8 @@ __all__ = ["relay"]
 def relay(
     config: ConfigOption = None,
     url: UrlOption = None,
-    metrics_port: Annotated[
-        int | None, typer.Option(min=1, max=65535, help="Serve Prometheus metrics on this port.")
-    ] = None,
-    metrics_host: Annotated[str, typer.Option(help="The address for metrics.")] = "127.0.0.1",
+    metrics_port: MetricsPortOption = None,
+    metrics_host: MetricsHostOption = "127.0.0.1",
 ) -> None:
     """Forward committed outbox rows to their transports until SIGINT or SIGTERM.
 
@@ -34,8 +28,7 @@ def relay(
     from tidegate.events import EventBus, transports  # noqa: PLC0415 - needs extras
     from tidegate.events.standalone import check_standalone_relay  # noqa: PLC0415
 
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
-    logging.getLogger("tidegate").setLevel(logging.INFO)
+    configure_logging()
     settings = load_database_config(config, url)
     try:
         outbox = transports.OutboxTransport.from_config(settings.events)
@@ -43,21 +36,6 @@ def relay(
         if not any(route.relay for route in bus.inspector.routes):
             raise CommandFailed("No route uses the outbox. Pass the application's --config.", 2)
         check_standalone_relay(bus)
-        if metrics_port is not None:
-            from tidegate.metrics import Metrics  # noqa: PLC0415, I001 - names the missing extra
-            from prometheus_client import REGISTRY, start_http_server  # noqa: PLC0415
-
-            REGISTRY.register(Metrics(outbox.readings))
-            start_http_server(metrics_port, metrics_host)
-        asyncio.run(_run(bus))
+        run_service(bus, "The outbox relay is running.", metrics_host, metrics_port)
     except (ConfigError, TransportNotFound) as error:
         raise CommandFailed(str(error), 2) from None
-
-
-async def _run(bus: EventBus) -> None:
-    stop = asyncio.Event()
-    async with bus:
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
-        write_line("The outbox relay is running.")
-        await stop.wait()

@@ -38,6 +38,7 @@ from tidegate.errors import (
 from tidegate.events.bus import EventBus
 from tidegate.events.correlation import CorrelationMiddleware, correlation_id
 from tidegate.events.declaration import Declaration, RawEvent, event
+from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.envelope import Envelope
 from tidegate.events.middleware import Delivery, MetricsRecorder, Middleware
 from tidegate.events.reporting import ErrorSink
@@ -55,6 +56,7 @@ __all__ = [
     "BusStopped",
     "CorrelationMiddleware",
     "DatabaseUnavailable",
+    "DeadLetter",
     "Declaration",
     "DelayUnsupported",
     "Delivery",

@@ -15,17 +15,15 @@ from tidegate.errors import (
     SubscribeUnsupported,
     TransportNotFound,
 )
-from tidegate.events.delivering import deliver_to
 from tidegate.events.patterns import is_pattern
 from tidegate.events.transports.base import SubscriptionSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
-    from tidegate.events.middleware.base import Middleware
+    from tidegate.events.delivering import Pipelines
     from tidegate.events.router import Router
     from tidegate.events.subscriptions import HandlerSubscription
-    from tidegate.events.threads import DaemonThreads
     from tidegate.events.transports.base import Deliver, Frame, GaveUp, Transport
 
 __all__ = ["Attachments"]
@@ -43,8 +41,7 @@ class Attachments:
     Args:
         transports: by name.
         router: says which of them that are.
-        middlewares: what is around each handler, the outermost first.
-        threads: where plain functions run.
+        pipelines: builds what the transports call.
         gave_up: is told of events that will not be handled.
     """
 
@@ -52,17 +49,15 @@ class Attachments:
         self,
         transports: Mapping[str, Transport],
         router: Router,
-        middlewares: Sequence[Middleware],
-        threads: DaemonThreads,
+        pipelines: Pipelines,
         gave_up: GaveUp,
     ) -> None:
         self.pending: set[asyncio.Task[None]] = set()
         self._transports = transports
         self._router = router
-        self._middlewares = middlewares
-        self._threads = threads
+        self._pipelines = pipelines
         self._gave_up = gave_up
-        self._all: list[HandlerSubscription] = []
+        self.subscriptions: list[HandlerSubscription] = []
         self._started = asyncio.Event()
         self._stopped = False
         # Where the bus was started: a handler's calls have the variables of that, and not those of
@@ -81,12 +76,12 @@ class Attachments:
         for name in self._names(subscription):
             if subscription.group is None and self._transports[name].capabilities.at_least_once:
                 raise GroupRequired(subscription.pattern, name)
-        self._all.append(subscription)
+        self.subscriptions.append(subscription)
 
     def forget(self, subscription: HandlerSubscription) -> None:
         """Let go of a subscription that has ended."""
-        if subscription in self._all:
-            self._all.remove(subscription)
+        if subscription in self.subscriptions:
+            self.subscriptions.remove(subscription)
 
     async def start(self) -> None:
         """Attach all, in the order in which they came; or none, and raise what went wrong.
@@ -97,7 +92,7 @@ class Attachments:
         done: list[HandlerSubscription] = []
         try:
             # There may come more meanwhile, and others may go.
-            while todo := [one for one in self._all if one not in done]:
+            while todo := [one for one in self.subscriptions if one not in done]:
                 done.append(todo[0])
                 await self._attach(todo[0])
         except BaseException:
@@ -108,19 +103,19 @@ class Attachments:
     def open(self) -> None:
         """Let events through."""
         self._started.set()
-        for subscription in self._all:
+        for subscription in self.subscriptions:
             subscription.settle(None)
 
     def begin(self) -> None:
         """A start begins: what went wrong with the one before does not matter any more."""
         self._stopped = False
         self._started = asyncio.Event()
-        for subscription in self._all:
+        for subscription in self.subscriptions:
             subscription.unsettle()
 
     def fail(self, error: BaseException) -> None:
         """Tell those who wait for `HandlerSubscription.ready` that the start has failed."""
-        for subscription in self._all:
+        for subscription in self.subscriptions:
             subscription.settle(error if isinstance(error, Exception) else BusNotStarted())
 
     def attach_soon(self, subscription: HandlerSubscription) -> None:
@@ -165,7 +160,7 @@ class Attachments:
                     concurrency=subscription.concurrency,
                     retry=subscription.retry,
                 )
-                deliver = self._deliver_to(subscription, name)
+                deliver = await self._deliver_to(subscription, name)
                 await subscription.attach(await self._transports[name].subscribe(spec, deliver))
         except BaseException:
             await subscription.detach()
@@ -188,9 +183,9 @@ class Attachments:
                 raise NoRouteMatched(pattern, f"its events do not go through {asked}")
         return (asked,)
 
-    def _deliver_to(self, subscription: HandlerSubscription, transport: str) -> Deliver:
+    async def _deliver_to(self, subscription: HandlerSubscription, transport: str) -> Deliver:
         """What a transport calls with each event for a handler."""
-        deliver = deliver_to(subscription, transport, self._middlewares, self._threads)
+        deliver = await self._pipelines.build(subscription, transport)
         # Others deliver nothing before there was a publish.
         early = not self._started.is_set() and self._transports[transport].capabilities.durable
         several = subscription.transport is None and is_pattern(subscription.pattern)

@@ -17,7 +17,6 @@ from tidegate.errors import (
     BusNotStarted,
     BusStopped,
     DelayUnsupported,
-    InvalidConfig,
     ShutdownTimeout,
     TxBackgroundConflict,
 )
@@ -30,8 +29,9 @@ from tidegate.events.configured import (
     read_config,
     transports_of,
 )
+from tidegate.events.delivering import Pipelines
+from tidegate.events.dlq_admin import DeadLetterQueue
 from tidegate.events.ending import as_one, check_caller, end_all, end_in_order
-from tidegate.events.handlers import caller_of
 from tidegate.events.inspector import Inspector
 from tidegate.events.preparing import NO_OPTIONS, Options, Preparer, frame_of
 from tidegate.events.reporting import Reporter, log_error
@@ -80,7 +80,8 @@ class EventBus:
         error_sink: is told of events that were accepted and will not be handled. By default they
             are logged.
         recorder: where metrics go; it switches them on.
-        session_factory: planned; it will make the transactions of an inbox.
+        session_factory: creates the SQLAlchemy sessions that the transactional inbox passes to
+            handlers as ``tx``. By default they connect to ``events.database.url``.
         config: the rest of the settings; `from_config` reads them from a file or a ``dict``.
         relay: whether this process runs the outbox relay; overrides the configuration.
 
@@ -90,6 +91,7 @@ class EventBus:
         TypeError: an argument is of another kind.
 
     Attributes:
+        dlq: lists, requeues and purges dead letters.
         inspector: answers questions about routes.
         stream_inspector: lists the streams that transports keep outside of this process.
     """
@@ -102,15 +104,10 @@ class EventBus:
         middlewares: Iterable[Middleware] = (),
         error_sink: ErrorSink | None = None,
         recorder: MetricsRecorder | None = None,
-        session_factory: None = None,
+        session_factory: Callable[[], Any] | None = None,
         config: EventsConfig | None = None,
         relay: bool | None = None,
     ) -> None:
-        if session_factory is not None:
-            raise InvalidConfig(
-                "session_factory is for the transactional inbox, which is planned, and not there "
-                "yet; leave it out"
-            )
         self._config = config = given_config(config)
         routes = given_routes(config, routes)
         self._transports = transports_of(config, transports, routes)
@@ -132,6 +129,7 @@ class EventBus:
             _LOG.warning("%s", warning)
         self.inspector = Inspector(self._router)
         self.stream_inspector = StreamInspector(self._transports.values())
+        self.dlq = DeadLetterQueue(self._transports)
         self._report = Reporter(log_error if error_sink is None else error_sink)
         self._middlewares = middlewares_of(config, middlewares, recorder)
         self._preparer = Preparer(config.source, self._middlewares)
@@ -152,9 +150,11 @@ class EventBus:
                 transport.bind(self._context)
             if hasattr(transport, "resolve_channels"):
                 self._channel_resolvers[name] = transport.resolve_channels
-        self._threads = DaemonThreads()
+        self._pipelines = Pipelines(
+            config, self._transports, self._middlewares, DaemonThreads(), session_factory
+        )
         self._attachments = Attachments(
-            self._transports, self._router, self._middlewares, self._threads, self._report
+            self._transports, self._router, self._pipelines, self._report
         )
         self._state: _State = "new"
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -185,6 +185,11 @@ class EventBus:
     def transports(self) -> Mapping[str, Transport]:
         """The transports, by name."""
         return self._transports
+
+    @property
+    def subscriptions(self) -> tuple[HandlerSubscription, ...]:
+        """The active subscriptions."""
+        return tuple(self._attachments.subscriptions)
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -229,6 +234,7 @@ class EventBus:
         except BaseException as error:
             for problem in await end_all(begun, 0):
                 error.add_note(f"as it was undone: {problem!r}")
+            await self._pipelines.close()
             if not self._is_stopping():
                 self._attachments.fail(error)
                 self._state = "new"
@@ -271,8 +277,11 @@ class EventBus:
         try:
             problems = await end_in_order(self._background, self._transports.values(), deadline)
         finally:
-            self._state = "stopped"
-            self._ended.set()
+            try:
+                await self._pipelines.close()
+            finally:
+                self._state = "stopped"
+                self._ended.set()
         problem = as_one(problems, timeout)
         if problem is not None:
             raise problem
@@ -490,7 +499,7 @@ class EventBus:
             transport=transport,
             forget=self._attachments.forget,
         )
-        caller_of(handler, self._threads)
+        self._pipelines.check(subscription)
         self._attachments.add(subscription)
         if self._state == "running" and self._loop is not None:
             if self._is_here():

@@ -19,7 +19,7 @@ from tidegate.events.transports.base import Capabilities
 from tidegate.events.transports.memory import MemoryTransport
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
     from pathlib import Path
 
     from tidegate.events.middleware import MetricsRecorder, Middleware
@@ -40,6 +40,14 @@ ENTRY_POINTS: Final = "tidegate.transports"
 
 _SETTING: Final = "TIDEGATE__"
 _METHODS: Final = ("start", "stop", "publish")
+# Lambdas, because looking up a class imports its extra.
+_BUILT_IN: Final[dict[str, Callable[[EventsConfig], Transport]]] = {
+    "outbox": lambda config: builtin.OutboxTransport.from_config(config),  # noqa: PLW0108
+    "redis_stream": lambda config: builtin.RedisStreamTransport.from_config(config),  # noqa: PLW0108
+    "live": lambda config: builtin.LiveTransport(
+        url=config.transports.live.url, token=config.transports.live.token
+    ),
+}
 
 
 def config_of(source: EventsConfig | Path | str | Mapping[str, Any] | None) -> EventsConfig:
@@ -174,11 +182,9 @@ def transports_of(
             full_policy=memory.full_policy,
             publish_timeout=memory.publish_timeout or config.publish_timeout,
         )
-    outbox, live = config.transports.outbox, config.transports.live
-    if outbox.enabled and "outbox" not in found:
-        found["outbox"] = builtin.OutboxTransport.from_config(config)
-    if live.enabled and "live" not in found:
-        found["live"] = builtin.LiveTransport(url=live.url, token=live.token)
+    for name, create in _BUILT_IN.items():
+        if getattr(config.transports, name).enabled and name not in found:
+            found[name] = create(config)
     for name in TransportNotFound.PLANNED:
         if getattr(config.transports, name).enabled and name not in found:
             raise InvalidConfig(

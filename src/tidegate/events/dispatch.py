@@ -12,7 +12,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 from contextvars import copy_context
-from itertools import count
+from itertools import chain, count
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import ShutdownTimeout
@@ -110,6 +110,17 @@ class Dispatcher:
     def is_here(self) -> bool:
         """Whether it is its own handler that asks."""
         return asyncio.current_task() in self._running
+
+    @property
+    def runnable(self) -> int:
+        """How many frames wait for a worker rather than for their key or a retry."""
+        return len(self._queue) + len(self._due)
+
+    def upcoming(self) -> list[Frame]:
+        """Return the waiting frames, except those of keys that wait for a retry."""
+        delayed = {frame.envelope.key for _, frame, _, _ in self._later.values()} - {None}
+        frames = chain((frame for frame, _ in self._due), self._queue, *self._held.values())
+        return [frame for frame in frames if frame.envelope.key not in delayed]
 
     def put(self, frame: Frame) -> None:
         """Take a frame, to be handled after those that are here."""

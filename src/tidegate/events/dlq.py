@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from tidegate.events.envelope import Envelope
 
-__all__ = ["dead_letter", "is_dead_letter", "revived"]
+__all__ = ["dead_letter", "deduplication_id", "describe_error", "is_dead_letter", "revived"]
 
 _NAMESPACE: Final = UUID("0192d5a4-6f3e-7c1b-9a80-5d1e3f2b7c46")
 _OURS: Final = frozenset(name for name in OWN_HEADERS if name.startswith("tidegate."))
@@ -25,6 +25,23 @@ _OURS: Final = frozenset(name for name in OWN_HEADERS if name.startswith("tidega
 def is_dead_letter(envelope: Envelope) -> bool:
     """Whether an event is one that was given up; it is never given up again."""
     return envelope.type.startswith(DLQ_PREFIX) or "tidegate.dlq" in envelope.headers
+
+
+def deduplication_id(envelope: Envelope) -> str:
+    """Return the id by which a repeated delivery is recognized.
+
+    A requeued event that fails again produces a letter with the same id, but that is no repeat.
+    """
+    if envelope.type.startswith(DLQ_PREFIX):
+        return f"{envelope.id}@{envelope.published_at.isoformat()}"
+    return envelope.id
+
+
+def describe_error(error: BaseException) -> str:
+    """Return what a handler raised as one short line without credentials."""
+    if isinstance(error, HandlerCrashed) and error.__cause__ is not None:
+        error = error.__cause__
+    return scrub(text_of(error))
 
 
 def dead_letter(
@@ -47,11 +64,9 @@ def dead_letter(
     """
     if is_dead_letter(envelope):
         return None
-    if isinstance(error, HandlerCrashed) and error.__cause__ is not None:
-        error = error.__cause__
     headers = {name: value for name, value in envelope.headers.items() if name not in _OURS}
     headers["tidegate.dlq"] = "1"
-    headers["tidegate.error"] = scrub(text_of(error))
+    headers["tidegate.error"] = describe_error(error)
     headers["tidegate.attempts"] = str(attempts)
     headers["tidegate.causation_id"] = envelope.id
     if group is not None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from tidegate.errors import EventBusError, ShutdownTimeout
 from tidegate.events.dispatch import finish
+from tidegate.events.transports.base import ConsumerTransport
 from tidegate.events.transports.memory import MemoryTransport
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ class Stoppable(Protocol):
         """Finish its work, within so many seconds."""
 
 
-class _Relay(NamedTuple):
+class _Step(NamedTuple):
     name: str
     stop: Callable[..., Coroutine[Any, Any, None]]
 
@@ -66,7 +67,9 @@ def check_caller(transports: Iterable[Transport]) -> None:
         RuntimeError: one does.
     """
     for one in transports:
-        if isinstance(one, MemoryTransport) and any(queue.is_here for queue in one.dispatchers):
+        if isinstance(one, MemoryTransport | ConsumerTransport) and any(
+            queue.is_here for queue in one.dispatchers
+        ):
             raise RuntimeError(
                 "a handler cannot await bus.stop(), which waits for the handler; a task of its own "
                 "can: asyncio.create_task(bus.stop())"
@@ -88,17 +91,20 @@ async def end_in_order(
     """
     relays: list[Stoppable] = []
     last: list[Transport] = []
-    others: list[Transport] = []
+    others: list[Stoppable] = []
     queues: list[Background | MemoryTransport] = [background]
     for one in transports:
         if one.capabilities.relays:
-            relays.append(_Relay(one.name, cast("RelayTransport", one).stop_relay))
+            relays.append(_Step(one.name, cast("RelayTransport", one).stop_relay))
             last.append(one)
         elif one.capabilities.publish_only:
             # Without bind() it may forward events by itself, so it stops before its targets.
             (last if hasattr(one, "bind") else relays).append(one)
         elif isinstance(one, MemoryTransport):
             queues.append(one)
+        elif isinstance(one, ConsumerTransport):
+            others.append(_Step(one.name, one.stop_consuming))
+            last.append(one)
         else:
             others.append(one)
     phases: list[Sequence[Stoppable]] = [relays, [Queues(queues), *others], [*queues, *last]]

@@ -18,13 +18,21 @@ if TYPE_CHECKING:
     from tidegate.events.declaration import Declaration
     from tidegate.events.threads import DaemonThreads
 
-__all__ = ["Handler", "caller_of", "classes_of", "is_async", "name_of"]
+__all__ = [
+    "Handler",
+    "bind_arguments",
+    "caller_of",
+    "classes_of",
+    "is_async",
+    "name_of",
+    "takes_tx",
+]
 
 Handler = Callable[..., Any]
 """An ``async def``, or a plain function, which runs in a thread.
 
-A parameter annotated `Envelope` gets the envelope. The other one, if there is one, gets the event;
-it is not called ``tx``, as transactions are, unless it is annotated with a declared class.
+A parameter annotated `Envelope` gets the envelope. One named ``tx`` (unless it is annotated with an
+event class) or annotated ``Annotated[..., "tx"]`` gets the inbox's session. Another gets the event.
 """
 
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -54,12 +62,7 @@ def caller_of(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope], 
         TypeError: it takes more than an event and its envelope, or is a generator.
         InvalidConfig: it takes a transaction, and there is none.
     """
-    bound = _bound(handler)
-    if any(
-        inspect.isgeneratorfunction(one) or inspect.isasyncgenfunction(one)
-        for one in _functions(handler)
-    ):
-        raise _yields(handler)
+    bound = bind_arguments(handler)
     if is_async(handler):
         return bound
 
@@ -99,13 +102,24 @@ def _yields(handler: Handler) -> TypeError:
     )
 
 
-def _bound(handler: Handler) -> Callable[[Envelope], Any]:
-    """What calls the handler with the arguments that it takes."""
-    positional, keywords = _arguments(handler)
-    if keywords:
+def takes_tx(handler: Handler) -> bool:
+    """Return whether a handler has a parameter for the inbox's transaction."""
+    positional, keywords = _arguments(handler, with_tx=True)
+    return "tx" in (*positional, *keywords.values())
 
-        def call(envelope: Envelope) -> Any:
-            given = {"event": envelope.payload, "envelope": envelope}
+
+def bind_arguments(handler: Handler, *, with_tx: bool = False) -> Callable[..., Any]:
+    """Adapt a handler to the signature ``(envelope)`` or ``(envelope, tx)``. See `caller_of`."""
+    positional, keywords = _arguments(handler, with_tx=with_tx)
+    if any(
+        inspect.isgeneratorfunction(one) or inspect.isasyncgenfunction(one)
+        for one in _functions(handler)
+    ):
+        raise _yields(handler)
+    if keywords or with_tx:
+
+        def call(envelope: Envelope, tx: Any = None) -> Any:
+            given = {"event": envelope.payload, "envelope": envelope, "tx": tx}
             named = {name: given[what] for name, what in keywords.items()}
             return handler(*(given[what] for what in positional), **named)
 
@@ -120,7 +134,7 @@ def _bound(handler: Handler) -> Callable[[Envelope], Any]:
     return forms[tuple(positional)]
 
 
-def _arguments(handler: Handler) -> tuple[list[str], dict[str, str]]:
+def _arguments(handler: Handler, *, with_tx: bool) -> tuple[list[str], dict[str, str]]:
     """Which arguments are the event and the envelope: by place, and by name."""
     positional: list[str] = []
     keywords: dict[str, str] = {}
@@ -136,13 +150,16 @@ def _arguments(handler: Handler) -> tuple[list[str], dict[str, str]]:
         if _is_envelope(hint):
             what = "envelope"
         elif "tx" in getattr(hint, "__metadata__", ()) or (name == "tx" and not _is_event(hint)):
-            if optional:
-                skipped = True
-                continue
-            raise InvalidConfig(
-                f"handler {name_of(handler)} takes a transaction ({name}), and there is none "
-                "without a transactional inbox"
-            )
+            what = "tx"
+            if not with_tx:
+                if optional:
+                    skipped = True
+                    continue
+                raise InvalidConfig(
+                    f"handler {name_of(handler)} takes a transaction ({name}), which needs the "
+                    'transactional inbox. Set mode = "transactional" in [events.inbox] and url in '
+                    "[events.database], and subscribe with a group."
+                )
         else:
             what = "event"
         if what in taken:

@@ -2,14 +2,40 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from tidegate.errors import InvalidConfig
+from tidegate.events.bus import EventBus
 
 if TYPE_CHECKING:
-    from tidegate.events.bus import EventBus
+    from collections.abc import Callable
 
-__all__ = ["check_standalone_relay"]
+    from tidegate.config.events import EventsConfig
+
+__all__ = ["build_admin_bus", "check_standalone_relay", "collect_readings"]
+
+
+def build_admin_bus(config: EventsConfig, *, outbox: bool = True) -> EventBus:
+    """Return a bus with only the transports that store events, and no routes or relay."""
+    given = config.transports
+    transports = replace(
+        given,
+        live=replace(given.live, enabled=False),
+        outbox=replace(given.outbox, enabled=given.outbox.enabled and outbox, relay=False),
+    )
+    config = replace(config, transports=transports, routing=(), default_transport="memory")
+    return EventBus(config=config)
+
+
+def collect_readings(bus: EventBus) -> list[Callable[[], Any]]:
+    """Return the metrics of the transports. An outbox has them only where its relay runs."""
+    return [
+        transport.readings
+        for transport in bus.transports.values()
+        if hasattr(transport, "readings") and getattr(transport, "runs_relay", True)
+    ]
 
 
 def check_standalone_relay(bus: EventBus) -> None:

@@ -22,7 +22,8 @@ from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.limits import StreamLimits
 from tidegate.server.digest import DIGEST_SECONDS, EvictionDigest
 from tidegate.server.direct import DirectStreams
-from tidegate.server.events import build_bus
+from tidegate.server.event_routes import build_event_routes
+from tidegate.server.events import ServerEvents
 from tidegate.server.fast_path import FastPath
 from tidegate.server.guard import METRICS_PATH, Guard, may_call
 from tidegate.server.pages import index_page, login_page
@@ -77,6 +78,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         may_call=partial(may_call, settings),
     )
     options: dict[str, Any] = {"limits": _NO_LIMITS} if settings.dev else {}
+    events = ServerEvents(settings)
     gateway = Gateway.from_config(
         Config(gateway=settings.gateway, namespaces=settings.namespaces),
         refusal=settings.refusal,
@@ -85,6 +87,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         allow_unauthenticated=True,
         access=access,
         **options,
+        **events.callbacks,
     )
     if settings.workers > 1 and not gateway.node.broker.capabilities.shared:
         raise ConfigError(
@@ -114,8 +117,8 @@ def create_app(settings: ServerSettings) -> Starlette:
     )
     token = None if settings.token is None else TokenCheck(settings.token)
     digest = EvictionDigest(lambda: gateway.node.statistics().evictions, sessions.evictions)
-    bus, bus_readings = build_bus(settings, gateway)
-    local_metrics = gateway.metrics(sessions.readings, *bus_readings)
+    events.connect(gateway)
+    local_metrics = gateway.metrics(sessions.readings, *events.readings)
     all_metrics = WorkerMetrics(local_metrics, settings.workers) if settings.workers > 1 else None
     metrics = Route(METRICS_PATH, (all_metrics or local_metrics).endpoint, methods=["GET"])
     session_routes = sessions.routes if settings.workers == 1 else _disable(sessions.routes)
@@ -127,15 +130,20 @@ def create_app(settings: ServerSettings) -> Starlette:
         async with (
             Repeated(digest, DIGEST_SECONDS),
             sessions if settings.workers == 1 else nullcontext(),
-            gateway,
-            bus or nullcontext(),
+            events.run(gateway),
             scrapes,
         ):
             yield {STATE_KEY: drain}
 
     cors = _cors(settings)
     app = Starlette(
-        routes=[*_routes(gateway, drain, token), metrics, *gateway.routes, *session_routes],
+        routes=[
+            *_routes(gateway, drain, token),
+            metrics,
+            *gateway.routes,
+            *build_event_routes(events.bus, access, gateway.namespaces),
+            *session_routes,
+        ],
         middleware=[
             *([] if cors is None else [Middleware(_Cors, **cors)]),
             Middleware(Guard, settings=settings, token=token, access=access),
@@ -149,7 +157,7 @@ def create_app(settings: ServerSettings) -> Starlette:
     app.state.gateway = gateway
     app.state.metrics = all_metrics
     app.state.worker = 0
-    app.state.bus = bus
+    app.state.bus = events.bus
     app.state.drain = drain
     app.state.fast_path = FastPath(
         {_STREAMS: gateway.stream_now},

@@ -1,31 +1,105 @@
-"""The event bus inside ``tidegate serve``."""
+"""The event bus inside ``tidegate serve``: the relay, presence events and admin access."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from tidegate.config import Config
 
 if TYPE_CHECKING:
-    from tidegate.events import EventBus
+    from collections.abc import AsyncIterator
+
+    from tidegate.events import EventBus, Route
     from tidegate.gateway import Gateway
     from tidegate.metrics import Readings
     from tidegate.server.settings import ServerSettings
 
-__all__ = ["build_bus"]
+__all__ = ["ServerEvents"]
+
+_STOP_TIMEOUT: Final = 10.0
+# Gateway callback: event type, payload field.
+_PRESENCE_EVENTS: Final = {
+    "on_channel_occupied": ("tidegate.channel.occupied", "channel"),
+    "on_channel_vacated": ("tidegate.channel.vacated", "channel"),
+    "on_user_offline": ("tidegate.user.offline", "user"),
+}
 
 
-def build_bus(settings: ServerSettings, gateway: Gateway) -> tuple[EventBus | None, list[Readings]]:
-    """Return the bus that the configuration asks for, if any, and its metrics."""
-    outbox, live = settings.events.transports.outbox, settings.events.transports.live
-    if not (outbox.enabled and outbox.relay):
-        return None, []
-    from tidegate.events import EventBus, transports  # noqa: PLC0415 - most servers have no bus
-    from tidegate.events.standalone import check_standalone_relay  # noqa: PLC0415
+class ServerEvents:
+    """Connects the gateway to a bus, if a durable transport is enabled.
 
-    relay = transports.OutboxTransport.from_config(settings.events)
-    local = [transports.LiveTransport(gateway)] if live.enabled and live.url is None else []
-    config = Config(events=settings.events, namespaces=settings.namespaces)
-    bus = EventBus.from_config(config, transports=[relay, *local])
-    check_standalone_relay(bus)
-    return bus, [relay.readings]
+    `tidegate.events` is imported only then, because most servers have no bus.
+
+    Attributes:
+        callbacks: the `Gateway` arguments that publish presence events.
+        bus: created by `connect`.
+        readings: the metrics of its transports.
+    """
+
+    def __init__(self, settings: ServerSettings) -> None:
+        self._config = Config(events=settings.events, namespaces=settings.namespaces)
+        transports = settings.events.transports
+        self._enabled = transports.outbox.enabled or transports.redis_stream.enabled
+        self._started = asyncio.Event()
+        self.bus: EventBus | None = None
+        self.readings: list[Readings] = []
+        self.callbacks: dict[str, Any] = {}
+        routes = []
+        for name, (event_type, field) in _PRESENCE_EVENTS.items():
+            if self._enabled and (route := self._find_route(event_type)):
+                self.callbacks[name] = partial(self._publish, event_type, field)
+                routes.append(replace(route, pattern=event_type))
+        if not (transports.outbox.enabled and transports.outbox.relay):
+            # Only a relay needs the other routes, which may name the application's own transports.
+            events = replace(settings.events, routing=tuple(routes), default_transport="memory")
+            self._config = replace(self._config, events=events)
+
+    def connect(self, gateway: Gateway) -> None:
+        """Create the bus."""
+        if not self._enabled:
+            return
+        from tidegate.events import EventBus, standalone, transports  # noqa: PLC0415
+
+        outbox, live = self._config.events.transports.outbox, self._config.events.transports.live
+        local = [transports.LiveTransport(gateway)] if live.enabled and live.url is None else []
+        self.bus = EventBus.from_config(self._config, transports=local)
+        if outbox.relay:
+            standalone.check_standalone_relay(self.bus)
+        self.readings = standalone.collect_readings(self.bus)
+        gateway.stream_inspector = self.bus.stream_inspector
+
+    @asynccontextmanager
+    async def run(self, gateway: Gateway) -> AsyncIterator[None]:
+        """Run both. The relay stops first; the bus stops last, for the final presence events."""
+        async with AsyncExitStack() as after_gateway, gateway, AsyncExitStack() as before_gateway:
+            if self.bus is not None:
+                await after_gateway.enter_async_context(self.bus)
+                self._started.set()
+                for transport in self.bus.transports.values():
+                    if hasattr(transport, "stop_relay"):
+                        before_gateway.push_async_callback(transport.stop_relay, _STOP_TIMEOUT)
+            yield
+
+    def _find_route(self, event_type: str) -> Route | None:
+        """Return the route of a presence event, if it leads out of this process."""
+        from tidegate.events import Route, patterns  # noqa: PLC0415
+
+        events = self._config.events
+        routes = *events.routing, Route("*", [events.default_transport])
+        route = next(one for one in routes if patterns.Pattern(one.pattern).matches(event_type))
+        if "live" in route.transports and not route.pattern.startswith("tidegate."):
+            return None  # a catch-all route must not send presence to browsers
+        return None if set(route.transports) == {"memory"} else route
+
+    async def _publish(self, event_type: str, field: str, name: str) -> None:
+        from tidegate.events import RawEvent, envelope  # noqa: PLC0415
+
+        await self._started.wait()  # the gateway limits the time of a callback
+        if self.bus is not None:
+            key = name.encode()[: envelope.MAX_KEY_BYTES].decode(errors="ignore")
+            await self.bus.publish(RawEvent(event_type, {field: name}), key=key, background=True)

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 if TYPE_CHECKING:
     from tidegate.events.envelope import Envelope
-    from tidegate.events.transports.base import Frame
+    from tidegate.events.transports.base import Frame, Receipt
 
 __all__ = [
     "Answers",
@@ -46,6 +46,8 @@ class Delivery(Struct, frozen=True, kw_only=True):
     """Where the event came from."""
     attempt: int
     """1 at the first time."""
+    receipt: Receipt | None = None
+    """For the inbox; see `Receipt`."""
 
 
 Send = Callable[..., Awaitable[Answers]]

@@ -13,10 +13,11 @@ from tidegate.events.envelope import MAX_HEADER_VALUE_BYTES
 from tidegate.events.middleware.base import Middleware
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from tidegate.events.envelope import Envelope
-    from tidegate.events.middleware.base import Delivery, Handle
+    from tidegate.events.middleware.base import Answers, Delivery, Handle, Send
+    from tidegate.events.transports.base import Frame
 
 __all__ = ["TraceContext", "Tracing", "current_trace", "untrusted_trace"]
 
@@ -96,6 +97,12 @@ class Tracing(Middleware):
             own = _child(ambient)
         return replace(envelope, headers={**_without_trace(envelope.headers), **own.headers()})
 
+    async def around_send(self, transport: str, frames: Sequence[Frame], send: Send) -> Answers:
+        """Record each send out of the process in the event's own trace, also from a relay."""
+        if self._spans is None or transport == "memory":
+            return await send(frames)
+        return await self._spans.send(transport, frames, send)
+
     async def around_handle(self, delivery: Delivery, handle: Handle) -> None:
         """Call the handler within the event's trace."""
         envelope = delivery.envelope
@@ -147,10 +154,36 @@ class _Spans:
         span.end()
         return self._context(span)
 
-    def handle(self, delivery: Delivery, came: TraceContext | None) -> Any:
-        """Return what makes a handler's span the current one, as a context manager."""
+    async def send(self, transport: str, frames: Sequence[Frame], send: Send) -> Answers:
+        """Send frames, with one span for each."""
+        if self._is_idle():
+            return await send(frames)
         trace = self._trace
-        publisher = trace.INVALID_SPAN
+        spans = [
+            self._tracer.start_span(
+                f"send {envelope.type}",
+                context=trace.set_span_in_context(self._remote(TraceContext.of(envelope.headers))),
+                kind=trace.SpanKind.CLIENT,
+                attributes={**_attributes(envelope, "send"), "tidegate.transport": transport},
+            )
+            for envelope in (frame.envelope for frame in frames)
+        ]
+        results: Answers = ()
+        try:
+            results = await send(frames)
+        except BaseException as error:
+            results = [error] * len(frames)
+            raise
+        finally:
+            for span, result in zip(spans, results, strict=False):
+                if result is not None:
+                    span.set_status(trace.StatusCode.ERROR, type(result).__name__)
+                span.end()
+        return results
+
+    def _remote(self, came: TraceContext | None) -> Any:
+        """Return the publisher's span."""
+        trace = self._trace
         if came is not None:
             place = trace.SpanContext(
                 int(came.trace_id, 16),
@@ -159,7 +192,12 @@ class _Spans:
                 trace_flags=trace.TraceFlags(int(came.flags, 16)),
                 trace_state=trace.TraceState.from_header([came.state]) if came.state else None,
             )
-            publisher = trace.NonRecordingSpan(place)
+            return trace.NonRecordingSpan(place)
+        return trace.INVALID_SPAN
+
+    def handle(self, delivery: Delivery, came: TraceContext | None) -> Any:
+        """Return a context manager that makes a handler's span the current one."""
+        trace, publisher = self._trace, self._remote(came)
         if self._is_idle():
             # What the handler sends out by others' means is to be in the trace all the same.
             return trace.use_span(publisher)

@@ -70,6 +70,15 @@ class Tables:
             sa.Column("slot", sa.SmallInteger, primary_key=True, autoincrement=False),
             sa.Column("owner", sa.String(32)),
         )
+        self.inbox = self._table(
+            "tidegate_inbox",
+            sa.Column("event_id", sa.String(128), primary_key=True),
+            sa.Column("group_name", sa.String(128), primary_key=True),
+            sa.Column("status", sa.String(16), nullable=False),  # processing or completed
+            sa.Column("lock_id", sa.String(32), nullable=False),
+            sa.Column("expires_at", _TIME, nullable=False),  # of the lease; completion ends it
+            sa.Index("tidegate_inbox_expires_at", "expires_at"),
+        )
 
     def _table(self, name: str, *items: sa.schema.SchemaItem, **options: Any) -> sa.Table:
         return sa.Table(name, self.metadata, *items, keep_existing=True, **_OPTIONS, **options)

@@ -24,6 +24,7 @@ from tidegate.events.transports.memory import FullPolicy, MemoryTransport
 if TYPE_CHECKING:
     from tidegate.events.transports.live import LiveTransport as LiveTransport
     from tidegate.events.transports.outbox import OutboxTransport as OutboxTransport
+    from tidegate.events.transports.redis_stream import RedisStreamTransport as RedisStreamTransport
 
 __all__ = [
     "BusContext",
@@ -43,7 +44,11 @@ __all__ = [
 ]
 
 # These need extras, so they are imported on first use and left out of __all__.
-_MODULES = {"LiveTransport": "live", "OutboxTransport": "outbox"}
+_MODULES = {
+    "LiveTransport": "live",
+    "OutboxTransport": "outbox",
+    "RedisStreamTransport": "redis_stream",
+}
 
 if not TYPE_CHECKING:
 

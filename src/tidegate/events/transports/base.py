@@ -7,15 +7,17 @@ Bus and transports share the types of this module; the contract is tested by
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, NotRequired, Protocol, TypedDict
+from typing import TYPE_CHECKING, Any, NotRequired, Protocol, TypedDict, runtime_checkable
 
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from asyncio import Future
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from tidegate.config import Config
+    from tidegate.events.dispatch import Dispatcher
     from tidegate.events.envelope import Envelope
     from tidegate.events.retry import Retry
     from tidegate.events.router import Router
@@ -23,10 +25,12 @@ if TYPE_CHECKING:
 __all__ = [
     "BusContext",
     "Capabilities",
+    "ConsumerTransport",
     "Deliver",
     "Frame",
     "GaveUp",
     "GroupInfo",
+    "Receipt",
     "RelayTransport",
     "StreamInfo",
     "StreamTransport",
@@ -62,6 +66,20 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
     relays: bool = False
 
 
+class Receipt:
+    """Accompanies a delivery so that the lease inbox can batch its writes.
+
+    Attributes:
+        upcoming: returns the frames that will be delivered next.
+        recorded: set by the inbox. The transport acknowledges only once it is done.
+    """
+
+    __slots__ = ("recorded", "upcoming")
+
+    upcoming: Callable[[], Iterable[Frame]]
+    recorded: Future[None] | None
+
+
 class Frame(msgspec.Struct, frozen=True):
     """A checked event on its way.
 
@@ -72,12 +90,14 @@ class Frame(msgspec.Struct, frozen=True):
             travels on a wire.
         channels: the gateway channels that the ``live`` transport publishes it to.
         deliver_at: the outbox holds it until this time.
+        receipt: optionally set by the transport that delivers it.
     """
 
     envelope: Envelope
     body: bytes
     channels: tuple[str, ...] = ()
     deliver_at: datetime | None = None
+    receipt: Receipt | None = None
 
 
 def rounds_by_key(frames: Sequence[Frame]) -> list[list[int]]:
@@ -222,6 +242,24 @@ class RelayTransport(TxTransport, Protocol):
 
     async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         """Stop forwarding. Publishing keeps working until `stop`."""
+
+
+@runtime_checkable
+class ConsumerTransport(Transport, Protocol):
+    """A transport that runs handlers with `tidegate.events.consumer.Consumer`."""
+
+    healthy: bool
+    """Whether its server is reachable."""
+
+    attempt_timeout: float
+    """The most seconds until an unfinished attempt is repeated, for the inbox's retention check."""
+
+    @property
+    def dispatchers(self) -> Sequence[Dispatcher]:
+        """The dispatcher of each subscription."""
+
+    async def stop_consuming(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Stop reading and wait for running handlers. Publishing keeps working until `stop`."""
 
 
 class GroupInfo(TypedDict):

@@ -1,0 +1,75 @@
+"""``tidegate worker``: run an application's event handlers."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from operator import attrgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tidegate.cli.console import CommandFailed
+from tidegate.cli.service import (
+    MetricsHostOption,
+    MetricsPortOption,
+    configure_logging,
+    run_service,
+)
+from tidegate.config.kinds import duration
+
+if TYPE_CHECKING:
+    from tidegate.events import EventBus
+
+__all__ = ["worker"]
+
+
+def worker(
+    target: Annotated[
+        str, typer.Argument(metavar="MODULE:BUS", help="An EventBus, or a function returning one.")
+    ],
+    app_dir: Annotated[Path, typer.Option(metavar="DIR", help="Where to find MODULE.")] = Path(),
+    shutdown_timeout: Annotated[
+        str, typer.Option(metavar="DURATION", help="How long handlers may take to finish.")
+    ] = "10s",
+    metrics_port: MetricsPortOption = None,
+    metrics_host: MetricsHostOption = "127.0.0.1",
+) -> None:
+    """Run an application's event handlers until SIGINT or SIGTERM.
+
+    Several workers can run at once and share the events of each consumer group.
+    """
+    seconds = duration(zero=True).check(shutdown_timeout + "s" * shutdown_timeout[-1:].isdigit())
+    if seconds is None:
+        raise CommandFailed(f"--shutdown-timeout {shutdown_timeout!a} is not a duration (30s).", 2)
+    sys.path.insert(0, str(app_dir.resolve()))
+    bus = _load_bus(target)
+    configure_logging()
+    if not bus.subscriptions:
+        raise CommandFailed(f"{target} has no handlers. Import their modules in that module.", 2)
+    lines = [f"  {s.pattern} -> {s.name} (group {s.group or 'none'})" for s in bus.subscriptions]
+    banner = "\n".join(["The worker is running.", *lines])
+    run_service(bus, banner, metrics_host, metrics_port, seconds)
+
+
+def _load_bus(target: str) -> EventBus:
+    from tidegate.events import EventBus  # noqa: PLC0415 - needs an extra
+
+    name, _, attribute = target.partition(":")
+    if not name or not attribute or name.startswith("."):
+        raise CommandFailed(f"{target!a} is not MODULE:BUS, such as shop.events:bus.", 2)
+    try:
+        module = importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if not f"{name}.".startswith(f"{error.name}."):
+            raise  # the traceback shows which of the application's imports failed
+        raise CommandFailed(f"No module is named {name!a}. Check --app-dir.", 2) from None
+    try:
+        found = attrgetter(attribute)(module)
+    except AttributeError:
+        raise CommandFailed(f"The module {name} has no attribute {attribute!a}.", 2) from None
+    bus = found() if hasattr(found, "__name__") and callable(found) else found
+    if not isinstance(bus, EventBus):
+        raise CommandFailed(f"{target} is a {type(bus).__name__}, not an EventBus.", 2)
+    return bus

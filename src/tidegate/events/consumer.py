@@ -1,0 +1,274 @@
+"""Retries, timeouts, dead letters and flow control, shared by the at-least-once transports."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from datetime import UTC, datetime
+from time import monotonic
+from typing import TYPE_CHECKING, Final, Protocol, cast
+
+from tidegate.errors import (
+    BusStopped,
+    DatabaseUnavailable,
+    HandlerCrashed,
+    InboxInProgress,
+    Permanent,
+    SchemaMismatch,
+    TransportUnavailable,
+)
+from tidegate.events.dispatch import Dispatcher, finish
+from tidegate.events.dlq import dead_letter, describe_error
+from tidegate.events.retry import Retry
+from tidegate.events.transports.base import Frame, Receipt
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Callable
+
+    from tidegate.events.envelope import Envelope
+    from tidegate.events.transports.base import Deliver, SubscriptionSpec
+
+__all__ = ["Consumer", "Message", "MessageSource"]
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_NOT_AN_ATTEMPT: Final = (InboxInProgress, DatabaseUnavailable, SchemaMismatch)
+_MAX_MESSAGES: Final = 1024
+_MAX_BYTES: Final = 16 * 1024 * 1024
+_MIN_PREFETCH: Final = 8
+_MAX_PREFETCH: Final = 512
+_PREFETCH_SECONDS: Final = 0.25
+_MIN_CRASHES: Final = 3
+_YIELD_INTERVAL: Final = 0.01
+_MAX_PAUSE: Final = 2.0
+_WARNING_INTERVAL: Final = 30.0
+
+
+class MessageSource(Protocol):
+    """The broker operations behind a `Consumer`. The async ones raise `TransportUnavailable`."""
+
+    def ack(self, message_id: bytes) -> None:
+        """Queue an acknowledgement."""
+
+    async def record_attempt(self, message_id: bytes, attempt: int) -> None:
+        """Send the queued acknowledgements, and store that an attempt is starting."""
+
+    async def dead_letter(
+        self, message_id: bytes, error: str, attempts: int, notification: Frame | None
+    ) -> None:
+        """Store a dead letter, publish its notification and acknowledge. Must be idempotent."""
+
+
+class Message(Receipt):
+    """The delivery state of one broker message.
+
+    Args:
+        source: where it came from.
+        message_id: the broker's id.
+        size: its size in bytes.
+        attempts: the attempts that earlier consumers recorded.
+        reclaimed: its last consumer died, possibly because of this message.
+    """
+
+    __slots__ = ("attempts", "failure", "id", "reclaimed", "size", "source")
+
+    def __init__(
+        self, source: MessageSource, message_id: bytes, size: int, attempts: int, *, reclaimed: bool
+    ) -> None:
+        self.source = source
+        self.id = message_id
+        self.size = size
+        self.attempts = attempts
+        self.reclaimed = reclaimed
+        self.failure: BaseException | None = None
+        self.recorded = None
+
+
+class _RetryLater(Exception):
+    """Asks the dispatcher to hold the key and call again after ``args[0]`` seconds."""
+
+
+class _UntilSettled(Retry, frozen=True):
+    def delay(self, error: BaseException, attempt: int, random: float) -> float:  # noqa: ARG002
+        if isinstance(error, _RetryLater):
+            return float(error.args[0])
+        return min(_MAX_PAUSE, 0.05 * attempt)
+
+
+class Consumer:
+    """Runs one subscription's handler. A key is held until its message is handled or dead.
+
+    Args:
+        spec: the subscription.
+        deliver: its handler.
+        handler_timeout: seconds allowed for one attempt; 0 for no limit.
+        outcomes: counts ``handled``, ``failed`` and ``dead``.
+        wake: called when `demand` may have grown.
+
+    Attributes:
+        free_messages: how many more messages fit in memory.
+        free_bytes: likewise, in bytes.
+    """
+
+    def __init__(
+        self,
+        spec: SubscriptionSpec,
+        deliver: Deliver,
+        *,
+        handler_timeout: float,
+        outcomes: Counter[str],
+        wake: Callable[[], None],
+    ) -> None:
+        self.dispatcher = Dispatcher(
+            spec.name,
+            self._process,
+            concurrency=spec.concurrency,
+            retry=_UntilSettled(),
+            undone=lambda *_: None,  # the broker still has the message
+        )
+        self.free_messages = _MAX_MESSAGES + spec.concurrency
+        self.free_bytes = _MAX_BYTES
+        self.outcomes = outcomes
+        self._spec = spec
+        self._deliver = deliver
+        self._retry = spec.retry or Retry()
+        self._timeout = handler_timeout
+        self._wake = wake
+        self._recording: set[asyncio.Future[None]] = set()
+        self._isolation = asyncio.Semaphore()
+        self._recent = 0.0  # completions, decaying over _PREFETCH_SECONDS
+        self._measured_at = self._yield_at = self._warn_at = monotonic()
+
+    def demand(self) -> int:
+        """Return how many messages to read. Slow handlers leave the backlog to other consumers."""
+        now = monotonic()
+        self._recent *= math.exp((self._measured_at - now) / _PREFETCH_SECONDS)
+        self._measured_at = now
+        target = max(_MIN_PREFETCH, self._spec.concurrency, min(int(self._recent), _MAX_PREFETCH))
+        if self.dispatcher.runnable > target // 2 or self.free_bytes <= 0:
+            return 0
+        return min(target, self.free_messages)
+
+    def submit(self, envelope: Envelope, message: Message) -> None:
+        """Queue an event from `codec.decode` behind the earlier events of its key."""
+        if not self.dispatcher.closed:
+            self.free_messages -= 1
+            self.free_bytes -= message.size
+            message.upcoming = self.dispatcher.upcoming
+            self.dispatcher.put(Frame(envelope, bytes(envelope.payload), receipt=message))
+
+    @property
+    def busy(self) -> bool:
+        """Whether more acknowledgements are to come."""
+        return bool(self.dispatcher.size or self._recording)
+
+    def close(self) -> None:
+        """Start no more handler calls."""
+        self.dispatcher.close(BusStopped())
+        self._wake()
+
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Wait for running handlers; cancel them and raise `ShutdownTimeout` at the deadline."""
+        deadline = monotonic() + timeout
+        self.close()
+        await finish([self.dispatcher], timeout)
+        if self._recording:
+            await asyncio.wait(self._recording, timeout=max(0, deadline - monotonic()))
+
+    def warn(self, error: BaseException) -> None:
+        """Log why the subscription cannot make progress, at most twice a minute."""
+        if monotonic() >= self._warn_at:
+            self._warn_at = monotonic() + _WARNING_INTERVAL
+            _LOG.warning("Handler %s is waiting: %s", self._spec.name, error)
+
+    async def _process(self, frame: Frame, call: int) -> None:
+        message = cast("Message", frame.receipt)
+        try:
+            if call == 1 and message.reclaimed and message.attempts:
+                await self._attempt_after_crash(frame, message)
+            elif message.failure is None:
+                await self._attempt(frame, message)
+            if message.failure is not None:
+                await self._dead_letter(frame, message, message.failure)
+        except (TransportUnavailable, *_NOT_AN_ATTEMPT) as error:
+            self.warn(error)
+            raise
+        finally:
+            self._wake()
+        if monotonic() >= self._yield_at:
+            # Handlers that never suspend would starve acknowledgements and heartbeats.
+            await asyncio.sleep(0)
+            self._yield_at = monotonic() + _YIELD_INTERVAL
+
+    async def _attempt_after_crash(self, frame: Frame, message: Message) -> None:
+        if message.attempts >= max(self._retry.attempts or math.inf, _MIN_CRASHES):
+            message.failure = Permanent("The consumer process died during the last attempt.")
+            return
+        # One suspect at a time, so that the next crash counts only against its cause.
+        async with self._isolation:
+            await self._attempt(frame, message)
+
+    async def _attempt(self, frame: Frame, message: Message) -> None:
+        attempt = message.attempts + 1
+        if message.reclaimed or attempt > 1:
+            await message.source.record_attempt(message.id, attempt)
+            if self.dispatcher.closed:
+                await message.source.record_attempt(message.id, message.attempts)
+                return
+        try:
+            await (self._deliver_in_time if self._timeout else self._deliver)(frame, attempt)
+        except (KeyboardInterrupt, SystemExit, GeneratorExit):
+            raise
+        except BaseException as error:
+            task = asyncio.current_task()
+            if self.dispatcher.closed and task is not None and task.cancelling():
+                raise  # interrupted by shutdown
+            cause = error.__cause__ if isinstance(error, HandlerCrashed) else error
+            if isinstance(cause, _NOT_AN_ATTEMPT):
+                raise cause from None
+            message.attempts = attempt
+            self.outcomes["failed"] += 1
+            delay = self._retry.delay(error, attempt, random.random())  # noqa: S311
+            if delay is not None:
+                raise _RetryLater(delay) from None
+            message.failure = error
+            return
+        if message.recorded is None:
+            self._ack(message)
+        else:
+            self._recording.add(message.recorded)
+            message.recorded.add_done_callback(lambda _: self._ack(message))
+
+    async def _deliver_in_time(self, frame: Frame, attempt: int) -> None:
+        limit = asyncio.timeout(self._timeout)
+        try:
+            async with limit:
+                await self._deliver(frame, attempt)
+        except TimeoutError as error:
+            if not limit.expired():
+                raise
+            problem = f"The handler exceeded handler_timeout ({self._timeout:g} s)."
+            raise TimeoutError(problem) from error
+
+    async def _dead_letter(self, frame: Frame, message: Message, error: BaseException) -> None:
+        attempts, group, now = message.attempts, self._spec.group, datetime.now(UTC)
+        letter = dead_letter(frame.envelope, error, attempts=attempts, group=group, now=now)
+        notification = None if letter is None else Frame(letter, frame.body)
+        await message.source.dead_letter(message.id, describe_error(error), attempts, notification)
+        self._settle(message, "dead")
+        self._spec.gave_up(error, frame)
+
+    def _ack(self, message: Message) -> None:
+        message.source.ack(message.id)
+        self._settle(message, "handled")
+        if message.recorded is not None:
+            self._recording.discard(message.recorded)
+            self._wake()
+
+    def _settle(self, message: Message, outcome: str) -> None:
+        self.outcomes[outcome] += 1
+        self._recent += 1
+        self.free_messages += 1
+        self.free_bytes += message.size

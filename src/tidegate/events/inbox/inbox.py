@@ -1,0 +1,112 @@
+"""The inbox of a running bus: its connections, lease renewal and cleanup."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+
+from tidegate.backends.sql import Database
+from tidegate.errors import DatabaseUnavailable, SchemaMismatch
+from tidegate.events.inbox.lease import LeaseInbox
+from tidegate.events.inbox.store import Store
+from tidegate.events.inbox.transactional import TransactionalInbox
+from tidegate.events.sql.migrations import check_schema
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tidegate.config.events import EventsConfig
+    from tidegate.events.threads import DaemonThreads
+
+__all__ = ["Inbox"]
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_FLUSH_TIMEOUT: Final = 2.0
+
+
+class Inbox:
+    """Shared by all subscriptions, from the first one that needs it until the bus stops."""
+
+    def __init__(
+        self,
+        url: str,
+        config: EventsConfig,
+        session_factory: Callable[[], Any] | None,
+        threads: DaemonThreads,
+    ) -> None:
+        self._config = config.inbox
+        # The concurrency of the handlers bounds the number of connections.
+        self._database = Database(url, config.database.schema, pool_size=16, max_overflow=-1)
+        self._renewal_database = Database(url, config.database.schema, poolclass=sa.NullPool)
+        self._store = Store(self._database, config.inbox.processing_lease)
+        self.transactional = TransactionalInbox(
+            self._database, session_factory, config.inbox.lock_timeout, threads
+        )
+        self._leases: dict[str, LeaseInbox] = {}
+        self._writers: list[asyncio.Task[None]] = []
+        self._cleanup: asyncio.Task[None] | None = None
+        self._stopped = threading.Event()
+
+    async def start(self) -> None:
+        """Check the table and start the cleanup. Idempotent."""
+        if self._cleanup is None:
+            await check_schema(self._database)
+            async with self._database.connect() as connection:
+                await connection.execute(self._store.table.select().limit(0))
+        if self._cleanup is None:
+            self._cleanup = asyncio.create_task(self._clean_up(), name="tidegate inbox cleanup")
+
+    def lease(self, group: str) -> LeaseInbox:
+        """Return the middleware that deduplicates for a group."""
+        if not self._leases:
+            # A thread, so that leases are renewed while a handler blocks the event loop.
+            threading.Thread(target=self._keep_leases, name="tidegate-inbox", daemon=True).start()
+        if group not in self._leases:
+            inbox = self._leases[group] = LeaseInbox(self._store, group)
+            self._writers.append(asyncio.create_task(inbox.run(), name="tidegate inbox writer"))
+        return self._leases[group]
+
+    async def stop(self) -> None:
+        """Write what is outstanding and disconnect. Leases that cannot be released expire."""
+        self._stopped.set()
+        for inbox in self._leases.values():
+            inbox.close()
+        try:
+            if self._writers:
+                await asyncio.wait(self._writers, timeout=_FLUSH_TIMEOUT)
+        finally:
+            if tasks := [one for one in (*self._writers, self._cleanup) if one and one.cancel()]:
+                await asyncio.wait(tasks, timeout=_FLUSH_TIMEOUT)
+            self.transactional.close()
+            await self._database.close()
+
+    def _keep_leases(self) -> None:
+        while not self._stopped.wait(self._store.lease / 4):
+            for inbox in self._leases.copy().values():
+                if ids := inbox.leased():
+                    asyncio.run(self._renew(inbox, ids))
+
+    async def _renew(self, inbox: LeaseInbox, ids: set[str]) -> None:
+        try:
+            async with self._renewal_database.connect() as connection:
+                await connection.execution_options(isolation_level="AUTOCOMMIT")
+                await connection.run_sync(self._store.renew, inbox.group, inbox.lock, ids)
+        except (DatabaseUnavailable, SchemaMismatch) as error:
+            _LOG.warning("The inbox could not renew its leases. %s", error)
+
+    async def _clean_up(self) -> None:
+        # The first run is early, for processes that never live as long as the interval.
+        delay = min(60.0, self._config.cleanup_interval)
+        while not self._stopped.is_set():
+            await asyncio.sleep(delay)
+            delay = self._config.cleanup_interval
+            try:
+                async with self._database.begin() as connection:
+                    if await connection.run_sync(self._store.clean_up, self._config.retention):
+                        delay = 0.01
+            except (DatabaseUnavailable, SchemaMismatch) as error:
+                _LOG.warning("The inbox cleanup failed. %s", error)

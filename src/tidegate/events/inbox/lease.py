@@ -1,0 +1,159 @@
+"""The lease inbox: claim an event, run the handler, record completion. Writes are batched."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+from uuid import uuid4
+
+from tidegate.errors import DatabaseUnavailable, InboxInProgress, InboxLockLost
+from tidegate.events.dlq import deduplication_id
+from tidegate.events.inbox.store import storable
+from tidegate.events.middleware.base import Middleware
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    import sqlalchemy as sa
+
+    from tidegate.events.inbox.store import Claim, Store
+    from tidegate.events.middleware.base import Delivery, Handle
+    from tidegate.events.transports.base import Frame, Receipt
+
+__all__ = ["LeaseInbox"]
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_MAX_CLAIM_AGE: Final = 2.0
+_ERROR_PAUSE: Final = 0.5
+
+
+class LeaseInbox(Middleware):
+    """Deduplicates for one group. One task does all writes, so cancelling a handler loses none.
+
+    If the transport provides a `Receipt`, queued events are claimed ahead, and only the
+    acknowledgement waits for the completion to be written.
+    """
+
+    order = 100
+
+    def __init__(self, store: Store, group: str) -> None:
+        self.group = storable(group)
+        self.lock = uuid4().hex
+        self._store = store
+        self._max_claim_age = min(_MAX_CLAIM_AGE, store.lease / 3)
+        self._claims: dict[str, tuple[Claim, float]] = {}  # not used yet, with their deadlines
+        self._running: set[str] = set()
+        self._wanted: dict[str, asyncio.Future[None]] = {}
+        self._lookahead: set[Callable[[], Iterable[Frame]]] = set()
+        self._completing: dict[str, asyncio.Future[None]] = {}
+        self._releasing: set[str] = set()
+        self._wakeup = asyncio.Event()
+        self._closed = False
+
+    def leased(self) -> set[str]:
+        """Return the ids whose leases need renewal. Safe to call from another thread."""
+        return self._running.copy().union(self._completing.copy())
+
+    async def around_handle(self, delivery: Delivery, handle: Handle) -> None:
+        """Call the handler unless the group has handled the event."""
+        event_id, receipt = storable(deduplication_id(delivery.envelope)), delivery.receipt
+        if event_id in self._running:
+            raise InboxInProgress(event_id, self.group)
+        if event_id not in self._completing:
+            self._running.add(event_id)
+            try:
+                if not await self._acquire(event_id, receipt):
+                    return
+                try:
+                    await handle(delivery)
+                except BaseException:
+                    self._releasing.add(event_id)
+                    raise
+                self._completing[event_id] = asyncio.get_running_loop().create_future()
+            finally:
+                self._running.discard(event_id)
+                self._wakeup.set()
+        if receipt is None:
+            await asyncio.shield(self._completing[event_id])
+        else:
+            receipt.recorded = self._completing[event_id]
+
+    def close(self) -> None:
+        """Make `run` release unused claims and return."""
+        self._closed = True
+        self._wakeup.set()
+
+    async def run(self) -> None:
+        """Write claims, completions and releases until `close`."""
+        while True:
+            self._wakeup.clear()
+            self._expire_claims()
+            if self._wanted or self._completing or self._releasing:
+                if not await self._flush():
+                    if self._closed:
+                        return
+                    await asyncio.sleep(_ERROR_PAUSE)
+            elif self._closed:
+                return
+            else:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_MAX_CLAIM_AGE):
+                        await self._wakeup.wait()
+
+    async def _acquire(self, event_id: str, receipt: Receipt | None) -> bool:
+        claim, deadline = self._claims.pop(event_id, ("busy", 0.0))
+        if monotonic() >= deadline:
+            if receipt is not None:
+                self._lookahead.add(receipt.upcoming)
+            written = self._wanted[event_id] = asyncio.get_running_loop().create_future()
+            self._wakeup.set()
+            await written
+            claim, _ = self._claims.pop(event_id, ("busy", 0.0))
+        if claim == "busy":
+            raise InboxInProgress(event_id, self.group)
+        return claim == "acquired"
+
+    def _expire_claims(self) -> None:
+        now = monotonic()
+        for event_id, (claim, deadline) in list(self._claims.items()):
+            if (self._closed or deadline <= now) and event_id not in self._running:
+                del self._claims[event_id]
+                if claim == "acquired":
+                    self._releasing.add(event_id)
+
+    async def _flush(self) -> bool:
+        wanted, self._wanted = self._wanted, {}
+        released, self._releasing = self._releasing, set()  # if this write fails, they expire
+        completed = list(self._completing)
+        queued = (frame.envelope for upcoming in self._lookahead for frame in upcoming())
+        ahead = {storable(deduplication_id(envelope)) for envelope in queued} - self.leased()
+        self._lookahead.clear()
+        claimed = ahead.union(wanted).difference(self._claims)
+        deadline = monotonic() + self._max_claim_age
+        try:
+            async with self._store.database.begin() as connection:
+                claims = await connection.run_sync(self._write, released, completed, claimed)
+        except Exception as error:  # noqa: BLE001 - completions are written again
+            for future in wanted.values():
+                if not future.done():
+                    future.set_exception(DatabaseUnavailable(str(error)))
+            return False
+        self._claims.update((event_id, (claim, deadline)) for event_id, claim in claims.items())
+        for future in (*wanted.values(), *map(self._completing.pop, completed)):
+            if not future.done():
+                future.set_result(None)
+        return True
+
+    def _write(
+        self, connection: sa.Connection, released: set[str], completed: list[str], claimed: set[str]
+    ) -> dict[str, Claim]:
+        store, owner = self._store, (self.group, self.lock)
+        if released:
+            store.release(connection, *owner, released)
+        if completed:
+            for event_id in store.complete(connection, *owner, completed):
+                _LOG.warning("%s; it may run twice", InboxLockLost(event_id, self.group))
+        return store.claim(connection, *owner, claimed) if claimed else {}

@@ -1,0 +1,121 @@
+"""The SQL statements of the inbox. They run in the caller's transaction."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql
+
+from tidegate.events.sql.tables import Tables
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from tidegate.backends.sql import Database
+
+__all__ = ["Claim", "Store", "storable"]
+
+Claim = Literal["acquired", "completed", "busy"]
+
+_MAX_LENGTH: Final = 128
+_CLEANUP_CHUNK: Final = 1000
+
+
+def storable(name: str) -> str:
+    """Return an id or group name, or its hash if a database could reject or conflate it."""
+    if len(name) <= _MAX_LENGTH and name.isprintable() and not name.endswith(" "):
+        return name
+    return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
+
+
+class Store:
+    """The inbox rows, leased for ``lease`` seconds at a time by the database's clock."""
+
+    def __init__(self, database: Database, lease: float) -> None:
+        self.database = database
+        self.lease = lease
+        self.table = table = Tables(sa.MetaData(schema=database.schema)).inbox
+        group, lock = sa.bindparam("group", type_=sa.String), sa.bindparam("lock", type_=sa.String)
+        now, expiry = database.now(), database.now(lease)
+        values: dict[str, Any] = {
+            "group_name": group,
+            "status": sa.literal("processing"),
+            "lock_id": lock,
+            "expires_at": expiry,
+        }
+        self._insert: sa.Insert
+        if database.dialect == "postgresql":
+            ids = sa.bindparam("ids", type_=postgresql.ARRAY(sa.String))
+            chosen = table.c.event_id == sa.any_(ids)
+            rows = sa.select(sa.func.unnest(ids), *values.values())
+            insert = postgresql.insert(table).from_select(["event_id", *values], rows)
+            self._insert = insert.on_conflict_do_nothing()
+        else:
+            chosen = table.c.event_id.in_(sa.bindparam("ids", expanding=True))
+            ignore = "IGNORE" if database.dialect == "mysql" else "OR IGNORE"
+            self._insert = table.insert().prefix_with(ignore).values(values)
+        self._insert = self._insert.execution_options(preserve_rowcount=True)
+        chosen &= table.c.group_name == group
+        owned, processing = table.c.lock_id == lock, table.c.status == "processing"
+        available = processing & (owned | (table.c.expires_at <= now))
+        update = table.update().where(chosen)
+        self._take_over = update.where(available).values(lock_id=lock, expires_at=expiry)
+        self._read = sa.select(table.c.event_id, table.c.status, table.c.lock_id).where(chosen)
+        self._renew = update.where(owned, processing).values(expires_at=expiry)
+        self._complete = update.where(owned).values(status="completed", expires_at=now)
+        self._release = table.delete().where(chosen, owned, processing)
+
+    def claim(
+        self, connection: sa.Connection, group: str, lock: str, ids: Collection[str]
+    ) -> dict[str, Claim]:
+        """Lease the events that are new or whose lease has expired."""
+        parameters = _parameters(group, lock, ids)
+        rows: Any = parameters
+        if self.database.dialect != "postgresql":
+            rows = [{"group": group, "lock": lock, "event_id": one} for one in parameters["ids"]]
+        if connection.execute(self._insert, rows).rowcount == len(ids):
+            return dict.fromkeys(ids, "acquired")
+        connection.execute(self._take_over, parameters)
+        claims: dict[str, Claim] = dict.fromkeys(ids, "busy")
+        for event_id, status, owner in connection.execute(self._read, parameters):
+            if status == "completed":
+                claims[event_id] = "completed"
+            elif owner == lock:
+                claims[event_id] = "acquired"
+        return claims
+
+    def complete(
+        self, connection: sa.Connection, group: str, lock: str, ids: Collection[str]
+    ) -> set[str]:
+        """Mark events as handled, and return those that ``lock`` no longer owns."""
+        parameters = _parameters(group, lock, ids)
+        if connection.execute(self._complete, parameters).rowcount == len(ids):
+            return set()
+        rows = connection.execute(self._read, parameters)
+        return set(ids) - {event_id for event_id, _, owner in rows if owner == lock}
+
+    def renew(self, connection: sa.Connection, group: str, lock: str, ids: Collection[str]) -> None:
+        """Extend leases."""
+        connection.execute(self._renew, _parameters(group, lock, ids))
+
+    def release(
+        self, connection: sa.Connection, group: str, lock: str, ids: Collection[str]
+    ) -> None:
+        """Give up the leases of events that were not handled."""
+        connection.execute(self._release, _parameters(group, lock, ids))
+
+    def clean_up(self, connection: sa.Connection, retention: float) -> bool:
+        """Delete a chunk of old completed and abandoned rows; return whether more may remain."""
+        table = self.table
+        old = table.c.expires_at < self.database.now(-retention)
+        query = sa.select(table.c.event_id).where(old).order_by(table.c.expires_at)
+        ids = connection.scalars(query.limit(_CLEANUP_CHUNK)).all()
+        if ids:
+            connection.execute(table.delete().where(table.c.event_id.in_(ids), old))
+        return len(ids) == _CLEANUP_CHUNK
+
+
+def _parameters(group: str, lock: str, ids: Collection[str]) -> dict[str, Any]:
+    return {"group": group, "lock": lock, "ids": sorted(ids)}  # one lock order for all consumers

@@ -1,0 +1,217 @@
+"""The transactional inbox: the inbox row and the handler's writes commit together."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+from contextlib import contextmanager
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from uuid import uuid4
+
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
+
+from tidegate.backends.sql import DIALECTS, TIMEOUT
+from tidegate.errors import DatabaseUnavailable, EventBusError, InboxInProgress, InvalidConfig
+from tidegate.events.dlq import deduplication_id, describe_error
+from tidegate.events.handlers import bind_arguments, is_async
+from tidegate.events.inbox.store import Store, storable
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from sqlalchemy.orm import SessionTransaction
+
+    from tidegate.backends.sql import Database
+    from tidegate.events.envelope import Envelope
+    from tidegate.events.handlers import Handler
+    from tidegate.events.threads import DaemonThreads
+
+__all__ = ["TransactionalInbox"]
+
+_SYNC_DRIVERS: Final = {
+    "postgresql": {"psycopg": "psycopg", "psycopg2": "psycopg2"},
+    "mysql": {"pymysql": "pymysql", "MySQLdb": "mysqldb"},
+    "sqlite": {"sqlite3": "pysqlite"},
+}
+# How to read and set the lock timeout, and its units per second.
+_LOCK_TIMEOUT: Final = {
+    "postgresql": ("SHOW lock_timeout", "SET LOCAL lock_timeout = '{}'", 1000),
+    "mysql": ("SELECT @@innodb_lock_wait_timeout", "SET innodb_lock_wait_timeout = {}", 1),
+    "sqlite": ("PRAGMA busy_timeout", "PRAGMA busy_timeout = {}", 1000),
+}
+_OWNED_BY_INBOX: Final = (
+    "A handler must not commit or roll back tx. Return to commit, raise to roll back, "
+    "or use tx.begin_nested() for a savepoint."
+)
+
+
+class TransactionalInbox:
+    """Runs each attempt of a handler in a session of its own."""
+
+    def __init__(
+        self,
+        database: Database,
+        session_factory: Callable[[], Any] | None,
+        lock_timeout: float,
+        threads: DaemonThreads,
+    ) -> None:
+        self._database = database
+        self._store = Store(database, lease=0)  # the row lock takes the place of a lease
+        self._session_factory = session_factory
+        self._lock_timeout = lock_timeout
+        self._threads = threads
+        self._sync_engine: sa.Engine | None = None
+
+    async def wrap(self, handler: Handler, group: str) -> Callable[[Envelope], Awaitable[None]]:
+        """Check the session factory, and return a function that delivers to ``handler``."""
+        call, group = bind_arguments(handler, with_tx=True), storable(group)
+        factory = self._choose_factory(AsyncSession if is_async(handler) else Session)
+        async with asyncio.timeout(TIMEOUT):
+            if is_async(handler):
+                async with factory() as session:
+                    await session.run_sync(self._check)
+                return partial(self._handle_async, factory, call, group)
+            await self._threads.run(lambda: self._check(factory()))
+        # One thread owns the whole transaction, because a cancellation cannot stop the handler.
+        return lambda event: self._threads.run(partial(self._handle, factory, call, group, event))
+
+    def close(self) -> None:
+        """Close the connections of synchronous handlers."""
+        if self._sync_engine is not None:
+            self._sync_engine.dispose()
+
+    async def _handle_async(
+        self, factory: Callable[[], Any], call: Handler, group: str, envelope: Envelope
+    ) -> None:
+        row = group, uuid4().hex, storable(deduplication_id(envelope))
+        async with factory() as session:
+            with self._translate_errors(group, envelope):
+                async with asyncio.timeout(TIMEOUT + self._lock_timeout):
+                    if not await session.run_sync(self._claim, *row):
+                        return
+            with _forbid_commit_and_rollback(session.sync_session):
+                await call(envelope, session)
+            async with asyncio.timeout(TIMEOUT):
+                await session.run_sync(self._commit, *row)
+
+    def _handle(
+        self, factory: Callable[[], Any], call: Handler, group: str, envelope: Envelope
+    ) -> None:
+        row = group, uuid4().hex, storable(deduplication_id(envelope))
+        with factory() as session:
+            with self._translate_errors(group, envelope):
+                if not self._claim(session, *row):
+                    return
+            with _forbid_commit_and_rollback(session):
+                result = call(envelope, session)
+            if inspect.iscoroutine(result) or inspect.isgenerator(result):
+                result.close()
+                raise TypeError(f"A handler that takes tx returned {result!r}. Use async def.")
+            self._commit(session, *row)
+
+    def _claim(self, session: Session, group: str, lock: str, event_id: str) -> bool:
+        connection, dialect = session.connection(), self._database.dialect
+        read, write, units = _LOCK_TIMEOUT[dialect]
+        previous = connection.exec_driver_sql(read).scalar()
+        connection.exec_driver_sql(write.format(math.ceil(self._lock_timeout * units)))
+        claim = None
+        try:
+            claim = self._store.claim(connection, group, lock, [event_id])[event_id]
+        finally:
+            # PostgreSQL's rollback restores the setting.
+            if claim == "acquired" or not (dialect == "postgresql" or connection.invalidated):
+                connection.exec_driver_sql(write.format(previous))
+        if claim == "busy":
+            raise InboxInProgress(event_id, group)
+        return claim == "acquired"
+
+    def _commit(self, session: Session, group: str, lock: str, event_id: str) -> None:
+        if self._store.complete(session.connection(), group, lock, [event_id]):
+            raise EventBusError(f"The handler's transaction was rolled back. {_OWNED_BY_INBOX}")
+        session.commit()
+
+    @contextmanager
+    def _translate_errors(self, group: str, envelope: Envelope) -> Iterator[None]:
+        """Turn a failed claim into an error that does not count as an attempt."""
+        try:
+            yield
+        except InboxInProgress:
+            raise
+        except Exception as error:
+            cause = getattr(error, "orig", None) or error
+            state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
+            if state == "55P03" or cause.args[:1] in ((1205,), ("database is locked",)):
+                raise InboxInProgress(envelope.id, group) from error
+            problem = f"Cannot use the inbox in {self._database}: {describe_error(cause)}"
+            raise DatabaseUnavailable(problem) from error
+
+    def _choose_factory(self, kind: type) -> Callable[[], Any]:
+        if self._session_factory is not None:
+            session = self._session_factory()
+            if isinstance(session, kind):
+                return self._session_factory
+            if not isinstance(session, Session | AsyncSession):
+                raise InvalidConfig(
+                    f"session_factory returned a {type(session).__name__}. "
+                    "Pass SQLAlchemy's async_sessionmaker(engine) or sessionmaker(engine)."
+                )
+        if kind is AsyncSession:
+            return async_sessionmaker(self._database.engine)
+        if self._sync_engine is None:
+            dialect = self._database.dialect
+            drivers = _SYNC_DRIVERS[dialect]
+            module = next(filter(find_spec, drivers), None)
+            if module is None:
+                raise InvalidConfig(
+                    "A plain function that takes tx needs a synchronous database driver. "
+                    f"Install {next(iter(drivers))}, or make the handler an async def."
+                )
+            url = self._database.url.set(drivername=f"{dialect}+{drivers[module]}")
+            self._sync_engine = sa.create_engine(url, max_overflow=-1, hide_parameters=True)
+        return sessionmaker(self._sync_engine)
+
+    def _check(self, session: Session) -> None:
+        with session:
+            connection, database = session.connection(), self._database
+            dialect, name = DIALECTS.get(connection.dialect.name), connection.engine.url.database
+            pooled: Any = connection.connection
+            autocommit = connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
+            if dialect == "sqlite":
+                autocommit = autocommit and not pooled.driver_connection.in_transaction
+                path = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
+                name = str(Path(path).resolve()) if path else ":memory:"
+        if dialect != database.dialect or (name and database.name and name != database.name):
+            raise InvalidConfig(
+                f"session_factory connects to the database {name!r}, but the inbox is in "
+                f"{database}. Set events.database.url to the application's database."
+            )
+        if autocommit:
+            raise InvalidConfig(
+                "session_factory uses AUTOCOMMIT, so a failed handler could not be rolled back. "
+                "Use an engine with transactions."
+            )
+
+
+@contextmanager
+def _forbid_commit_and_rollback(session: Session) -> Iterator[None]:
+    def before_commit(_: Session) -> None:
+        if not session.in_nested_transaction():
+            raise EventBusError(_OWNED_BY_INBOX)
+
+    def after_rollback(_: Session, transaction: SessionTransaction) -> None:
+        if transaction.parent is None:
+            raise EventBusError(_OWNED_BY_INBOX)
+
+    sa.event.listen(session, "before_commit", before_commit)
+    sa.event.listen(session, "after_soft_rollback", after_rollback)
+    try:
+        yield
+    finally:
+        sa.event.remove(session, "before_commit", before_commit)
+        sa.event.remove(session, "after_soft_rollback", after_rollback)

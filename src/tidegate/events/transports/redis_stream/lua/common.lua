@@ -1,0 +1,58 @@
+-- Prepended to every script.
+
+local ALL = 1000000000
+-- Owns the entries that a stopped consumer had read but not handled.
+local RELEASED = 'released'
+
+local function to_map(list)
+  local map = {}
+  for i = 1, #list, 2 do map[list[i]] = list[i + 1] end
+  return map
+end
+
+local function xinfo(...)
+  local rows = redis.call('XINFO', ...)
+  for i, row in ipairs(rows) do rows[i] = to_map(row) end
+  return rows
+end
+
+local function precedes(a, b)
+  local a_ms, a_seq = string.match(a, '(%d+)-?(%d*)')
+  local b_ms, b_seq = string.match(b, '(%d+)-?(%d*)')
+  if a_ms ~= b_ms then return tonumber(a_ms) < tonumber(b_ms) end
+  return (tonumber(a_seq) or 0) < (tonumber(b_seq) or 0)
+end
+
+local function read_fields(stream, id)
+  local entry = redis.call('XRANGE', stream, id, id)[1]
+  return entry and entry[2]
+end
+
+-- Lists of ids are passed as one argument, separated by spaces.
+local function ack(stream, group, ids)
+  for id in string.gmatch(ids, '%S+') do redis.call('XACK', stream, group, id) end
+end
+
+-- Returns {id, frame}. The frame is false if the entry was requeued for another group.
+local function to_message(id, fields, group)
+  local entry = to_map(fields)
+  return {id, (entry.only_group or group) == group and (entry.frame or '')}
+end
+
+-- Trims towards max_len, but never past an entry that a group has not acknowledged.
+-- Returns the group that prevents trimming, or '' if entries were dropped with no group to read them.
+local function trim(stream, max_len)
+  local excess = redis.call('XLEN', stream) - max_len
+  if max_len == 0 or excess <= 0 then return false end
+  local limit = math.min(excess, 100000)
+  local floor, slowest
+  for _, group in ipairs(xinfo('GROUPS', stream)) do
+    local id = redis.call('XPENDING', stream, group.name)[2] or group['last-delivered-id']
+    if not floor or precedes(id, floor) then floor, slowest = id, group.name end
+  end
+  if not floor then
+    return redis.call('XTRIM', stream, 'MAXLEN', '~', max_len, 'LIMIT', limit) > 0 and ''
+  end
+  -- Redis removes whole nodes of up to 100 entries.
+  return limit - redis.call('XTRIM', stream, 'MINID', '~', floor, 'LIMIT', limit) > 100 and slowest
+end

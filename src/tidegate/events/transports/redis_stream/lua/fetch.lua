@@ -1,0 +1,10 @@
+-- Returns messages by id, up to a size. KEYS: stream. ARGV: group, ids, most bytes.
+local messages, bytes = {}, tonumber(ARGV[3])
+for id in string.gmatch(ARGV[2], '%S+') do
+  if bytes <= 0 then break end
+  local fields = read_fields(KEYS[1], id)
+  local message = fields and to_message(id, fields, ARGV[1]) or {id, false}
+  messages[#messages + 1] = message
+  bytes = bytes - #(message[2] or '')
+end
+return messages

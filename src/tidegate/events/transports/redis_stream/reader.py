@@ -1,0 +1,241 @@
+"""One consumer's view of one stream.
+
+The group's pending list decides the order: an entry goes to the handler only when no other
+consumer has an earlier pending entry with the same key. This one rule covers competing consumers,
+crashes, lost replies and partitions that change hands.
+"""
+
+from __future__ import annotations
+
+import logging
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from tidegate.errors import TransportUnavailable, UnknownPayload
+from tidegate.events.codec import decode, encode
+from tidegate.events.consumer import Message
+from tidegate.events.dlq import describe_error
+from tidegate.events.transports.redis_stream.dead_letters import LetterMetadata
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from tidegate.events.consumer import Consumer
+    from tidegate.events.envelope import Envelope
+    from tidegate.events.transports.base import Frame
+    from tidegate.events.transports.redis_stream.store import Store
+
+__all__ = ["Reader"]
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_MAX_HEARTBEAT: Final = 1.0
+_ERROR_PAUSE: Final = 0.25
+_MIN_RECHECK: Final = 0.002
+_MAX_RECHECK: Final = 0.25
+_READ_PAST_AFTER: Final = 0.1
+_MAX_SEQUENCE: Final = 2**64 - 1
+
+
+class Reader:
+    """Feeds a `Consumer` from a stream, and is the `MessageSource` of those messages.
+
+    Attributes:
+        assigned: whether this consumer reads new entries from the partition.
+        tail: the last id if everything has been read; ``None`` if there may be more.
+    """
+
+    def __init__(
+        self, store: Store, stream: str, group: str, name: str, consumer: Consumer
+    ) -> None:
+        self.stream = stream
+        self.assigned = True
+        self.tail: bytes | None = None
+        self._store = store
+        self._type, self._partition = store.parse_key(stream)
+        self._group = group
+        self._name = name.encode()
+        self._consumer = consumer
+        self._joined = False
+        self._floor = b"0-0"  # the whole group has acknowledged everything up to here
+        self._active: dict[bytes, Envelope | None] = {}  # submitted and not yet acknowledged
+        self._acks: list[bytes] = []
+        self._dead: list[bytes] = []
+        self._waiting: list[bytes] = []  # pending for this consumer and not yet submitted
+        self._keys: dict[bytes, bytes] = {}
+        self._reclaimed: set[bytes] = set()
+        self._in_sync = False  # whether _active covers everything pending for this consumer
+        self._waiting_since = self._recheck_at = 0.0
+        self._heartbeat_at = self._claim_at = self._paused_until = 0.0
+
+    async def join(self, start_id: str | None = None) -> None:
+        """Create the group if it is missing: at ``start_id``, or where it last was."""
+        keys, start = [self.stream, self._store.registry], start_id or self._floor
+        found = await self._store.run("join", keys, self._group, start, int(start_id is None))
+        self._move_floor(*found)
+        self._joined = True
+
+    def due_at(self) -> float:
+        """Return the monotonic time at which `step` has work to do."""
+        if self._acks or self._dead or (self.tail is None and self._demand()):
+            return self._paused_until
+        due = min(self._heartbeat_at, self._recheck_at) if self._waiting else self._heartbeat_at
+        return max(due, self._paused_until)
+
+    async def step(self, reapers: asyncio.Semaphore) -> None:
+        """Send the heartbeat if it is due, acknowledge, and read."""
+        try:
+            if not self._joined:
+                await self.join()
+            if monotonic() >= self._claim_at and not self._consumer.dispatcher.closed:
+                async with reapers:
+                    await self._heartbeat(self._store.config.claim_batch_size)
+            elif monotonic() >= self._heartbeat_at:
+                await self._heartbeat(0)
+            await self._poll()
+        except Exception as error:  # noqa: BLE001 - a subscription outlives every failure
+            self._consumer.warn(error)
+            self._joined = self._in_sync = False
+            self.tail = None
+            self._paused_until = monotonic() + _ERROR_PAUSE
+
+    async def leave(self) -> None:
+        """Acknowledge what was handled, and release the rest to the group."""
+        try:
+            await self._run("leave", self._name, b" ".join(self._acks))
+        except TransportUnavailable as error:
+            _LOG.warning("Entries of %s stay pending until claim_idle. %s", self.stream, error)
+
+    def ack(self, message_id: bytes) -> None:
+        """Acknowledge an entry with the next poll."""
+        self._acks.append(message_id)
+
+    async def record_attempt(self, message_id: bytes, attempt: int) -> None:
+        """Store the attempt in the pending list, where it survives this process."""
+        await self._run("attempt", self._name, b" ".join(self._acks), message_id, attempt)
+
+    async def dead_letter(
+        self, message_id: bytes, error: str, attempts: int, notification: Frame | None
+    ) -> None:
+        """Move an entry to the dead letters in one atomic step."""
+        store, envelope = self._store, self._active.get(message_id)
+        event_id, key = (None, None) if envelope is None else (envelope.id, envelope.key)
+        metadata = LetterMetadata(self.stream, self._group, error, attempts, event_id, key)
+        keys = [self.stream, store.dead_letters, store.registry]
+        args: list[str | bytes | int] = [self._group, message_id, msgspec.json.encode(metadata)]
+        if notification is not None:
+            keys.append(store.stream_for(notification.envelope))
+            frame = encode(notification.envelope, notification.body)
+            args += [key or "", frame, store.config.max_len_approx]
+        await store.run("dead_letter", keys, *args)
+        self._dead.append(message_id)
+
+    async def _run(self, script: str, *args: bytes | int) -> Any:
+        return await self._store.run(script, [self.stream], self._group, *args)
+
+    def _demand(self) -> int:
+        if not self.assigned or self._consumer.dispatcher.closed:
+            return 0
+        # Reading past a short wait would interleave the consumers of a busy key entry by entry.
+        if self._waiting and monotonic() - self._waiting_since < _READ_PAST_AFTER:
+            return 0
+        room = self._consumer.free_messages - len(self._waiting)
+        return max(0, min(self._consumer.demand(), room))
+
+    async def _heartbeat(self, claim_limit: int) -> None:
+        config, now = self._store.config, monotonic()
+        idle = max(1, round(config.claim_idle * 1000))
+        claimed, live = await self._run("heartbeat", self._name, idle, claim_limit)
+        self._reclaimed.update(claimed)
+        self._in_sync = False
+        if config.partitions > 1 and live:
+            self.assigned = sorted(live)[self._partition % len(live)] == self._name
+        if len(claimed) < claim_limit:
+            self._claim_at = now + config.claim_interval
+        self._heartbeat_at = now + min(_MAX_HEARTBEAT, config.claim_idle / 4, config.block_timeout)
+        if not self._consumer.dispatcher.closed:
+            self._heartbeat_at = min(self._heartbeat_at, self._claim_at)
+
+    async def _poll(self) -> None:
+        # Entries leave _active only here, so a pending list in flight cannot resubmit them.
+        acks = self._acks.copy()
+        for entry_id in (*acks, *self._dead):
+            self._active.pop(entry_id, None)
+        self._dead.clear()
+        active, count = len(self._active) if self._in_sync else -1, self._demand()
+        messages, pending, oldest, tail = await self._run(
+            "poll", self._name, b" ".join(acks), active, count, self._consumer.free_bytes
+        )
+        del self._acks[: len(acks)]
+        if count:
+            self.tail = tail
+        self._move_floor(oldest, tail)
+        if pending is None:
+            await self._submit(messages, {})
+        else:
+            await self._submit_unblocked([row for row in pending if row[0] not in self._active])
+
+    async def _submit_unblocked(self, pending: list[tuple[bytes, bytes, int, int]]) -> None:
+        attempts = {row[0]: max(0, row[3] - 1) for row in pending if row[1] == self._name}
+        self._reclaimed &= attempts.keys()
+        ready = list(attempts)
+        if 0 < len(ready) < len(pending):
+            await self._load_keys([row[0] for row in pending])
+            ready, blocked = [], set()
+            for entry_id, owner, _, _ in pending:
+                key = self._keys[entry_id]
+                if owner != self._name:
+                    blocked.add(key)
+                elif not key or key not in blocked:
+                    ready.append(entry_id)
+        if ready := ready[: self._consumer.free_messages]:
+            messages = await self._run("fetch", b" ".join(ready), self._consumer.free_bytes)
+            await self._submit(messages, attempts)
+        waiting, now = [one for one in attempts if one not in self._active], monotonic()
+        if waiting[:1] != self._waiting[:1]:
+            self._waiting_since = now
+        self._recheck_at = now + min(_MAX_RECHECK, _MIN_RECHECK + (now - self._waiting_since) / 2)
+        self._waiting, self._in_sync = waiting, not waiting
+
+    async def _load_keys(self, ids: list[bytes]) -> None:
+        self._keys = {one: self._keys[one] for one in ids if one in self._keys}
+        if unknown := [one for one in ids if one not in self._keys]:
+            keys = await self._store.run("keys", [self.stream], b" ".join(unknown))
+            self._keys.update(zip(unknown, keys, strict=True))
+
+    async def _submit(
+        self, messages: list[tuple[bytes, bytes | None]], attempts: dict[bytes, int]
+    ) -> None:
+        for entry_id, frame in messages:
+            if frame is None:  # deleted, or requeued for another group
+                self._active[entry_id] = None
+                self.ack(entry_id)
+                continue
+            try:
+                envelope = self._active[entry_id] = self._decode(frame)
+            except UnknownPayload as error:
+                await self._quarantine(entry_id, describe_error(error))
+                continue
+            made, reclaimed = attempts.get(entry_id, 0), entry_id in self._reclaimed
+            message = Message(self, entry_id, len(frame), made, reclaimed=reclaimed)
+            self._consumer.submit(envelope, message)
+
+    def _decode(self, frame: bytes) -> Envelope:
+        envelope = decode(frame)
+        if envelope.type != self._type:
+            raise UnknownPayload(self._type, f"the entry has the type {envelope.type!a:.130}")
+        return envelope
+
+    async def _quarantine(self, entry_id: bytes, error: str) -> None:
+        await self.dead_letter(entry_id, error, 0, None)
+        self._consumer.outcomes["quarantined"] += 1
+        _LOG.error("Quarantined entry %s of %s: %s", entry_id.decode(), self.stream, error)
+
+    def _move_floor(self, oldest_pending: bytes | None, last_delivered: bytes | None) -> None:
+        if oldest_pending is not None:
+            time, sequence = map(int, oldest_pending.split(b"-"))
+            before = (time, sequence - 1) if sequence else (time - 1, _MAX_SEQUENCE)
+            self._floor = b"%d-%d" % before
+        elif last_delivered is not None:
+            self._floor = last_delivered

@@ -1,0 +1,139 @@
+"""The read loop of one subscription, over all streams that it matches."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+from uuid import uuid4
+
+from tidegate.errors import BusStopped, TransportUnavailable
+from tidegate.events.consumer import Consumer
+from tidegate.events.patterns import Pattern, is_pattern
+from tidegate.events.transports.redis_stream.reader import Reader
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Iterable
+
+    from tidegate.events.transports.base import Deliver, SubscriptionSpec
+    from tidegate.events.transports.redis_stream.store import Store
+
+__all__ = ["Subscription"]
+
+_SHORT_BLOCK: Final = 0.05
+_ERROR_PAUSE: Final = 0.25
+
+
+class Subscription:
+    """One Redis consumer. It holds one blocking connection, whatever the number of streams."""
+
+    def __init__(
+        self,
+        store: Store,
+        spec: SubscriptionSpec,
+        group: str,
+        deliver: Deliver,
+        outcomes: Counter[str],
+    ) -> None:
+        self.group = group
+        self.readers: dict[str, Reader] = {}
+        self._wakeup = asyncio.Event()
+        self.consumer = Consumer(
+            spec,
+            deliver,
+            handler_timeout=store.config.handler_timeout,
+            outcomes=outcomes,
+            wake=self._wakeup.set,
+        )
+        self._store = store
+        self._name = f"{store.config.consumer_id}-{uuid4().hex}"
+        self._pattern = Pattern(spec.pattern)
+        self._watchers: set[asyncio.Task[None]] = set()
+        self._watched: set[str] = set()
+        self._leaving = False
+
+    async def join(self) -> None:
+        """Create the group on the streams that are known now."""
+        store, pattern = self._store, self._pattern.text
+        self.discover(await store.list_streams())
+        if not is_pattern(pattern):
+            self.discover(store.stream_key(pattern, n) for n in range(store.config.partitions))
+        for reader in self.readers.values():
+            await reader.join(store.config.start_id)
+
+    def discover(self, streams: Iterable[str]) -> None:
+        """Add the matching streams. Those that appear after `join` are read from their start."""
+        store = self._store
+        for stream in streams:
+            if stream not in self.readers and self._pattern.matches(store.parse_key(stream)[0]):
+                self.readers[stream] = Reader(store, stream, self.group, self._name, self.consumer)
+                self._wakeup.set()
+
+    async def unsubscribe(self) -> None:
+        """Start no more handler calls. `run` returns once the running ones have finished."""
+        self.consumer.close()
+
+    def leave(self) -> None:
+        """Make `run` return without waiting for handlers."""
+        self._leaving = True
+        self.consumer.close()
+
+    async def run(self, reapers: asyncio.Semaphore) -> None:
+        """Read until the subscription ends, then release what was not handled."""
+        consumer = self.consumer
+        try:
+            while not self._leaving and (consumer.busy or not consumer.dispatcher.closed):
+                self._wakeup.clear()
+                for reader in list(self.readers.values()):
+                    if reader.due_at() <= monotonic():
+                        had_turn = consumer.demand()
+                        await reader.step(reapers)
+                        if had_turn:  # move it to the back, so that no backlog starves the others
+                            self.readers[reader.stream] = self.readers.pop(reader.stream)
+                self._watch_idle_streams()
+                # Queued events can turn out to be behind a busy key, which creates demand silently.
+                await asyncio.sleep(0)
+                longest = _SHORT_BLOCK if consumer.dispatcher.runnable else 1.0
+                due = min((one.due_at() for one in self.readers.values()), default=math.inf)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(longest, due - monotonic())):
+                        await self._wakeup.wait()
+            await asyncio.gather(*(reader.leave() for reader in self.readers.values()))
+        finally:
+            while self._watchers:  # redis-py can swallow a cancellation
+                for watcher in self._watchers:
+                    watcher.cancel()
+                await asyncio.wait(self._watchers, timeout=_SHORT_BLOCK)
+
+    def _watch_idle_streams(self) -> None:
+        assigned = {stream for stream, reader in self.readers.items() if reader.assigned}
+        if self._watchers and assigned <= self._watched:
+            return
+        for watcher in self._watchers:
+            watcher.cancel()
+        if tails := {one: tail for one in assigned if (tail := self.readers[one].tail)}:
+            # A stream with a backlog will soon need watching too.
+            block = self._store.config.block_timeout if assigned == tails.keys() else _SHORT_BLOCK
+            watcher = asyncio.create_task(self._watch(tails, block), name="tidegate stream watch")
+            watcher.add_done_callback(self._watch_ended)
+            self._watchers.add(watcher)
+            self._watched = assigned
+
+    def _watch_ended(self, watcher: asyncio.Task[None]) -> None:
+        self._watchers.discard(watcher)
+        self._wakeup.set()
+
+    async def _watch(self, tails: dict[str, bytes], seconds: float) -> None:
+        """Wait for new entries. Unlike XREADGROUP, XREAD is safe to cancel."""
+        try:
+            with self._store.client() as client:
+                reply = await client.xread(tails, count=1, block=math.ceil(seconds * 1000))
+            changed = [stream.decode() for stream in dict(reply or ())]
+        except (TransportUnavailable, BusStopped):
+            await asyncio.sleep(_ERROR_PAUSE)
+            changed = list(tails)
+        for stream in changed:
+            self.readers[stream].tail = None

@@ -1,0 +1,285 @@
+"""Redis Streams as a bus transport: publishing, lifecycle and stream maintenance."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter, deque
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from msgspec.structs import asdict
+
+from tidegate.backends.redis import RedisUrl
+from tidegate.config import load_config
+from tidegate.errors import (
+    BusStopped,
+    ConfigError,
+    EventBusError,
+    GroupRequired,
+    InvalidConfig,
+    TransportUnavailable,
+)
+from tidegate.events.codec import encode
+from tidegate.events.ending import as_one
+from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
+from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
+from tidegate.events.transports.redis_stream.store import Store
+from tidegate.events.transports.redis_stream.subscription import Subscription
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.config.events import EventsConfig
+    from tidegate.events.dispatch import Dispatcher
+    from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
+
+__all__ = ["RedisStreamTransport"]
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_BATCH_EVENTS: Final = 500
+_BATCH_BYTES: Final = 4 * 1024 * 1024
+_DISCOVERY_INTERVAL: Final = 0.5
+_LEAVE_TIMEOUT: Final = 2.0
+_WARNING_INTERVAL: Final = 60.0
+
+
+class RedisStreamTransport:
+    """Delivers each event at least once to every consumer group, in order per type and key.
+
+    Args:
+        url: a standalone, Sentinel or Cluster URL.
+        name: the name that routes use.
+        settings: keys of ``[events.transports.redis_stream]``, such as ``partitions=8``.
+
+    Attributes:
+        healthy: whether Redis responded to the last periodic check.
+    """
+
+    capabilities = Capabilities(
+        durable=True, ordered=True, at_least_once=True, supports_groups=True
+    )
+
+    def __init__(self, url: str, *, name: str = "redis_stream", **settings: Any) -> None:
+        try:
+            overrides = {"events": {"transports": {"redis_stream": settings}}}
+            config = load_config(environ={}, overrides=overrides).events.transports.redis_stream
+            self._store = Store(RedisUrl.parse(url), config)
+        except ConfigError as error:
+            raise InvalidConfig(str(error)) from None
+        if 0 < config.idle_group_retention < 3 * config.block_timeout:
+            raise InvalidConfig(
+                f"idle_group_retention ({config.idle_group_retention:g} s) could delete active "
+                f"groups. Use at least three times block_timeout ({3 * config.block_timeout:g} s)."
+            )
+        self.name = name
+        self.healthy = False
+        self.dead_letters = RedisDeadLetters(self._store)
+        self.attempt_timeout = config.handler_timeout + config.claim_idle + config.claim_interval
+        self._config = config
+        self._subscriptions: dict[asyncio.Task[None], Subscription] = {}
+        self._maintenance: asyncio.Task[None] | None = None
+        self._consuming = False
+        self._outcomes: Counter[str] = Counter()
+        self._over_limit: set[str] = set()
+        self._warn_at = 0.0
+
+    @classmethod
+    def from_config(cls, config: EventsConfig) -> Self:
+        """Create the transport that the ``[events]`` section describes."""
+        if config.redis.url is None:
+            raise InvalidConfig(
+                "[events.transports.redis_stream] needs a server. Set url in [events.redis]."
+            )
+        return cls(config.redis.url, **asdict(config.transports.redis_stream))
+
+    @property
+    def dispatchers(self) -> list[Dispatcher]:
+        """The dispatcher of each subscription."""
+        return [one.consumer.dispatcher for one in self._subscriptions.values()]
+
+    async def start(self) -> None:
+        """Connect. Raises `TransportUnavailable` if Redis does not respond."""
+        await self._store.open()
+        self.healthy = self._consuming = True
+        self._reapers = asyncio.Semaphore(self._config.reaper_concurrency)
+        self._maintenance = asyncio.create_task(self._maintain(), name="tidegate stream upkeep")
+
+    async def stop_consuming(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Stop reading and wait for running handlers. Publishing keeps working until `stop`."""
+        if not self._consuming:
+            return
+        self._consuming = False
+        stops = [one.consumer.stop(timeout) for one in self._subscriptions.values()]
+        results = await asyncio.gather(*stops, return_exceptions=True)
+        if problem := as_one([one for one in results if isinstance(one, Exception)], timeout):
+            raise problem
+
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Stop consuming, release unhandled entries to their groups, and disconnect."""
+        try:
+            await self.stop_consuming(timeout)
+        finally:
+            await self._disconnect()
+
+    async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
+        """Append events to their streams, in batches."""
+        results: list[BaseException | None] = [None] * len(frames)
+        rejected: dict[str | None, BaseException] = {}
+        queue = deque(range(len(frames)))
+        while queue:
+            batch: list[int] = []
+            size = 0
+            while queue and len(batch) < _BATCH_EVENTS and size < _BATCH_BYTES:
+                index = queue.popleft()
+                results[index] = rejected.get(frames[index].envelope.key)
+                if results[index] is None:
+                    batch.append(index)
+                    size += len(frames[index].body)
+            count, error = await self._append([frames[index] for index in batch])
+            if isinstance(error, TransportUnavailable):
+                for index in (*batch[count:], *queue):
+                    results[index] = error
+                break
+            if error is not None:
+                results[batch[count]] = error
+                if key := frames[batch[count]].envelope.key:
+                    rejected[key] = error
+                queue.extendleft(reversed(batch[count + 1 :]))
+        return results
+
+    async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> Subscription:
+        """Join a consumer group, creating it at ``start_id`` if it is new."""
+        if spec.group is None:
+            raise GroupRequired(spec.pattern, self.name)
+        subscription = Subscription(self._store, spec, spec.group, deliver, self._outcomes)
+        try:
+            async with asyncio.timeout(self._config.setup_timeout):
+                await subscription.join()
+        except TimeoutError:
+            raise TransportUnavailable(
+                f"Redis at {self._store.url} did not create the group {spec.group!a} within "
+                f"setup_timeout ({self._config.setup_timeout:g} s)."
+            ) from None
+        if not self._consuming:
+            raise BusStopped
+        task = asyncio.create_task(subscription.run(self._reapers), name=f"read for {spec.name}")
+        self._subscriptions[task] = subscription
+        task.add_done_callback(self._subscriptions.pop)
+        return subscription
+
+    async def streams(self) -> list[StreamInfo]:
+        """List the streams with their groups."""
+        found = await asyncio.gather(*map(self._inspect, await self._store.list_streams()))
+        return [info for info in found if info is not None]
+
+    def readings(self) -> dict[str, Any]:
+        """Return the metrics, for ``gateway.metrics(transport.readings)``."""
+        return {
+            "events_consumed": {(name,): count for name, count in self._outcomes.copy().items()},
+            "event_streams_over_limit": len(self._over_limit),
+        }
+
+    async def _disconnect(self) -> None:
+        tasks = [*self._subscriptions, *filter(None, [self._maintenance])]
+        self._maintenance = None
+        for subscription in self._subscriptions.values():
+            subscription.leave()
+        try:
+            if self._subscriptions:
+                await asyncio.wait(self._subscriptions, timeout=_LEAVE_TIMEOUT)
+        finally:
+            while tasks := [task for task in tasks if task.cancel()]:
+                await asyncio.wait(tasks, timeout=0.05)  # redis-py can swallow a cancellation
+            self.healthy = False
+            await self._store.close()
+
+    async def _append(self, frames: Sequence[Frame]) -> tuple[int, EventBusError | None]:
+        """Return how many frames were appended, and why the next one was not."""
+        streams: dict[str, int] = {}
+        args: list[int | str | bytes] = []
+        for frame in frames:
+            envelope = frame.envelope
+            position = streams.setdefault(self._store.stream_for(envelope), len(streams) + 2)
+            args += position, envelope.key or "", encode(envelope, frame.body)
+        try:
+            count, failure = await self._append_and_trim(list(streams), *args)
+        except TransportUnavailable as error:
+            return 0, error
+        if failure is None:
+            return count, None
+        stream = self._store.stream_for(frames[count].envelope)
+        kind = EventBusError if failure.startswith(b"WRONGTYPE") else TransportUnavailable
+        return count, kind(f"Redis rejected an event for {stream}: {failure.decode()}")
+
+    async def _append_and_trim(
+        self, streams: list[str], *args: int | str | bytes
+    ) -> tuple[int, bytes | None]:
+        keys, limit = [self._store.registry, *streams], self._config.max_len_approx
+        count, failure, trimmed = await self._store.run("append", keys, limit, *args)
+        for stream, group in zip(streams, trimmed, strict=True):
+            (self._over_limit.add if group else self._over_limit.discard)(stream)
+            if group is not None and monotonic() >= self._warn_at:
+                self._warn_at = monotonic() + _WARNING_INTERVAL
+                effect = (
+                    f"It cannot be trimmed until the group {group.decode(errors='replace')!a} "
+                    "catches up. Run its workers, or remove it with XGROUP DESTROY."
+                    if group
+                    else "It has no consumer group, so its oldest entries were trimmed unread."
+                )
+                _LOG.warning("%s exceeds max_len_approx (%d). %s", stream, limit, effect)
+        return count, failure
+
+    async def _inspect(self, stream: str) -> StreamInfo | None:
+        try:
+            found = await self._store.run("inspect", [stream, self._store.registry])
+        except TransportUnavailable as error:
+            return StreamInfo(stream=stream, length=0, groups=[], error=str(error))
+        if found is None:
+            return None
+        groups = [
+            GroupInfo(
+                name=name.decode(errors="replace"),
+                consumers=consumers,
+                pending=pending,
+                lag=lag,
+                last_delivered_id=last.decode(),
+            )
+            for name, consumers, pending, lag, last in found[1]
+        ]
+        return StreamInfo(stream=stream, length=found[0], groups=groups)
+
+    async def _maintain(self) -> None:
+        """Discover new streams, trim those whose groups have caught up, and sweep groups."""
+        config = self._config
+        trim_at, sweep_at = 0.0, monotonic() + config.idle_group_sweep_interval
+        while True:
+            await asyncio.sleep(_DISCOVERY_INTERVAL)
+            try:
+                streams = await self._store.list_streams()
+                to_trim = set(self._over_limit)
+                for subscription in self._subscriptions.values():
+                    subscription.discover(streams)
+                if monotonic() >= trim_at:
+                    trim_at = monotonic() + config.claim_interval
+                    to_trim.update(*(one.readers for one in self._subscriptions.values()))
+                if to_trim:
+                    await self._append_and_trim(list(to_trim))
+                if config.idle_group_retention and monotonic() >= sweep_at:
+                    sweep_at = monotonic() + config.idle_group_sweep_interval
+                    await self._sweep(streams)
+                self.healthy = True
+            except Exception as error:  # noqa: BLE001 - tried again after the interval
+                if self.healthy:
+                    _LOG.warning("The %s transport will retry. %s", self.name, error)
+                self.healthy = False
+                # After an outage every consumer looks idle until it has reconnected.
+                sweep_at = monotonic() + config.idle_group_sweep_interval
+
+    async def _sweep(self, streams: list[str]) -> None:
+        retention = round(self._config.idle_group_retention * 1000)
+        for stream in streams:
+            own = [one.group for one in self._subscriptions.values() if stream in one.readers]
+            for group in await self._store.run("sweep", [stream], retention, *own):
+                name = group.decode(errors="replace")
+                _LOG.warning("Removed the idle consumer group %a from %s.", name, stream)

@@ -1,0 +1,125 @@
+"""Admin routes for dead letters and the outbox."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import msgspec
+from starlette.requests import ClientDisconnect
+from starlette.responses import Response
+from starlette.routing import Route
+
+from tidegate.errors import AccessDenied, EventBusError
+from tidegate.gateway.access.denial import denial_answer
+from tidegate.gateway.access.door import Door
+from tidegate.gateway.admin_payloads import parse_streams_query
+from tidegate.stream.answers import error_answer, json_answer
+from tidegate.stream.bodies import BodyError, body_error_answer, read_body
+from tidegate.stream.input import BadInput, decoded, shown
+from tidegate.stream.refusal import retry_after
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from starlette.requests import Request
+
+    from tidegate.events import EventBus
+    from tidegate.gateway.access.access import Access
+    from tidegate.gateway.namespaces import Namespaces
+
+    Endpoint = Callable[[EventBus | None, Request], Awaitable[Response]]
+
+__all__ = ["build_event_routes"]
+
+_MAX_BODY_BYTES: Final = 128 * 1024
+_TIMEOUT: Final = 30.0
+
+
+class _Selection(msgspec.Struct, forbid_unknown_fields=True):
+    ids: Annotated[list[str], msgspec.Meta(max_length=1000)] | None = None
+    type: str | None = None
+    group: str | None = None
+    all: bool = False
+
+
+def build_event_routes(bus: EventBus | None, access: Access, namespaces: Namespaces) -> list[Route]:
+    """Return the routes. Without a bus they report ``enabled: false``."""
+    door = Door(access, namespaces)
+
+    async def respond(endpoint: Endpoint, request: Request) -> Response:
+        try:
+            door.check_admin(await door.grant(request, ()))
+            async with asyncio.timeout(_TIMEOUT):
+                return await endpoint(bus, request)
+        except AccessDenied as denied:
+            return denial_answer(
+                denied, request.scope, form="status", rng=random.random, clock=time.time
+            )
+        except BadInput as bad:
+            return error_answer(400, bad.code, bad.error)
+        except BodyError as error:
+            return body_error_answer(error)
+        except ClientDisconnect:
+            return Response(status_code=400)
+        except (EventBusError, TimeoutError) as error:
+            reason = str(error) or f"not finished after {_TIMEOUT:g} s; repeat the request"
+            return error_answer(503, "event_streams_unavailable", reason, retry_after())
+
+    table: list[tuple[str, str, Endpoint]] = [
+        ("GET", "outbox", _outbox_status),
+        ("GET", "dlq", _list),
+        ("POST", "dlq/requeue", _requeue),
+        ("POST", "dlq/purge", _purge),
+        ("GET", "dlq/{id}", _show),
+    ]
+    return [
+        Route(f"/v1/events/{path}", partial(respond, endpoint), methods=[method])
+        for method, path, endpoint in table
+    ]
+
+
+async def _outbox_status(bus: EventBus | None, _: Request) -> Response:
+    outbox: Any = bus and bus.transports.get("outbox")
+    if outbox is None:
+        return json_answer({"enabled": False})
+    return json_answer({"enabled": True, **msgspec.structs.asdict(await outbox.admin.status())})
+
+
+async def _list(bus: EventBus | None, request: Request) -> Response:
+    query = request.query_params
+    after, limit = parse_streams_query(query)
+    if bus is None:
+        return json_answer({"enabled": False, "letters": [], "next": None})
+    letters = await bus.dlq.list(
+        event_type=query.get("type"), group=query.get("group"), after=after, limit=limit + 1
+    )
+    last = letters[limit - 1].id if len(letters) > limit else None
+    return json_answer({"enabled": True, "letters": letters[:limit], "next": last})
+
+
+async def _show(bus: EventBus | None, request: Request) -> Response:
+    letter_id = request.path_params["id"]
+    if bus is not None and (letter := await bus.dlq.show(letter_id)):
+        return json_answer(letter)
+    return error_answer(404, "dead_letter_not_found", f"no dead letter has id {shown(letter_id)}")
+
+
+async def _requeue(bus: EventBus | None, request: Request) -> Response:
+    selection = await _read_selection(request)
+    return json_answer({"requeued": await bus.dlq.requeue(**selection) if bus else 0})
+
+
+async def _purge(bus: EventBus | None, request: Request) -> Response:
+    selection = await _read_selection(request)
+    return json_answer({"purged": await bus.dlq.purge(**selection) if bus else 0})
+
+
+async def _read_selection(request: Request) -> dict[str, Any]:
+    body = decoded(msgspec.json.Decoder(_Selection), await read_body(request, _MAX_BODY_BYTES))
+    if not (body.ids or body.type or body.group or body.all):
+        raise BadInput("invalid_body", 'select letters with "ids", "type", "group" or "all": true')
+    return {"ids": body.ids, "event_type": body.type, "group": body.group}

@@ -1,0 +1,84 @@
+"""Buses on a durable transport. A backend holds everything that is specific to one transport."""
+
+import asyncio
+import inspect
+import time
+from dataclasses import dataclass
+
+from tidegate import EventBus
+from tidegate.events import RawEvent, Retry
+
+FAST = Retry(attempts=3, base=0.01)
+
+
+@dataclass
+class RedisBackend:
+    server: object
+    name = "redis_stream"
+
+    def config(self, events=None, **settings):
+        events = events or {}
+        transport = {"enabled": True, "setup_timeout": 30, **settings}
+        return {
+            "events": {
+                "publish_timeout": 30,
+                "default_transport": self.name,
+                "redis": {"url": self.server.url},
+                **events,
+                "transports": {self.name: transport, **events.get("transports", {})},
+            }
+        }
+
+    def add_raw(self, data):
+        self.server.command("XADD", "tidegate:events:item", "*", "frame", data)
+
+    def delete_group(self, group):
+        for stream in self.server.command("SMEMBERS", "tidegate:events::streams"):
+            self.server.command("XGROUP", "DESTROY", stream, group)
+
+
+def make_bus(backend, events=None, session_factory=None, **settings):
+    return EventBus.from_config(backend.config(events, **settings), session_factory=session_factory)
+
+
+def behind_outbox(backend, url, **outbox):
+    return {
+        "database": {"url": url},
+        "routing": [{"pattern": "*", "transports": ["outbox", backend.name]}],
+        "transports": {"outbox": {"enabled": True, **outbox}},
+    }
+
+
+def item(data):
+    return RawEvent("item", data)
+
+
+def record(bus, group="g", pattern="item", **options):
+    seen = []
+
+    async def handler(data):
+        seen.append(data)
+
+    bus.subscribe(pattern, handler, group=group, **options)
+    return seen
+
+
+async def until(condition, seconds=40):
+    deadline = time.monotonic() + seconds
+    while True:
+        result = condition()
+        if result := await result if inspect.isawaitable(result) else result:
+            return result
+        assert time.monotonic() < deadline, "timed out"
+        await asyncio.sleep(0.01)
+
+
+async def groups(bus):
+    return [group for info in await bus.stream_inspector.streams() for group in info["groups"]]
+
+
+async def drained(bus):
+    async def is_drained():
+        return all(group["pending"] == group["lag"] == 0 for group in await groups(bus))
+
+    await until(is_drained)

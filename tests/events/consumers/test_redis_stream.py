@@ -1,0 +1,173 @@
+"""Reclaiming, trimming, sweeping and topologies of the Redis Streams transport."""
+
+import asyncio
+
+import pytest
+
+from tests.events.consumers.support import (
+    FAST,
+    RedisBackend,
+    drained,
+    groups,
+    item,
+    make_bus,
+    record,
+    until,
+)
+from tests.redis_servers import redis_cluster, redis_sentinel
+from tidegate.events import EventBusError, InvalidConfig, RawEvent, Retry, TransportUnavailable
+from tidegate.testing import check_transport
+
+STREAM = "tidegate:events:item"
+
+
+def read_as_peer(redis, group="g", count=1):
+    redis.server.command("XGROUP", "CREATE", STREAM, group, 0)
+    read = ("XREADGROUP", "GROUP", group, "peer", "COUNT", count, "STREAMS", STREAM, ">")
+    return [entry[0] for entry in redis.server.command(*read)[0][1]]
+
+
+def let_peer_die(redis, *ids):
+    redis.server.command("XCLAIM", STREAM, "g", "peer", 0, *ids, "IDLE", 100_000, "JUSTID")
+
+
+async def test_a_dead_peer_blocks_only_its_keys_until_they_are_reclaimed(redis):
+    seen = []
+
+    async def handler(data):
+        if data == "failing":
+            raise ValueError
+        seen.append(data)
+
+    async with make_bus(redis, claim_interval=0.05, claim_batch_size=2) as bus:
+        await bus.publish_batch(map(item, range(8)), key="a")
+        ids = read_as_peer(redis, count=5)
+        await bus.publish_batch([item("failing")] * 100)
+        await bus.publish(item("free"), key="b")
+        bus.subscribe("item", handler, group="g", retry=Retry(base=600))
+        await until(lambda: seen)
+        assert seen == ["free"]
+        let_peer_die(redis, *ids)
+        await until(lambda: seen == ["free", *range(8)])
+
+
+async def test_trimming_waits_for_the_slowest_group(redis, caplog):
+    async with make_bus(redis, max_len_approx=100) as bus:
+        await bus.publish(item(0))
+        let_peer_die(redis, *read_as_peer(redis))
+        await bus.publish_batch(map(item, range(1, 1000)))
+        assert "until the group 'g' catches up" in caplog.text
+        assert bus.transports[redis.name].readings()["event_streams_over_limit"] == 1
+        seen = record(bus)
+        await until(lambda: seen == list(range(1000)))
+        await until(lambda: 100 <= redis.server.command("XLEN", STREAM) <= 200)
+
+
+async def test_only_orphan_groups_are_swept(redis):
+    settings = {"idle_group_retention": 0.2, "idle_group_sweep_interval": 0.1}
+    with pytest.raises(InvalidConfig, match="three times block_timeout"):
+        make_bus(redis, **settings)
+    bus = make_bus(redis, block_timeout=0.05, **settings)
+    record(bus, "active")
+    async with bus:
+        await bus.publish(item(0))
+        read_as_peer(redis, "pending")
+        redis.server.command("XGROUP", "CREATE", STREAM, "new", 0)
+        redis.server.command("XACK", STREAM, "orphan", *read_as_peer(redis, "orphan"))
+        await until(lambda: len(redis.server.command("XINFO", "GROUPS", STREAM)) < 4)
+        assert [one["name"] for one in await groups(bus)] == ["active", "new", "pending"]
+
+
+async def test_start_id_skips_history_but_not_new_types_or_partitions(redis):
+    bus = make_bus(redis, start_id="$")
+    seen = record(bus, pattern="item*")
+    async with make_bus(redis, partitions=4) as publisher:
+        await publisher.publish(item(-1))
+        async with bus:
+            await publisher.publish_batch([*map(item, range(20)), RawEvent("item.new", 20)])
+            await until(lambda: sorted(seen) == list(range(21)))
+
+
+async def test_setid_replays_a_group(redis):
+    bus = make_bus(redis, block_timeout=0.05)
+    seen = record(bus)
+    async with bus:
+        await bus.publish(item(1))
+        await drained(bus)
+        redis.server.command("XGROUP", "SETID", STREAM, "g", 0)
+        await until(lambda: seen == [1, 1])
+
+
+async def test_a_broken_stream_rejects_only_the_rest_of_its_key(redis):
+    async with make_bus(redis) as bus:
+        await bus.publish(RawEvent("broken", 0))
+        redis.server.command("SET", "tidegate:events:broken", "x")
+        for key, accepted in (("k", [True, False, False]), (None, [True, False, True])):
+            with pytest.raises(EventBusError, match="WRONGTYPE") as caught:
+                await bus.publish_batch([item(1), RawEvent("broken", 2), item(3)], key=key)
+            assert [result.accepted for (result,) in caught.value.results] == accepted
+        broken, intact = await bus.stream_inspector.streams()
+    assert "WRONGTYPE" in broken["error"]
+    assert intact == {"stream": STREAM, "length": 3, "groups": []}
+
+
+async def test_a_full_redis_rejects_publishes_and_can_still_be_drained(redis):
+    async with make_bus(redis) as bus:
+        await bus.publish(item(1))
+        redis.server.command("XGROUP", "CREATE", STREAM, "g", 0)
+        redis.server.command("CONFIG", "SET", "maxmemory", 1)
+        with pytest.raises(TransportUnavailable, match="OOM"):
+            await bus.publish(item(2))
+    seen = record(bus := make_bus(redis))
+    async with bus:
+        await drained(bus)
+    assert seen == [1]
+
+
+async def test_a_key_stays_blocked_while_its_dead_letter_cannot_be_stored(redis, caplog):
+    bus, seen = make_bus(redis), []
+    bus.subscribe("item", lambda data: seen.append(1 / data), group="g", retry=FAST)
+    redis.server.command("SET", "tidegate:events::dead", "x")
+    async with bus:
+        await bus.publish_batch([item(0), item(1)], key="k")
+        await until(lambda: "WRONGTYPE" in caplog.text)
+        assert not seen
+        redis.server.command("DEL", "tidegate:events::dead")
+        await until(lambda: seen)
+        assert [letter.attempts for letter in await bus.dlq.list()] == [3]
+
+
+async def test_a_slow_handler_leaves_the_backlog_in_redis(redis):
+    bus, gate = make_bus(redis), asyncio.Event()
+    bus.subscribe("item", gate.wait, group="g")
+    async with bus:
+        await bus.publish_batch(map(item, range(500)))
+        await asyncio.sleep(0.1)
+        assert (await groups(bus))[0]["pending"] <= 16
+        gate.set()
+
+
+async def test_a_newer_format_is_refused(redis):
+    redis.server.command("SET", "tidegate:events::format", 2)
+    with pytest.raises(InvalidConfig, match="Upgrade Tidegate"):
+        await make_bus(redis).start()
+
+
+@pytest.mark.backends
+@pytest.mark.parametrize("deploy", [redis_sentinel, redis_cluster])
+async def test_contract_on_other_topologies(deploy):
+    with deploy() as server:
+        await check_transport(lambda: make_bus(RedisBackend(server)).transports["redis_stream"])
+
+
+@pytest.mark.backends
+async def test_consumers_follow_a_sentinel_failover():
+    with redis_sentinel() as server:
+        async with make_bus(RedisBackend(server)) as bus:
+            seen = record(bus)
+            await bus.publish(item(1))
+            await until(lambda: seen)
+            await asyncio.to_thread(server.failover)
+            async with make_bus(RedisBackend(server)) as publisher:
+                await publisher.publish(item(2))
+            await until(lambda: 2 in seen)
