@@ -86,9 +86,9 @@ class BatchPublisher:
                 replies = await self._router.run_script(
                     partition, "publish", keys, *args, write=True
                 )
-                for event, reply in zip(batch, replies, strict=True):
-                    if not event.result.done():
-                        event.result.set_result(_parse_result(event.request, reply))
+                # Deferred, so that Redis works on the next batch while these callers run.
+                self._loop.call_soon(_resolve, batch, replies)
+                batch = []
         except BrokerUnavailable as error:
             _fail(batch, str(error), certain=was_not_executed(error))
             # Otherwise each queued batch would wait for a timeout of its own.
@@ -158,6 +158,15 @@ def _build_arguments(
                 keys.append(key)
         plan.append((partition.topic_prefix + first.channel, encode_policy(first.policy), events))
     return keys, [_encode(plan), *bodies]
+
+
+def _resolve(batch: Sequence[_Event], replies: Sequence[bytes | Exception]) -> None:
+    for event, reply in zip(batch, replies, strict=True):
+        if not event.result.done():
+            try:
+                event.result.set_result(_parse_result(event.request, reply))
+            except ValueError as error:  # Another program overwrote a key.
+                event.result.set_result(_rejected(event.request, error, certain=False))
 
 
 def _parse_result(
