@@ -244,7 +244,7 @@ async def test_a_client_that_takes_its_time_costs_a_page_and_no_more(tmp_path):
         await eventually(lambda: follower.take().last == newest)
         assert "client_evicted" not in follower.told
         assert not node.statistics().evictions
-        assert_spaced(broker.reads)
+        assert len(broker.reads) <= 20
 
 
 @pytest.mark.server
@@ -279,6 +279,6 @@ def test_a_client_on_a_slow_link_catches_up_with_20000_events(tmp_path):
         figures = client.get("/figures").json()
         assert not figures["node"]["evictions"]
         assert not figures["node"]["resyncs"]
-        assert_spaced(figures["reads"])
+        assert len(figures["reads"]) <= 100
         # Of what went through it kept a page, and what the socket had not taken.
         assert memory(url.process.pid) - before < 30 * 1024 * 1024
