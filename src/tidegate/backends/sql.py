@@ -128,11 +128,15 @@ class Database:
         except Exception as error:
             if connected and not isinstance(error, sa.exc.DBAPIError | OSError):
                 raise
-            if is_missing_table(error):
-                raise self.missing_tables() from error
-            cause = getattr(error, "orig", error)
-            reason = str(cause).partition("\n")[0] or type(cause).__name__
-            raise DatabaseUnavailable(f"Cannot use the database {self}: {reason}") from error
+            raise self.translate(error) from error
+
+    def translate(self, error: Exception) -> SchemaMismatch | DatabaseUnavailable:
+        """Return the Tidegate error for a driver's error."""
+        if is_missing_table(error):
+            return self.missing_tables()
+        cause = getattr(error, "orig", error)
+        reason = str(cause).partition("\n")[0] or type(cause).__name__
+        return DatabaseUnavailable(f"Cannot use the database {self}: {reason}")
 
     @asynccontextmanager
     async def begin(self) -> AsyncIterator[AsyncConnection]:

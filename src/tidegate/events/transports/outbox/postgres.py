@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -16,7 +15,9 @@ from tidegate.events.transports.outbox.store import Row, Store
 from tidegate.events.transports.outbox.writer import NOTIFY_CHANNEL
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import Callable
+
+    from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.backends.sql import Database
 
@@ -26,11 +27,14 @@ _SAMPLE_ROWS: Final = 1000
 """The floor is worth raising once reads start this many ids before their first row."""
 _SAMPLE_INTERVAL: Final = 0.05
 _RESCAN_INTERVAL: Final = 30.0
+_TRANSACTION_IDS: Final = sa.text(
+    "SELECT pg_current_xact_id()::text, pg_snapshot_xmin(pg_current_snapshot())::text"
+)
 # A queue's statistics are always stale, so leave the planner no choice but the ordered index scan.
-_BEGIN_READ: Final = (
-    "BEGIN READ ONLY; SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; "
-    "SET LOCAL enable_sort = off; SET LOCAL jit = off; "
-    "SET LOCAL max_parallel_workers_per_gather = 0"
+_SETTINGS: Final = (
+    *("enable_seqscan = off", "enable_bitmapscan = off", "enable_sort = off", "jit = off"),
+    *("max_parallel_workers_per_gather = 0", "plan_cache_mode = force_generic_plan"),
+    f"idle_in_transaction_session_timeout = '{TIMEOUT:.0f}s'",
 )
 
 
@@ -49,13 +53,15 @@ class PostgresStore(Store):
             .where(relay.c.id == sa.bindparam("lease"))
             .with_for_update(read=True, key_share=True)
         )
-        # The subquery hides the batch size, which would make a small table's full scan look cheap.
-        ids = sa.select(sa.bindparam("ids", type_=ARRAY(sa.BigInteger))).scalar_subquery()
-        matches = outbox.c.id == sa.any_(sa.cast(ids, ARRAY(sa.BigInteger)))
+        matches = outbox.c.id == sa.any_(sa.bindparam("ids", type_=ARRAY(sa.BigInteger)))
         delete = outbox.delete().where(matches, fence.exists())
-        self._complete = (
-            self._archive(delete.returning(outbox).cte("done")) if self._history else delete
-        )
+        done = delete.returning(*outbox.c if self._history else [outbox.c.id]).cte("done")
+        self._complete = sa.select(sa.func.count()).select_from(done)
+        if self._history:
+            self._complete = self._complete.add_cte(self._archive(done).cte("archived"))
+        self._connection: AsyncConnection | None = None
+        self._driver: Any = None
+        self._prepared: dict[sa.ClauseElement, Any] | None = None  # None behind a pooler
         self._compiled: dict[sa.ClauseElement, Any] = {}
         self._sampled_at = 0.0
         self.rewind()
@@ -84,51 +90,59 @@ class PostgresStore(Store):
 
     async def complete(self, ids: list[int]) -> None:
         """Finish a batch in one fenced statement."""
-        async with self._driver() as driver:
-            status = await driver.execute(
-                *self._bind(self._complete, ids=ids, lease=self._lease.id)
-            )
-        if status.endswith(" 0"):
+        if not (await self._fetch(self._complete, ids=ids, lease=self._lease.id))[0][0]:
             raise LeaseLost
 
+    async def aclose(self) -> None:
+        """Discard the batch connection; its settings must not reach other users of the pool."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            await _discard(connection)
+
     async def _settle(self) -> None:
-        query = "SELECT pg_current_xact_id()::text, pg_snapshot_xmin(pg_current_snapshot())::text"
-        async with self._driver() as driver:
-            own, oldest = map(int, await driver.fetchrow(query))
+        own, oldest = map(int, (await self._fetch(_TRANSACTION_IDS))[0])
         if self._candidate is not None and oldest > self._candidate[1]:
             self._settled, self._candidate = self._candidate[0], None
         if self._candidate is None:
             self._candidate = self._seen, own
 
     async def _read(self, query: sa.Select[*tuple[Any, ...]], limit: int) -> list[Row]:
-        arguments = self._bind(query, limit=limit, slots=self._lease.slots, floor=self._floor)
-        async with self._driver() as driver:
-            await driver.execute(_BEGIN_READ)
-            rows = await driver.fetch(*arguments)
-            await driver.execute("COMMIT")
+        rows = await self._fetch(query, limit=limit, slots=self._lease.slots, floor=self._floor)
         return [Row(*row) for row in rows]
 
-    def _bind(self, statement: sa.ClauseElement, **values: Any) -> list[Any]:
-        """Return a statement's SQL followed by its arguments."""
+    async def _fetch(self, statement: sa.ClauseElement, **values: Any) -> Any:
+        """Run a statement on a dedicated asyncpg connection, in one round trip where possible."""
         if statement not in self._compiled:
             self._compiled[statement] = statement.compile(dialect=self._database.engine.dialect)
         compiled = self._compiled[statement]
         values = compiled.params | values
-        return [compiled.string, *(values[name] for name in compiled.positiontup)]
+        arguments = [values[name] for name in compiled.positiontup]
+        try:
+            async with asyncio.timeout(TIMEOUT):
+                if self._connection is None:
+                    await self._connect()
+                if self._prepared is None:
+                    await self._driver.execute("; SET LOCAL ".join(("BEGIN", *_SETTINGS)))
+                    rows = await self._driver.fetch(compiled.string, *arguments)
+                    await self._driver.execute("COMMIT")
+                    return rows
+                if statement not in self._prepared:
+                    name = f"tidegate_{len(self._prepared)}"
+                    self._prepared[statement] = await self._driver.prepare(
+                        compiled.string, name=name
+                    )
+                return await self._prepared[statement].fetch(*arguments)
+        except Exception as error:
+            await self.aclose()
+            raise self._database.translate(error) from error
 
-    @asynccontextmanager
-    async def _driver(self) -> AsyncIterator[Any]:
-        """Borrow a bare asyncpg connection, which saves SQLAlchemy's cost per batch."""
-        async with self._database.connect() as connection:
-            driver: Any = (await connection.get_raw_connection()).driver_connection
-            try:
-                yield driver
-            except BaseException as error:
-                driver.terminate()  # it may be broken, or inside a transaction
-                await connection.invalidate()
-                if isinstance(error, Exception):
-                    raise sa.exc.DBAPIError(None, None, error) from error
-                raise
+    async def _connect(self) -> None:
+        self._connection = await self._database.engine.connect()
+        pooled: Any = await self._connection.get_raw_connection()
+        self._driver = pooled.driver_connection
+        self._prepared = None if await _is_pooled(self._driver) else {}
+        if self._prepared is not None:
+            await self._driver.execute("; ".join(f"SET {setting}" for setting in _SETTINGS))
 
     def _select_pending(self) -> sa.Select[*tuple[Any, ...]]:
         # "pending" sorts after every other status. With `status = 'pending'` the planner could
@@ -162,8 +176,7 @@ class Listener:
             driver: Any = (await connection.get_raw_connection()).driver_connection
             try:
                 async with asyncio.timeout(TIMEOUT):
-                    # A pooler reports a made-up pid, and would notify its other clients instead.
-                    if await driver.fetchval("SELECT pg_backend_pid()") != driver.get_server_pid():
+                    if await _is_pooled(driver):  # it would notify its other clients instead
                         self._behind_pooler = True
                         return
                     await driver.add_listener(NOTIFY_CHANNEL, lambda *_: self._wake())
@@ -173,5 +186,16 @@ class Listener:
                     await driver.execute("SELECT 1", timeout=TIMEOUT)
             finally:
                 self.active = False
-                driver.terminate()
-                await connection.invalidate()
+                await _discard(connection)
+
+
+async def _is_pooled(driver: Any) -> bool:
+    """Detect a pooler such as PgBouncer by the made-up backend pid that it reports."""
+    return bool(await driver.fetchval("SELECT pg_backend_pid()") != driver.get_server_pid())
+
+
+async def _discard(connection: AsyncConnection) -> None:
+    driver: Any = (await connection.get_raw_connection()).driver_connection
+    driver.terminate()
+    await connection.invalidate()
+    await connection.close()

@@ -93,6 +93,10 @@ class Relay:
 
     async def run(self) -> None:
         """Relay rows until `stop`. Rows stay in the table while anything is unavailable."""
+        async with contextlib.aclosing(self._store):
+            await self._loop()
+
+    async def _loop(self) -> None:
         failures = 0
         while not self._stop.is_set():
             self._wakeup.clear()

@@ -66,6 +66,9 @@ class Store:
     def rewind(self) -> None:
         """Note that pending rows may have appeared before the ones already read."""
 
+    async def aclose(self) -> None:
+        """Release connections that are held between batches."""
+
     async def read_pending(self, limit: int) -> list[Row]:
         """Return the oldest pending rows."""
         return await self._read(self._pending, limit)

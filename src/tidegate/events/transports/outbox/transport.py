@@ -24,6 +24,7 @@ from tidegate.events.sql.migrations import check_schema
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.base import Capabilities
 from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxStatus
+from tidegate.events.transports.outbox.dead_letters import OutboxDeadLetters
 from tidegate.events.transports.outbox.lease import Lease
 from tidegate.events.transports.outbox.postgres import Listener, PostgresStore
 from tidegate.events.transports.outbox.relay import Relay, retry_policy
@@ -86,6 +87,7 @@ class OutboxTransport:
         self._tables = tables = Tables(sa.MetaData(schema=schema))
         self._writer = Writer(database, tables.outbox, notify=config.notify == "on")
         self.admin = OutboxAdmin(database, tables, self._writer)
+        self.dead_letters = OutboxDeadLetters(self.admin)
         seconds = max(config.min_lease, config.relay_interval * config.lease_multiplier)
         self._lease = Lease(database, tables, seconds)
         self._context: BusContext | None = None
