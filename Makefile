@@ -36,7 +36,19 @@ help: ## list the targets
 
 .PHONY: demo
 demo: venv ## start the demo and print its URL
+	@$(PY) -m tidegate demo $(ARGS)
+
+.PHONY: demo-cluster
+demo-cluster: venv-databases venv-proxies ## start the demo on PostgreSQL, Redis and two nodes behind nginx
+	@$(PY) -m scripts.demo_cluster $(ARGS)
+
+.PHONY: demo-sessions
+demo-sessions: venv ## start the sessions example
 	@$(PY) -m examples.demo $(ARGS)
+
+.PHONY: screenshot
+screenshot: venv-test ## regenerate the README's screenshots
+	$(PY) -m scripts.screenshot $(ARGS)
 
 .PHONY: test
 test: venv-test ## test every feature on SQLite, Redis, PostgreSQL and Chromium

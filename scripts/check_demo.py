@@ -4,7 +4,7 @@
 
 Runs COMMAND (by default ``make demo``) with an empty HOME and hardly any environment, in this
 checkout, or with --clone in a fresh clone of what is committed. Waits for the line with the URL,
-fetches the page and a first live event, prints how many seconds after the URL each came, and stops
+fetches the page and a first order event, prints how many seconds after the URL each came, and stops
 everything. Ends with 1 if one of them took more than --limit seconds, or if something is left
 running. Needs nothing but Python.
 """
@@ -85,11 +85,11 @@ def look(output: Output, start_limit: float, limit: float) -> None:
         raise Failed(f"what {url} shows is no page")
     print(f"page         {time.monotonic() - shown:8.2f} s after the URL: {len(body)} bytes")
     request = urllib.request.Request(
-        f"{url.rstrip('/')}/session/build/events", headers={"Accept": "text/event-stream"}
+        f"{url.rstrip('/')}/live/v1/stream?channel=shop:orders&from=beginning",
+        headers={"Accept": "text/event-stream"},
     )
     with DIRECT.open(request, timeout=limit) as stream:
-        # Without a cursor the stream has live events only.
-        event = next((line for line in stream if line.startswith(b"data:")), None)
+        event = next((line for line in stream if b'"demo.order_placed"' in line), None)
     took = time.monotonic() - shown
     if event is None:
         raise Failed("the stream ended before an event")

@@ -66,7 +66,8 @@ SCRIPTS = [
     and following.language == "text"
     and not following.before
 ]
-APPS = {"app.py", "chat.py", "shop.py"}
+# tests/browser/test_order_examples.py runs place_order.py.
+APPS = {"place_order.py", "app.py", "chat.py", "shop.py"}
 TESTS = [
     pytest.param(fence, following.text, id=str(fence))
     for fence, following in FOLLOWED
@@ -181,7 +182,7 @@ def served(name, folder):
         yield url
 
 
-def test_the_app_of_the_readme_streams_resumes_and_drains(tmp_path):
+def test_the_app_of_the_quickstart_streams_resumes_and_drains(tmp_path):
     with (
         served("app.py", tmp_path) as url,
         httpx.Client(base_url=str(url), timeout=TIMEOUT) as client,
@@ -241,7 +242,7 @@ def test_a_server_starts_with_the_configuration_and_the_secrets_of_the_page(tmp_
 def test_tail_shows_what_pipe_published(server, tmp_path):
     command = next(
         line
-        for fence in fences(ROOT / "README.md")
+        for fence in fences(ROOT / "docs" / "quickstart.md")
         if fence.language == "sh"
         for line in fence.text.splitlines()
         if line.startswith("tidegate tail")
@@ -272,10 +273,10 @@ def test_tail_shows_what_pipe_published(server, tmp_path):
         process.stdout.close()
 
 
-def test_tail_shows_what_was_published_to_the_channels_of_the_readme(server, tmp_path):
+def test_tail_shows_what_was_published_to_the_channels_of_the_quickstart(server, tmp_path):
     command = next(
         line
-        for fence in fences(ROOT / "README.md")
+        for fence in fences(ROOT / "docs" / "quickstart.md")
         if fence.language == "sh"
         for line in fence.text.splitlines()
         if line.startswith("tidegate tail room:1")
@@ -292,8 +293,8 @@ def test_every_make_target_that_a_page_names_exists():
         assert named <= targets, page.name
 
 
-def test_the_extras_of_the_readme_are_those_of_the_package():
-    text = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Install")[2]
+def test_the_documented_extras_are_those_of_the_package():
+    text = (ROOT / "docs" / "install.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `(\w+)` \| .* \| (.*) \|$", text, re.MULTILINE)
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
     extras = declared["project"]["optional-dependencies"]

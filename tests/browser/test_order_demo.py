@@ -1,0 +1,190 @@
+"""``tidegate demo`` and ``make demo-cluster``, driven through the page's buttons."""
+
+import json
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import venv
+from pathlib import Path
+
+import httpx
+import psycopg
+import pytest
+from playwright.async_api import expect
+
+from tests.redis_servers import free_port
+from tests.servers import serve_command, wait_until
+from tidegate.cli.app import run
+
+pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]
+
+ROOT = Path(__file__).parents[2]
+TIMEOUT = 120
+
+
+def serve_demo(*options, program=(sys.executable, "-m", "tidegate"), **env):
+    return serve_command(*program, "demo", "--port", str(free_port()), *options, alive="/", env=env)
+
+
+@pytest.fixture(scope="module")
+def demo():
+    with serve_demo() as url:
+        yield url
+
+
+async def shows(locator, text):
+    await expect(locator).to_contain_text(text, timeout=TIMEOUT * 1000)
+
+
+async def shows_tallies(page, total, received=None):
+    lines = [f"^{n} of {total} received, 0 gaps, 0 duplicates$" for n in received or [total] * 3]
+    await shows(page.locator(".pane .tally"), list(map(re.compile, lines)))
+
+
+async def open_demo(page, url):
+    page.set_default_timeout(TIMEOUT * 1000)
+    total = len((await (await page.request.get(f"{url}/orders/after/0")).json())["orders"])
+    await page.goto(url)
+    await shows_tallies(page, total)
+    return total
+
+
+async def press(page, button):
+    async with page.expect_response(lambda response: response.request.method == "POST") as sent:
+        await page.get_by_role("button", name=button).click()
+    return (await (await sent.value).json())["reference"]
+
+
+async def check_commit_and_rollback(page, url):
+    total = await open_demo(page, url) + 1
+    rolled_back = await press(page, "Roll back")
+    committed = await press(page, "Commit")
+    await shows(page.locator("section"), [committed] * 4)
+    await shows_tallies(page, total)
+    assert rolled_back not in await page.locator("main").inner_text()
+    return total
+
+
+def is_closed(url):
+    with socket.socket() as probe:
+        return probe.connect_ex(url.address) != 0
+
+
+async def test_only_committed_orders_appear(page, demo):
+    await check_commit_and_rollback(page, demo)
+
+
+async def test_clients_resume_after_a_dropped_connection_and_a_kill(page, demo):
+    total = await open_demo(page, demo)
+    await page.get_by_role("button", name="Drop connection").last.click()
+    await press(page, "Commit")
+    await press(page, "kill -9")
+    await shows_tallies(page, total + 2, [total + 2, total + 2, total])
+    assert "node-1 was killed with SIGKILL" in demo.output
+    await page.get_by_role("button", name="Reconnect").click()
+    await shows_tallies(page, total + 2)
+    assert await page.locator(".pane").last.get_by_text("replayed").count() == 2
+
+
+async def test_a_second_tab_works_at_phone_width(page, demo):
+    await open_demo(page, demo)
+    second = await page.context.new_page()
+    await second.set_viewport_size({"width": 320, "height": 640})
+    await check_commit_and_rollback(second, demo)
+    assert await second.evaluate("document.documentElement.scrollWidth") <= 320
+
+
+async def test_the_tally_reports_faulty_delivery(page, demo):
+    rows = (await (await page.request.get(f"{demo}/orders/after/0")).json())["orders"]
+    events = [rows[0], rows[2], rows[2], rows[1] | {"reference": "rolled back"}]
+    frames = [f"event: demo.order_placed\ndata: {json.dumps({'data': e})}\n\n" for e in events]
+    body = "retry: 600000\n\n" + "".join(frames)
+    await page.route(
+        "**/v1/stream?*", lambda route: route.fulfill(body=body, content_type="text/event-stream")
+    )
+    await page.goto(demo)
+    tally = f"2 of {len(rows)} received, 1 gaps, 1 duplicates, 1 uncommitted"
+    await shows(page.locator(".pane").first, tally)
+
+
+def test_other_sites_cannot_use_it(demo):
+    with httpx.Client(base_url=str(demo), timeout=TIMEOUT, trust_env=False) as http:
+        for headers in (
+            {"Origin": "https://other.example"},
+            {"Origin": "null"},
+            {"Origin": "http://other.example", "Host": "other.example"},
+        ):
+            assert http.post("/kill/node-1", headers=headers).status_code == 403
+        assert http.get("/kill/node-1").status_code == 404
+        event = {"channel": "shop:orders", "type": "demo.order_placed"}
+        assert "access_denied" in http.post("/live/v1/publish", json=event).text
+        assert "frame-ancestors 'none'" in http.get("/").headers["content-security-policy"]
+
+
+def test_bad_options_are_explained(demo, capsys):
+    assert run(["demo", "--port", str(demo.address[1])]) == 1
+    assert "Change --host or --port" in capsys.readouterr().err
+    assert run(["demo", "--database", "shop.db"]) == 2
+    assert "postgresql://" in capsys.readouterr().err
+
+
+async def test_on_postgresql_it_leaves_nothing_behind(page, postgres_url, tmp_path):
+    def list_schemas():
+        query = "SELECT DISTINCT schemaname FROM pg_stat_user_tables"
+        with psycopg.connect(postgres_url) as connection:
+            return [name for (name,) in connection.execute(query)]
+
+    with serve_demo("--database", postgres_url, TMPDIR=str(tmp_path)) as url:
+        await check_commit_and_rollback(page, url)
+        (schema,) = list_schemas()
+        assert schema.startswith("tidegate_demo_")
+        url.process.send_signal(signal.SIGINT)
+        assert url.process.wait(TIMEOUT) == 0
+    assert is_closed(url)
+    assert list_schemas() == list(tmp_path.iterdir()) == []
+
+
+@pytest.fixture
+def installed(tmp_path, monkeypatch):
+    """The ``tidegate`` command of a new environment with only the wheel and its ``all`` extra."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    ignore = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
+    shutil.copytree(ROOT / "src", "source/src", ignore=ignore)
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, "source")
+    pip = [sys.executable, "-m", "pip", "--quiet"]
+    subprocess.run([*pip, "wheel", "--no-deps", "./source"], check=True)
+    shutil.rmtree("source")
+    (wheel,) = tmp_path.glob("*.whl")
+    venv.create("env", symlinks=True)
+    install = ["install", "--no-compile", "-c", ROOT / "requirements/dev.txt", f"{wheel}[all]"]
+    subprocess.run([*pip, "--python", "env", *install], check=True)
+    return str(tmp_path / "env/bin/tidegate")
+
+
+@pytest.mark.backends
+async def test_it_runs_from_an_installed_wheel(page, installed, tmp_path):
+    with serve_demo(program=[installed], PYTHONPATH="", TMPDIR=str(tmp_path)) as url:
+        await check_commit_and_rollback(page, url)
+        url.process.kill()  # the node must not outlive its supervisor
+        wait_until(lambda: is_closed(url), TIMEOUT)
+
+
+@pytest.mark.backends
+async def test_the_cluster_survives_a_kill_of_each_node(page):
+    with serve_command(sys.executable, "-m", "scripts.demo_cluster", alive="/") as url:
+        total = await check_commit_and_rollback(page, url)
+        await shows(page.locator("#setup"), "PostgreSQL · Redis · 2 nodes")
+        for node in ("node-1", "node-2"):
+            await press(page, f"kill -9 {node}")
+            total += 1
+            await shows_tallies(page, total)
+        await press(page, "Commit")
+        await shows_tallies(page, total + 1)
+        assert url.terminate(TIMEOUT) == 0
+    assert url.output.count("was killed") == 2
+    assert is_closed(url)

@@ -1,0 +1,119 @@
+"""The commit-to-browser examples: the README's, FastAPI and Django."""
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+
+import pytest
+from playwright.async_api import expect
+
+from tests.redis_servers import free_port
+from tests.servers import serve_command, serve_process
+from tests.test_readme import ROOT, SERVER, fences, lay_out
+
+pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]
+
+TIMEOUT_MS = 120_000
+
+
+@pytest.fixture(autouse=True)
+def empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("DATABASE_URL", raising=False)
+    monkeypatch.delenv("BROKER_URL", raising=False)
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+
+
+def copy_example(name):
+    ignore = shutil.ignore_patterns("*.db*", "history", "__pycache__")
+    shutil.copytree(ROOT / "examples" / name, ".", ignore=ignore, dirs_exist_ok=True)
+
+
+def run_python(arguments, **env):
+    subprocess.run([sys.executable, *shlex.split(arguments)], check=True, env=os.environ | env)
+
+
+async def check_shop(page, url, gateway):
+    # Wait for the initial query, so that orders can only arrive through the stream.
+    async with (
+        page.expect_request("**/v1/stream?*") as stream,
+        page.expect_response("**/orders"),
+    ):
+        await page.goto(url)
+    for item, status in (("rope", 201), ("anchor", 409), ("<b>chart</b>", 201)):
+        await page.get_by_label("Item").fill(item)
+        async with page.expect_response("**/orders") as response:
+            await page.get_by_role("button").click()
+        assert (await response.value).status == status
+    await expect(page.locator("li")).to_have_text(["rope", "<b>chart</b>"], timeout=TIMEOUT_MS)
+    await page.reload()
+    await expect(page.locator("li")).to_have_text(["rope", "<b>chart</b>"], timeout=TIMEOUT_MS)
+
+    own = (await stream.value).url
+    event = {"channel": own.partition("channel=")[2], "type": "order.placed"}
+    published = await page.request.post(f"{gateway}/v1/publish", data=event)
+    assert "access_denied" in await published.text()
+    assert (await page.request.get(f"{gateway}/v1/stream?channel=customer:2")).status == 403
+    await page.context.clear_cookies()
+    assert (await page.request.get(own)).status == 401
+
+
+async def test_readme(page, tmp_path):
+    lay_out(ROOT / "README.md", tmp_path)
+    last = {fence.language: fence.text for fence in fences(ROOT / "README.md")}
+    upgrade, serve, publish = (line.partition("#")[0] for line in last["sh"].splitlines())
+    run_python(f"-m {upgrade}")
+    with serve_process(*serve.split()[2:]) as url:
+        run_python(publish.removeprefix("python"))
+        await page.goto(f"{url}/healthz")
+        async with page.expect_console_message(
+            lambda m: m.type == "log", timeout=TIMEOUT_MS
+        ) as log:
+            await page.evaluate(last["js"].replace(SERVER, url))
+        assert await (await log.value).args[0].json_value() == {"customer": 7, "item": "rope"}
+
+
+@pytest.mark.parametrize("shared", [False, pytest.param(True, marks=pytest.mark.backends)])
+async def test_fastapi(page, shared, request):
+    page.set_default_timeout(TIMEOUT_MS)
+    copy_example("fastapi_orders")
+    env = {}
+    if shared:
+        env["DATABASE_URL"] = request.getfixturevalue("postgres_url").replace("://", "+asyncpg://")
+        env["BROKER_URL"] = request.getfixturevalue("redis_url")
+    options = ["--http", "tidegate.stream:DetachProtocol", "--port", "0"]
+    with serve_command(
+        sys.executable, "-m", "uvicorn", "app:app", *options, alive="/", env=env
+    ) as url:
+        await check_shop(page, url, f"{url}/live")
+
+
+async def test_django(page, tmp_path):
+    page.set_default_timeout(TIMEOUT_MS)
+    copy_example("django_orders")
+    port, gateway_port = free_port(), free_port()
+    for path in (tmp_path / "tidegate.toml", tmp_path / "shop/settings.py"):
+        path.write_text(
+            path.read_text().replace(":8000", f":{port}").replace(":8765", f":{gateway_port}")
+        )
+    run_python("manage.py migrate --skip-checks")
+    run_python(
+        "manage.py createsuperuser --noinput --username customer --email customer@example.com",
+        DJANGO_SUPERUSER_PASSWORD="password",
+    )
+    run_python("-m tidegate db upgrade --config tidegate.toml")
+    runserver = [sys.executable, "manage.py", "runserver", "--noreload", str(port)]
+    with (
+        serve_command(*runserver, port=port, alive="/login") as url,
+        serve_process(
+            "--config", "tidegate.toml", "--data", "history", port=gateway_port
+        ) as gateway,
+    ):
+        await page.goto(url)
+        await page.get_by_label("Username").fill("customer")
+        await page.get_by_label("Password").fill("password")
+        async with page.expect_response("**/orders"):
+            await page.get_by_role("button").click()
+        await check_shop(page, url, gateway)
