@@ -135,7 +135,7 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     stream_prefix: Annotated[str, string("visible ASCII", r"[!-~]{1,128}")] = "tidegate:events:"
     """What stands before the type in a stream's key."""
     max_len_approx: Annotated[int, whole(0)] = 100_000
-    """About how many events a stream keeps at most; 0: all."""
+    """The length to trim streams to, keeping unacknowledged entries; 0 never trims."""
     block_timeout: Annotated[float, duration()] = 5.0
     """How long a read waits for events."""
     claim_idle: Annotated[float, duration()] = 60.0
@@ -161,7 +161,7 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     idle_group_sweep_interval: Annotated[float, duration()] = 600.0
     """The time between two looks for such groups."""
     partitions: Annotated[int, whole(1, 1024)] = 1
-    """Parts of each type's stream, each read by one process of a group at a time."""
+    """Streams per event type. With more than one, each is assigned to one consumer of a group."""
 
 
 class JetStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):

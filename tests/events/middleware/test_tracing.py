@@ -162,6 +162,7 @@ async def test_with_an_sdk_a_handlers_span_is_linked_to_the_publishers(spans):
     [
         "",
         "00-abc-def-01",
+        f"00-{'a' * 32}-{'b' * 16}-01-x",
         f"00-{'0' * 32}-{'b' * 16}-01",
         f"00-{'a' * 32}-{'0' * 16}-01",
         f"ff-{'a' * 32}-{'b' * 16}-01",
