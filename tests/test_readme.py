@@ -279,10 +279,10 @@ def test_tail_shows_what_was_published_to_the_channels_of_the_quickstart(server,
         for fence in fences(ROOT / "docs" / "quickstart.md")
         if fence.language == "sh"
         for line in fence.text.splitlines()
-        if line.startswith("tidegate tail room:1")
+        if line.startswith("tidegate tail chat:1")
     )
     shown = run([*argv(command), "--count", "1"], tmp_path, TIDEGATE_URL=server)
-    assert 'room:1 said {"text":"hello"}' in shown
+    assert 'chat:1 said {"text":"hello"}' in shown
 
 
 def test_every_make_target_that_a_page_names_exists():
