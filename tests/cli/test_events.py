@@ -64,7 +64,7 @@ def test_without_a_file_the_environment_counts(cli):
         ("[events]\ncolour = 1", "a", "there is no key colour"),
         ('[events]\ndefault_transport = "kafka"', "a", "there is no transport 'kafka'"),
         (CONFIG.replace("page.*", "page.["), "a", "pattern 'page.[' ends too early"),
-        ("[events.transports.outbox]\nenabled = true", "a", "this version has no such transport"),
+        ("[events.transports.outbox]\nenabled = true", "a", "needs a database"),
     ],
 )
 def test_what_is_wrong_is_one_sentence(cli, config, content, event_type, problem):
