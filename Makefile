@@ -95,31 +95,31 @@ chaos: venv-databases ## inject faults into real nodes and Redis servers (ARGS="
 
 .PHONY: storm
 storm: venv ## measure 5,000 clients reconnecting at once
-	$(PY) scripts/check_storm.py $(ARGS)
+	$(PY) -m bench.scenarios.storm $(ARGS)
 
 .PHONY: refused
 refused: venv ## measure the retries of 2,000 clients rejected at a limit
-	$(PY) scripts/check_refused.py $(ARGS)
+	$(PY) -m bench.scenarios.refused $(ARGS)
 
 .PHONY: catch-up
 catch-up: venv ## measure a replay of 100,000 events over a slow link
-	$(PY) scripts/check_catch_up.py $(ARGS)
+	$(PY) -m bench.scenarios.catch_up $(ARGS)
 
 .PHONY: churn
 churn: venv ## look for leaks at 500 new streams per second for ten minutes
-	$(PY) scripts/check_churn.py $(ARGS)
+	$(PY) -m bench.scenarios.churn $(ARGS)
 
 .PHONY: proxy-check
 proxy-check: venv-proxies ## measure time to first byte and idle streams behind nginx and Caddy
-	$(PY) scripts/check_proxies.py $(ARGS)
+	$(PY) -m bench.scenarios.proxies $(ARGS)
 
 .PHONY: drain
 drain: venv ## measure a graceful shutdown with 10,000 streams
-	$(PY) scripts/check_drain.py $(ARGS)
+	$(PY) -m bench.scenarios.drain $(ARGS)
 
 .PHONY: slow-clients
 slow-clients: venv ## measure when stalled clients are disconnected
-	$(PY) scripts/check_slow_clients.py $(ARGS)
+	$(PY) -m bench.scenarios.slow_clients $(ARGS)
 
 .PHONY: fmt
 fmt: venv ## format and apply ruff's fixes

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from tidegate.cli.echo import Echo
+from tidegate.cli.child import Echo
 
 
 class Pipes:

@@ -5,9 +5,8 @@ import asyncio
 import pytest
 
 from tests.cli.commands import eventually
-from tidegate.cli.delivery import Away, Refused
-from tidegate.cli.feed import Feed
-from tidegate.cli.output_queue import OutputQueue
+from tidegate.cli.feed import Feed, OutputQueue
+from tidegate.cli.publisher import Away, Refused
 
 LAST = {"type": "exit", "data": {"code": 0}}
 AWAY = Away("connection refused")

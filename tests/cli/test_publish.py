@@ -9,13 +9,13 @@ from functools import partial
 
 import httpx
 import pytest
+from tests.cli.test_session import nowhere
 
 from tests.cli.commands import SECONDS, end_of, process, redirected, wait_until
-from tests.cli.test_session import nowhere
 from tests.servers import serve_app, serve_process
 from tidegate.cli.publish import publish_input
+from tidegate.cli.publisher import SessionDoor
 from tidegate.cli.records import RecordReader
-from tidegate.cli.session import SessionDoor
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 

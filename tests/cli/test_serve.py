@@ -168,7 +168,7 @@ def test_a_folder_that_cannot_be_used_is_one_sentence(cli, tmp_path, path, words
         ("[server]\nprot = 1\n", "there is no key prot; did you mean port?"),
         ('[server]\nport = "x"\n', "server.port must be a whole number from 0 to 65535"),
         ('[server]\nhost = "0.0.0.0"\n', "give a --token"),
-        ('[gateway]\nbroker = "nats://h"\n', "no broker for nats URLs"),
+        ('[gateway]\nbroker = "nosuch://127.0.0.1"\n', "nosuch"),
         ("[server", "it is no TOML"),
         (None, "there is no such file"),
     ],

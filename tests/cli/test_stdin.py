@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from tidegate.cli.stdin import Readable
+from tidegate.cli.records import Readable
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from tests.client.support import opened as stream_open
 from tidegate.client.core import Step, StreamCore
 from tidegate.client.cursor import Cursor
 from tidegate.client.reconnect import Verdict
-from tidegate.client.selection import Selection
 from tidegate.client.state import StreamState
+from tidegate.client.target import Selection
 from tidegate.errors import (
     ChainBroken,
     NotAnEventStream,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.client.selection import Selection, checked_channel
+from tidegate.client.target import Selection, checked_channel
 from tidegate.errors import InvalidChannelName
 from tidegate.gateway.names import is_channel_name
 

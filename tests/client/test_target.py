@@ -5,8 +5,7 @@ import json
 import pytest
 
 from tidegate.client.cursor import Cursor
-from tidegate.client.selection import Selection
-from tidegate.client.target import MAX_URL, Target, bearer, gateway_url, shown_url
+from tidegate.client.target import MAX_URL, Selection, Target, bearer, gateway_url, shown_url
 
 BASE = "http://h:1/api"
 SESSION = Target(f"{BASE}/session/a~1/events", f"{BASE}/session/a~1/load", f"{BASE}/capabilities")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
-from tidegate.channel.levels import Levels
+from tidegate.channel.watermarks import Watermarks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -18,7 +18,7 @@ __all__ = ["Backlog"]
 _UNCOUNTED = -1
 
 
-class Backlog(Levels):
+class Backlog(Watermarks):
     """What waits for one consumer, its caps, and when to warn.
 
     Live frames count against the caps; forced frames (replay, control frames) and an

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import warnings
 import weakref
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from tidegate.channel.statistics import SubscriptionStatistics
 from tidegate.errors import ConcurrentConsumers
@@ -14,11 +14,29 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from tidegate.channel.backlog import Backlog
-    from tidegate.channel.channel import Channel
     from tidegate.channel.event import ChannelEvent
     from tidegate.channel.frames import EvictionReason
 
 __all__ = ["ChannelSubscription", "Subscriber"]
+
+
+class _Host(Protocol):
+    """The part of `Channel` that its subscriptions call."""
+
+    @property
+    def name(self) -> str: ...
+
+    def _detach(self, subscriber: Subscriber) -> bool: ...
+
+    def _share(self, subscriber: Subscriber, streams: int) -> None: ...
+
+    def _fork(
+        self, subscriber: Subscriber, unsent: list[ChannelEvent], max_queued: int, max_bytes: int
+    ) -> ChannelSubscription: ...
+
+    def _encode_for_wire(self, events: list[ChannelEvent]) -> list[bytes]: ...
+
+    def _evict_for_wire(self, subscriber: Subscriber, reason: EvictionReason) -> None: ...
 
 
 class Subscriber:
@@ -56,7 +74,7 @@ class Subscriber:
         "warned",
     )
 
-    def __init__(self, channel: Channel, backlog: Backlog) -> None:
+    def __init__(self, channel: _Host, backlog: Backlog) -> None:
         self.channel = channel
         self.backlog = backlog
         self.on_ready: Callable[[], None] | None = None
@@ -291,7 +309,7 @@ class ChannelSubscription:
         return not (len(backlog) or backlog.closed or backlog.warned)
 
     @property
-    def channel(self) -> Channel:
+    def channel(self) -> Any:
         """Whose it is."""
         return self._subscriber.channel
 

@@ -23,7 +23,6 @@ from tidegate.cli import (
     token,
     worker,
 )
-from tidegate.cli.command_words import CommandWords
 from tidegate.cli.console import (
     BROKEN_PIPE,
     CommandFailed,
@@ -31,6 +30,7 @@ from tidegate.cli.console import (
     complain,
     flush_streams,
 )
+from tidegate.cli.pipe import CommandWords
 from tidegate.errors import TidegateError
 
 if TYPE_CHECKING:

@@ -14,26 +14,32 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
+from typer.core import TyperCommand
 
-from tidegate.cli.child import Child
+from tidegate.cli.child import Child, Echo
 from tidegate.cli.console import CommandFailed, complain
-from tidegate.cli.delivery import Away, Refused
-from tidegate.cli.doors import door_to
-from tidegate.cli.echo import Echo
-from tidegate.cli.feed import Feed
+from tidegate.cli.feed import Feed, OutputQueue
 from tidegate.cli.lines import Line, LineSplitter
 from tidegate.cli.names import ChannelTarget
 from tidegate.cli.options import DEFAULT_URL, Encoding, TargetName, Token, Url, base_url, target_of
-from tidegate.cli.output_queue import OutputQueue
+from tidegate.cli.publisher import Away, Refused, door_to
 from tidegate.cli.waits import say_wait
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator, Sequence
+    from collections.abc import Collection, Coroutine, Iterator, Sequence
 
-    from tidegate.cli.delivery import Door
     from tidegate.cli.names import Target
+    from tidegate.cli.publisher import Door
 
-__all__ = ["PipeSettings", "exit_data", "exit_status", "pipe", "run_pipe"]
+__all__ = [
+    "CommandWords",
+    "PipeSettings",
+    "exit_data",
+    "exit_status",
+    "options_first",
+    "pipe",
+    "run_pipe",
+]
 
 _STREAMS = {1: "stdout", 2: "stderr"}
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -318,3 +324,47 @@ def _stdin() -> int:
     except (AttributeError, OSError, ValueError):
         return subprocess.DEVNULL  # closed, or not a file
     return subprocess.DEVNULL if os.isatty(descriptor) else descriptor
+
+
+class CommandWords(TyperCommand):
+    """A command whose second word begins another program's command line.
+
+    Its own options stand before the target or right after it. From the first word of the other
+    command on, or from ``--``, everything belongs to that one: ``pipe session/a ls -l``.
+    """
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Read the arguments, as the base class does, after `options_first`."""
+        valued = {
+            name
+            for parameter in self.params
+            if parameter.param_type_name == "option" and not getattr(parameter, "is_flag", False)
+            for name in parameter.opts
+        }
+        return super().parse_args(ctx, options_first(args, valued))
+
+
+def options_first(arguments: Sequence[str], valued: Collection[str]) -> list[str]:
+    """Put the options in front, then ``--``, then the target and the other command as it stands.
+
+    Args:
+        arguments: as they were written.
+        valued: the options whose value is the next argument.
+    """
+    options: list[str] = []
+    target: list[str] = []
+    left = list(arguments)
+    while left:
+        word = left.pop(0)
+        if word == "--":
+            break
+        if word.startswith("-") and word != "-":
+            options.append(word)
+            if word in valued and left:
+                options.append(left.pop(0))
+        elif target:
+            left.insert(0, word)
+            break
+        else:
+            target.append(word)
+    return [*options, "--", *target, *left] if target or left else options

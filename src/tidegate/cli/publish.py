@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tidegate.cli.console import CommandFailed, complain, say, write_line
-from tidegate.cli.delivery import Away, Refused
-from tidegate.cli.doors import door_to
 from tidegate.cli.names import ChannelTarget
 from tidegate.cli.options import (
     DEFAULT_URL,
@@ -23,20 +21,21 @@ from tidegate.cli.options import (
     tags_of,
     target_of,
 )
+from tidegate.cli.publisher import Away, Refused, door_to
 from tidegate.cli.records import (
     CHANNEL_FIELDS,
     SESSION_FIELDS,
+    Readable,
     RecordReader,
     parse_json,
     unsendable,
 )
 from tidegate.cli.render import compact
-from tidegate.cli.stdin import Readable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tidegate.cli.delivery import Door
+    from tidegate.cli.publisher import Door
     from tidegate.cli.records import BadRecord, Record
 
 __all__ = ["publish", "publish_input", "publish_one"]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
+import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +20,7 @@ __all__ = [
     "MAX_RECORD_BYTES",
     "SESSION_FIELDS",
     "BadRecord",
+    "Readable",
     "Record",
     "RecordReader",
     "event_of",
@@ -33,6 +36,8 @@ SESSION_FIELDS = ("type", "data", "meta")
 
 CHANNEL_FIELDS = (*SESSION_FIELDS, "tags", "version", "idempotencyKey")
 """What an event for a channel may have."""
+
+_CHUNK = 64 * 1024
 
 
 class BadRecord(ValueError):
@@ -243,3 +248,40 @@ def _bounded(text: str) -> int:
         return int(text)
     except ValueError:
         raise ValueError("a number has too many digits") from None
+
+
+class Readable:
+    """A descriptor to read from, one read at a time; it is neither changed nor closed.
+
+    Args:
+        descriptor: open for reading, blocking or not.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    async def read(self) -> bytes:
+        """Return the next bytes as soon as there are some, at most 64 KiB; ``b""`` at the end.
+
+        Cancelling it loses nothing.
+
+        Raises:
+            OSError: reading failed.
+        """
+        loop = asyncio.get_running_loop()
+        ready = loop.create_future()
+        try:
+            loop.add_reader(self._descriptor, _set, ready)
+        except PermissionError:
+            pass  # a file, which epoll does not take: reading one does not wait for anybody
+        else:
+            try:
+                await ready
+            finally:
+                loop.remove_reader(self._descriptor)
+        return os.read(self._descriptor, _CHUNK)
+
+
+def _set(ready: asyncio.Future[None]) -> None:
+    if not ready.done():
+        ready.set_result(None)

@@ -5,29 +5,43 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import TYPE_CHECKING, Annotated
+import random
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from tidegate.cli.causes import not_let_in
 from tidegate.cli.console import BROKEN_PIPE, CommandFailed, when_stdout_is_gone
-from tidegate.cli.delivery import Away, Refused
-from tidegate.cli.following import TailSettings, follow_channels, follow_session
 from tidegate.cli.names import ChannelTarget, SessionTarget
 from tidegate.cli.options import DEFAULT_URL, Token, Url, base_url, tags_of, target_of
 from tidegate.cli.printer import Printer
+from tidegate.cli.publisher import Away, Refused, SessionDoor, retry_delay
 from tidegate.cli.render import printable
-from tidegate.cli.session import SessionDoor
+from tidegate.client import connect
 from tidegate.client.cursor import Cursor
 from tidegate.errors import StreamRefused
 from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 
-__all__ = ["run_tail", "tail"]
+    from tidegate.client import ClientStream, StreamEvent
+
+__all__ = [
+    "TailSettings",
+    "follow_channels",
+    "follow_session",
+    "run_tail",
+    "tail",
+    "through_restarts",
+]
 
 _MAX_CHANNELS = 100
+
+
+_NOT_FOUND: Final = "session_not_found"
 
 
 def tail(
@@ -211,3 +225,189 @@ def _waits_said_once() -> Iterator[None]:
         yield
     finally:
         log.removeFilter(shown_already)
+
+
+@dataclass(frozen=True, slots=True)
+class TailSettings:
+    """What ``tidegate tail`` was asked to do.
+
+    Attributes:
+        url: the server's base URL.
+        target: the session, or the channels.
+        token: the server's token, if it wants one.
+        last_event_id: where to begin; for a session a number or ``<epoch>-<number>``, for
+            channels a cursor; ``None``: what comes now, or as the next two say.
+        newest: begin with as many of each channel's events.
+        from_start: begin with the oldest event that is still there.
+        tags: print only a channel's events that have all of these.
+        count: events to print; ``None`` for no end.
+        as_json: print whole envelopes.
+        create: make the session first if there is none, and again if a restart took it.
+        patience: seconds to wait for a session that was there and is gone.
+        max_event_bytes: the largest frame to accept.
+    """
+
+    url: str
+    target: SessionTarget | tuple[ChannelTarget, ...]
+    token: str | None = None
+    last_event_id: str | None = None
+    newest: int | None = None
+    from_start: bool = False
+    tags: Mapping[str, str] = field(default_factory=dict)
+    count: int | None = None
+    as_json: bool = False
+    create: bool = False
+    patience: float = 60.0
+    max_event_bytes: int = DEFAULT_MAX_BYTES
+
+
+async def follow_session(
+    settings: TailSettings, session_id: str, printer: Printer, door: SessionDoor
+) -> None:
+    """Print a session's events until it or the count ends.
+
+    Raises:
+        CommandFailed: the token or the cursor is none, or the session could not be made again.
+        ClientError: the server refused the stream, or it is none.
+        ReaderGone: nobody reads what is printed.
+    """
+    stream = _connect(
+        f"{settings.url}/session/{session_id}",
+        settings,
+        printer,
+        last_event_id="0" if settings.from_start else settings.last_event_id,
+    )
+    left = settings.count
+    async with stream:
+        events = through_restarts(
+            stream,
+            patience=settings.patience,
+            make=partial(_make, door) if settings.create else None,
+            say=printer.aside,
+        )
+        async for event in events:
+            if event.id is None:
+                printer.control(event)
+                continue
+            printer.event(event)
+            if left is not None:
+                left -= 1
+                if left == 0:
+                    return
+
+
+async def follow_channels(
+    settings: TailSettings, channels: tuple[str, ...], printer: Printer
+) -> None:
+    """Print the events of channels until the count ends, and then where to go on.
+
+    Raises:
+        CommandFailed: the token or the cursor is none.
+        ClientError: the server refused the stream, or it is none.
+        ReaderGone: nobody reads what is printed.
+    """
+    stream = _connect(
+        settings.url,
+        settings,
+        printer,
+        channels=channels,
+        last_event_id=settings.last_event_id,
+        tail=settings.newest,
+        from_beginning=settings.from_start,
+        tags=settings.tags or None,
+    )
+    left = settings.count
+    done = settings.last_event_id
+    try:
+        async with stream:
+            async for event in stream:
+                if event.id is None:
+                    printer.control(event)
+                else:
+                    printer.event(event)
+                    left = None if left is None else left - 1
+                done = event.cursor or done
+                if left == 0:
+                    return
+    finally:
+        if done is not None:
+            printer.aside(f"to go on behind this: --last-event-id {done}")
+
+
+def _connect(url: str, settings: TailSettings, printer: Printer, **options: Any) -> ClientStream:
+    try:
+        return connect(
+            url,
+            token=settings.token,
+            on_state=printer.state,
+            max_event_bytes=settings.max_event_bytes,
+            **options,
+        )
+    except ValueError as error:
+        raise CommandFailed(str(error), 2) from None
+
+
+async def _make(door: SessionDoor) -> None:
+    try:
+        await door.attach()
+    except Away:
+        pass  # opening the stream waits for the server
+    except Refused as refused:
+        raise CommandFailed(str(refused)) from None
+
+
+async def through_restarts(
+    stream: ClientStream,
+    *,
+    patience: float,
+    make: Callable[[], Awaitable[None]] | None = None,
+    say: Callable[[str], None],
+    rng: Callable[[], float] = random.random,
+) -> AsyncIterator[StreamEvent]:
+    """Hand out the events of an entered stream, and go on when its session comes back.
+
+    A session that ends says so in its stream. One that is unknown without that has died with its
+    server, and whoever publishes may make it again. The stream is then opened at the place it had;
+    the server tells that the history is another one.
+
+    Args:
+        stream: once open.
+        patience: seconds to wait in one outage, all waits together.
+        make: makes the session, before each new attempt; without it, it is only waited for.
+        say: told once in each outage.
+        rng: uniform in [0, 1), for the spread of the delays.
+
+    Raises:
+        StreamRefused: the patience is over, or it was refused for another reason.
+        ClientError: as the stream does.
+    """
+    connects = attempt = 0
+    left = patience
+    while True:
+        try:
+            event = await anext(stream)
+        except StopAsyncIteration:
+            return
+        except StreamRefused as refusal:
+            if refusal.status != 404 or refusal.code != _NOT_FOUND:
+                raise
+            if stream.statistics().connects != connects:
+                connects, attempt, left = stream.statistics().connects, 0, patience
+                say("session is gone; " + ("making it again" if make else "waiting for it"))
+            if left <= 0:
+                raise
+            # What makes the session itself has nobody to wait for, the first time.
+            delay = 0.0 if make and not attempt else min(left, retry_delay(attempt or 1, None, rng))
+            attempt += 1
+            left -= delay
+            await asyncio.sleep(delay)
+            if make is not None:
+                await make()
+            await stream.reopen(stream.cursor, _epoch_beside(stream))
+        else:
+            yield event
+
+
+def _epoch_beside(stream: ClientStream) -> str | None:
+    """Return the epoch that a plain number needs; a cursor with its own goes alone."""
+    return stream.epoch if (stream.cursor or "").isdigit() else None

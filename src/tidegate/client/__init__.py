@@ -17,8 +17,14 @@ from tidegate.client.control import (
 from tidegate.client.events import StreamEvent
 from tidegate.client.follow import Following, SyncFollowing
 from tidegate.client.items import Published, PublishItem
-from tidegate.client.load import Loaded, load_session, load_session_sync
-from tidegate.client.load_channel import LoadedChannel, load_channel, load_channel_sync
+from tidegate.client.load import (
+    Loaded,
+    LoadedChannel,
+    load_channel,
+    load_channel_sync,
+    load_session,
+    load_session_sync,
+)
 from tidegate.client.publisher import SessionInfo, SessionPublisher
 from tidegate.client.schema import BadPayload, EventSchema, TypedEvent
 from tidegate.client.state import Applied, StreamState, StreamStatistics

@@ -7,8 +7,7 @@ error and not an event.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidegate.errors import ChainBroken
 
@@ -17,11 +16,10 @@ if TYPE_CHECKING:
 
     from tidegate.client.events import StreamEvent
 
-__all__ = ["Chains"]
+__all__ = ["Chains", "ChannelPosition", "parse_position"]
 
 
-@dataclass(frozen=True, slots=True)
-class _Held:
+class ChannelPosition(NamedTuple):
     """The place that the client has reached in a channel."""
 
     epoch: str
@@ -39,7 +37,7 @@ class Chains:
 
     def __init__(self) -> None:
         self._linked: set[str] = set()
-        self._held: dict[str, _Held] = {}
+        self._held: dict[str, ChannelPosition] = {}
 
     def held(self, channel: str) -> str | None:
         """Return the position that is held in a channel; ``None`` if there is none."""
@@ -83,7 +81,7 @@ class Chains:
                 self._linked.add(name)
             else:
                 self._linked.discard(name)
-            held, at = self._held.get(name), _place(start)
+            held, at = self._held.get(name), parse_position(start)
             if at is not None and (held is None or held.epoch != at.epoch):
                 self._held[name] = at
 
@@ -100,7 +98,7 @@ class Chains:
         """Begin the chain anew where a control frame says, or with whatever comes next."""
         if event.channel is None:
             return
-        at = _place(event.data)
+        at = parse_position(event.data)
         if at is None:
             self._held.pop(event.channel, None)
         else:
@@ -113,7 +111,7 @@ class Chains:
         held = self._held.get(channel)
         if held is None and channel not in self._linked:
             return True  # the server has not spoken of it
-        if held is not None and held == _Held(epoch, position):
+        if held is not None and held == ChannelPosition(epoch, position):
             return False
         if channel in self._linked and held is not None:
             # An epoch's first event follows whatever was the last of another one.
@@ -121,16 +119,17 @@ class Chains:
             if event.prev != expected:
                 del self._held[channel]
                 raise ChainBroken(channel, expected, event.prev, event)
-        self._held[channel] = _Held(epoch, position)
+        self._held[channel] = ChannelPosition(epoch, position)
         return True
 
 
 _FIRST: Final = ""
 
 
-def _place(data: Mapping[str, Any] | Any) -> _Held | None:
+def parse_position(data: Mapping[str, Any] | Any) -> ChannelPosition | None:
+    """Read the epoch and position from the data of a control frame, if it has both."""
     match data:
         case {"epoch": str(epoch), "position": str(position)}:
-            return _Held(epoch, position)
+            return ChannelPosition(epoch, position)
         case _:
             return None

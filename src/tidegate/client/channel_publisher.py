@@ -9,13 +9,11 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from tidegate.client.broker_door import BrokerDoor, names_broker
+from tidegate.client.broker_publisher import BrokerDoor, names_broker
+from tidegate.client.http import DEADLINE, Poster, checked_url
 from tidegate.client.items import Published, PublishItem
-from tidegate.client.posting import DEADLINE, Poster
 from tidegate.client.refusal import shown
-from tidegate.client.selection import checked_channel
-from tidegate.client.target import gateway_url
-from tidegate.client.transport import checked_url
+from tidegate.client.target import checked_channel, gateway_url
 from tidegate.errors import ClientError, ItemRefused
 
 if TYPE_CHECKING:

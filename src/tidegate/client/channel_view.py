@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
+from tidegate.client.chain import ChannelPosition, parse_position
 from tidegate.client.control import ChannelSnapshot
 from tidegate.client.cursor import Cursor
 from tidegate.client.follow import Following, SyncFollowing
-from tidegate.client.load_channel import LoadedChannel
+from tidegate.client.load import LoadedChannel
 from tidegate.client.state import Applied
 from tidegate.client.stream import connect
 from tidegate.client.stream_sync import connect_sync
@@ -25,13 +26,6 @@ S = TypeVar("S")
 
 Snapshot: TypeAlias = LoadedChannel | Mapping[str, Any] | None
 """What ``load`` gives: a `LoadedChannel`, or what the snapshot route answers, or ``None``."""
-
-
-class _Place(NamedTuple):
-    """A place in a channel."""
-
-    epoch: str
-    position: str
 
 
 class ChannelView(StreamView[S]):
@@ -90,13 +84,13 @@ class ChannelView(StreamView[S]):
         self.load = load
         self._merge = merge
         # Where the stream is, in each channel that it has spoken of.
-        self._at: dict[str, _Place] = {}
+        self._at: dict[str, ChannelPosition] = {}
         # Where the state is, in channels where it is ahead of the stream.
-        self._ahead: dict[str, _Place] = {}
+        self._ahead: dict[str, ChannelPosition] = {}
         # What resumes the stream after the last frame of it.
         self._cursor: Cursor | None = None
         # What was loaded last and is yet to be linked to by the stream.
-        self._tried: _Place | None = None
+        self._tried: ChannelPosition | None = None
         self._names: set[str] = set()
         self._begun: set[str] = set()
         self._holes: set[str] = set()
@@ -143,7 +137,7 @@ class ChannelView(StreamView[S]):
             )
             self._begun.add(name)
             self._holes.discard(name)
-            self._link(name, _Place(loaded.epoch, loaded.position), loaded.cursor)
+            self._link(name, ChannelPosition(loaded.epoch, loaded.position), loaded.cursor)
         self._settle()
         self._begun_anew()
 
@@ -204,7 +198,7 @@ class ChannelView(StreamView[S]):
         if data.get("reason") == "replay_budget_exceeded":
             return Applied.NOTHING
         names = list(self._at) if event.channel is None else [event.channel]
-        at = _read(data)
+        at = parse_position(data)
         for name in names or [""]:
             self._names.add(name)
             self._ahead.pop(name, None)
@@ -219,7 +213,7 @@ class ChannelView(StreamView[S]):
 
     def _snapshot(self, event: StreamEvent) -> Applied:
         name, data = event.channel, event.data
-        at = _read(data)
+        at = parse_position(data)
         if name is None or at is None or "state" not in data:
             return Applied.NOTHING
         self._take(
@@ -244,12 +238,12 @@ class ChannelView(StreamView[S]):
             for name in denied if isinstance(denied, dict) else ():
                 self._ahead.pop(name, None)  # the stream will not come there
             for name, start in channels.items() if isinstance(channels, dict) else ():
-                at = _read(start)
+                at = parse_position(start)
                 if at is not None:
                     self._opened(name, at, recovered=start.get("recovered") is True)
         self._move(event)
 
-    def _opened(self, name: str, at: _Place, *, recovered: bool) -> None:
+    def _opened(self, name: str, at: ChannelPosition, *, recovered: bool) -> None:
         self._names.add(name)
         self._at[name] = at
         ahead = self._ahead.pop(name, None)
@@ -262,7 +256,7 @@ class ChannelView(StreamView[S]):
 
     def _passed_by(self, event: StreamEvent) -> None:
         if event.position is not None and event.epoch is not None and event.channel is not None:
-            self._at[event.channel] = _Place(event.epoch, event.position)
+            self._at[event.channel] = ChannelPosition(event.epoch, event.position)
         self._move(event)
 
     def _begin(self, name: str) -> None:
@@ -277,7 +271,7 @@ class ChannelView(StreamView[S]):
         else:
             self._holes.discard(name)
 
-    def _link(self, name: str, loaded: _Place, cursor: str) -> None:
+    def _link(self, name: str, loaded: ChannelPosition, cursor: str) -> None:
         """Go on with the stream from the state that was loaded."""
         if len(self._names) > 1:
             self._wait_for(name, loaded)
@@ -291,7 +285,7 @@ class ChannelView(StreamView[S]):
             self._tried = self._at[name] = loaded
             self.reopen_at = self._cursor = Cursor.opaque(cursor)
 
-    def _wait_for(self, name: str, loaded: _Place) -> None:
+    def _wait_for(self, name: str, loaded: ChannelPosition) -> None:
         """Pass over what the state takes account of, until the stream is where the state is."""
         at = self._at.get(name)
         if at is None or (at.epoch == loaded.epoch and at.position < loaded.position):
@@ -303,7 +297,7 @@ class ChannelView(StreamView[S]):
         name = event.channel or ""
         if event.position is None or event.epoch is None:
             return True
-        here = _Place(event.epoch, event.position)
+        here = ChannelPosition(event.epoch, event.position)
         if here == self._at.get(name):
             return False
         ahead = self._ahead.get(name)
@@ -344,11 +338,3 @@ class ChannelView(StreamView[S]):
     def _check_merge(self) -> None:
         if self._merge is None and len(self._names) > 1:
             raise TypeError("a view of several channels takes merge=, which puts a state into all")
-
-
-def _read(data: Any) -> _Place | None:
-    match data:
-        case {"epoch": str(epoch), "position": str(position)}:
-            return _Place(epoch, position)
-        case _:
-            return None

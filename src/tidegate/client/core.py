@@ -27,9 +27,8 @@ from tidegate.client.reconnect import (
     retry_seconds,
 )
 from tidegate.client.refusal import refusal, refused_by, shown
-from tidegate.client.selection import Selection
 from tidegate.client.state import EndReason, StreamState, StreamStatistics, report
-from tidegate.client.target import Request, Target, bearer, shown_url
+from tidegate.client.target import Request, Selection, Target, bearer, shown_url
 from tidegate.errors import (
     ChainBroken,
     NotAnEventStream,
@@ -45,7 +44,7 @@ if TYPE_CHECKING:
 
     from tidegate.client.state import StateCallback
 
-__all__ = ["Step", "StreamCore"]
+__all__ = ["Step", "StreamCore", "StreamFace"]
 
 _log = logging.getLogger("tidegate.client")
 
@@ -549,3 +548,42 @@ def _target(url: str, selection: Selection | None, plain: bool) -> Target:
     if selection is None and (plain or target.channels is None):
         return target
     return Target.of_channels(url, selection or Selection())
+
+
+class StreamFace:
+    """The readable side of a stream."""
+
+    def __init__(self, core: StreamCore) -> None:
+        self._core = core
+        self._entered = False
+
+    @property
+    def cursor(self) -> str | None:
+        """What resumes the stream after the last event that is done with; ``None``: live only."""
+        cursor = self._core.cursor
+        return None if cursor is None else cursor.text
+
+    @property
+    def epoch(self) -> str | None:
+        """The epoch of the cursor, to be kept beside it; ``None`` if it is not known."""
+        cursor = self._core.cursor
+        return None if cursor is None else cursor.epoch
+
+    @property
+    def channels(self) -> tuple[str, ...]:
+        """The channels that the stream is of; none if it is a session's."""
+        return self._core.channels
+
+    @property
+    def entered(self) -> bool:
+        """Whether the context was entered."""
+        return self._entered
+
+    @property
+    def end_reason(self) -> EndReason | None:
+        """Why the stream has ended for good; ``None`` while it has not."""
+        return self._core.end_reason
+
+    def statistics(self) -> StreamStatistics:
+        """Return the counts so far."""
+        return self._core.statistics()

@@ -8,11 +8,11 @@ import random as random_module
 import threading
 from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
 
+from tidegate.client.http import problem_of
 from tidegate.client.reconnect import backoff
 from tidegate.client.state import Applied
 from tidegate.client.stream import connect
 from tidegate.client.stream_sync import connect_sync
-from tidegate.client.transport import problem_of
 from tidegate.errors import ConcurrentConsumers, LoadFailed
 
 if TYPE_CHECKING:

@@ -10,9 +10,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from tidegate.client.posting import DEADLINE, Poster
+from tidegate.client.http import DEADLINE, Poster, checked_url
 from tidegate.client.target import Target
-from tidegate.client.transport import checked_url
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

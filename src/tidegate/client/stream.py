@@ -8,11 +8,10 @@ import inspect
 import random as random_module
 from typing import TYPE_CHECKING, Final, Self
 
-from tidegate.client.core import Step, StreamCore
-from tidegate.client.face import StreamFace
+from tidegate.client.core import Step, StreamCore, StreamFace
+from tidegate.client.http import checked_url, failed, httpx, problem_of, read_body, timeouts
 from tidegate.client.reconnect import DEFAULT_RETRY, Verdict
-from tidegate.client.selection import Selection
-from tidegate.client.transport import checked_url, failed, httpx, problem_of, read_body, timeouts
+from tidegate.client.target import Selection
 from tidegate.errors import ChainBroken, ConcurrentConsumers
 from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 

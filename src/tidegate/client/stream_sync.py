@@ -8,12 +8,8 @@ import socket
 import threading
 from typing import TYPE_CHECKING, Final, Self
 
-from tidegate.client.core import Step, StreamCore
-from tidegate.client.face import StreamFace
-from tidegate.client.reconnect import DEFAULT_RETRY, Verdict
-from tidegate.client.selection import Selection
-from tidegate.client.stream import STALL_TIMEOUT
-from tidegate.client.transport import (
+from tidegate.client.core import Step, StreamCore, StreamFace
+from tidegate.client.http import (
     checked_url,
     failed,
     httpx,
@@ -22,6 +18,9 @@ from tidegate.client.transport import (
     send_sync,
     timeouts,
 )
+from tidegate.client.reconnect import DEFAULT_RETRY, Verdict
+from tidegate.client.stream import STALL_TIMEOUT
+from tidegate.client.target import Selection
 from tidegate.errors import ChainBroken, ConcurrentConsumers
 from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 

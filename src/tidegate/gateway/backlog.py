@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from tidegate.channel.levels import Levels
+from tidegate.channel.watermarks import Watermarks
 from tidegate.gateway.frames import EventFrame
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class MissedEntry(Entry):
     __slots__ = ()
 
 
-class StreamBacklog(Levels):
+class StreamBacklog(Watermarks):
     """The queue between a stream's channels and its socket.
 
     Live events count against the caps; control frames, and an event handed to a waiting

@@ -22,15 +22,12 @@ import threading
 import time
 from collections import Counter
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import httpx
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from scripts.check_storm import Storm
-from scripts.check_stream import Report
+from bench.scenarios.storm import Storm
+from bench.scenarios.stream import Report
 from tests.integration.slow_link import Publisher
 from tests.servers import (
     ServedProcess,

@@ -11,11 +11,8 @@ import statistics
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import httpx
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from tests.servers import (
     ServedProcess,

@@ -1,10 +1,10 @@
 import pytest
 
-from tidegate.channel.levels import Levels
+from tidegate.channel.watermarks import Watermarks
 
 
 def levels(count=0, size=0, *, frames=8, bytes_=800):
-    made = Levels(frames, bytes_)
+    made = Watermarks(frames, bytes_)
     made.live_count, made.live_bytes = count, size
     return made
 

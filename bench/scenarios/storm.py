@@ -14,13 +14,10 @@ import selectors
 import socket
 import sys
 import time
-from pathlib import Path
 
 import httpx
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from scripts.check_stream import Report
+from bench.scenarios.stream import Report
 from tests.integration.slow_link import Publisher, memory, shortest_pause
 from tests.servers import ServedProcess, serve_command
 

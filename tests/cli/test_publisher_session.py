@@ -9,8 +9,7 @@ from tests.gateway.access.support import SECRET
 from tests.gateway.access.support import token as signed
 from tests.servers import serve_app
 from tidegate.cli.console import CommandFailed
-from tidegate.cli.delivery import Away, Refused
-from tidegate.cli.session import SessionDoor
+from tidegate.cli.publisher import Away, Refused, SessionDoor
 from tidegate.config import AccessConfig
 from tidegate.server import ServerSettings, create_app
 

@@ -16,9 +16,7 @@ from pathlib import Path
 
 import httpx
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from scripts.check_stream import Report
+from bench.scenarios.stream import Report
 from tests.integration.slow_link import Publisher, SlowLink, memory
 from tests.servers import ServedProcess, serve_command
 

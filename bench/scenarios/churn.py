@@ -21,9 +21,7 @@ from typing import TYPE_CHECKING
 
 import httpx
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from scripts.check_stream import Report
+from bench.scenarios.stream import Report
 from tests.integration.slow_link import memory
 from tests.servers import ServedProcess, serve_command
 

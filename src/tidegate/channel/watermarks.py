@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tidegate.channel.frames import EvictionReason, Threshold
 
-__all__ = ["Levels"]
+__all__ = ["Watermarks"]
 
 
-class Levels:
+class Watermarks:
     """The live frames that wait in a backlog, counted and in bytes, against two caps.
 
     Attributes:

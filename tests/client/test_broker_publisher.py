@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tidegate.client import Published, PublishItem
-from tidegate.client.broker_door import BrokerDoor, NullSink, names_broker
+from tidegate.client.broker_publisher import BrokerDoor, NullSink, names_broker
 from tidegate.errors import ClientError, ConfigError, ItemRefused
 from tidegate.gateway.brokers.base import Head, Publication, PublishError
 from tidegate.gateway.brokers.memory import MemoryBroker

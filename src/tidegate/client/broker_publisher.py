@@ -18,13 +18,7 @@ if TYPE_CHECKING:
 
     from tidegate.client.items import PublishItem
     from tidegate.client.state import StateCallback
-    from tidegate.gateway.brokers.base import (
-        Broker,
-        Head,
-        Publication,
-        PublishError,
-        PublishResult,
-    )
+    from tidegate.gateway.brokers.base import Broker, Head, Publication, PublishError, PublishResult
     from tidegate.gateway.namespaces import Namespace
 
 __all__ = ["BrokerDoor", "NullSink", "names_broker"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tidegate.cli.comeback import through_restarts
+from tidegate.cli.tail import through_restarts
 from tidegate.errors import StreamRefused
 
 pytestmark = pytest.mark.timeout(60)

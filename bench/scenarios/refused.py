@@ -15,11 +15,8 @@ import sys
 import time
 from collections import Counter
 from contextlib import suppress
-from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from scripts.check_stream import Report
+from bench.scenarios.stream import Report
 from tests.servers import serve_process
 
 TOKEN = "a-token-for-the-time-of-this-script"

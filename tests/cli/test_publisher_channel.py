@@ -5,12 +5,11 @@ import json
 import socket
 
 import pytest
-
 from tests.cli.test_session import nowhere
+
 from tests.servers import serve_app
-from tidegate.cli.channel import ChannelDoor
 from tidegate.cli.console import CommandFailed
-from tidegate.cli.delivery import Away, Refused
+from tidegate.cli.publisher import Away, ChannelDoor, Refused
 from tidegate.gateway import Namespace
 from tidegate.server import ServerSettings, create_app
 

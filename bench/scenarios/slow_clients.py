@@ -24,9 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 import httpx
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from scripts.check_stream import Report
+from bench.scenarios.stream import Report
 from tests.integration.slow_link import Publisher
 from tests.servers import ServedProcess, open_stream, read_until, serve_process
 

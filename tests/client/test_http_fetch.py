@@ -3,7 +3,7 @@
 import pytest
 
 from tests.client.support import scripted
-from tidegate.client.fetch import Question, fetch, fetch_sync
+from tidegate.client.http import Question, fetch, fetch_sync
 from tidegate.errors import ClientError, LoadFailed
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from tests.client.support import scripted
 from tests.servers import eventually
-from tidegate.client import posting
-from tidegate.client.posting import Poster
+from tidegate.client import http
+from tidegate.client.http import Poster
 from tidegate.errors import ClientError, PublishRefused
 
 
@@ -63,7 +63,7 @@ async def test_what_is_harmless_is_repeated_after_a_cut():
 
 
 async def test_what_is_harmless_is_repeated_after_a_silence(monkeypatch):
-    monkeypatch.setattr(posting, "ATTEMPT", 0.05)
+    monkeypatch.setattr(http, "ATTEMPT", 0.05)
     with scripted(in_turn(lambda peer: peer.wait_gone(), accept)) as server:
         assert await post(server) == {"n": 1}
         await eventually(lambda: not server.open)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tidegate.cli.delivery import Away, retry_delay
+from tidegate.cli.publisher import Away, retry_delay
 
 
 def longest():

@@ -19,9 +19,7 @@ from pathlib import Path
 
 import httpx
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from scripts.check_stream import Report
+from bench.scenarios.stream import Report
 from tests.integration.reverse_proxies import CONFIGURATIONS, run_proxy
 from tests.servers import ServedProcess, serve_process, wait_until
 
