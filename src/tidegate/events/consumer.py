@@ -8,7 +8,7 @@ import math
 import random
 from datetime import UTC, datetime
 from time import monotonic
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import TYPE_CHECKING, Final, Protocol, cast, runtime_checkable
 
 from tidegate.errors import (
     BusStopped,
@@ -22,16 +22,16 @@ from tidegate.errors import (
 from tidegate.events.dispatch import Dispatcher, finish
 from tidegate.events.dlq import dead_letter, describe_error
 from tidegate.events.retry import Retry
-from tidegate.events.transports.base import Frame, Receipt
+from tidegate.events.transports.base import Frame, Receipt, Transport
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from tidegate.events.envelope import Envelope
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
 
-__all__ = ["Consumer", "Message", "MessageSource"]
+__all__ = ["Consumer", "ConsumerTransport", "Message", "MessageSource"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _NOT_AN_ATTEMPT: Final = (InboxInProgress, DatabaseUnavailable, SchemaMismatch)
@@ -44,6 +44,24 @@ _MIN_CRASHES: Final = 3
 _YIELD_INTERVAL: Final = 0.01
 _MAX_PAUSE: Final = 2.0
 _WARNING_INTERVAL: Final = 30.0
+
+
+@runtime_checkable
+class ConsumerTransport(Transport, Protocol):
+    """A transport that runs handlers with `Consumer`."""
+
+    healthy: bool
+    """Whether its server is reachable."""
+
+    attempt_timeout: float
+    """The most seconds until an unfinished attempt is repeated, for the inbox's retention check."""
+
+    @property
+    def dispatchers(self) -> Sequence[Dispatcher]:
+        """The dispatcher of each subscription."""
+
+    async def stop_consuming(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Stop reading and wait for running handlers. Publishing keeps working until `stop`."""
 
 
 class MessageSource(Protocol):

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec.structs import replace
 
 from tidegate.errors import InboxRetentionTooShort, InvalidConfig, TidegateError
+from tidegate.events.consumer import ConsumerTransport
 from tidegate.events.correlation import correlation_id
 from tidegate.events.handlers import bind_arguments, caller_of, takes_tx
 from tidegate.events.middleware.base import Delivery, handle_through, in_order
 from tidegate.events.retry import Retry
-from tidegate.events.transports.base import ConsumerTransport
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence

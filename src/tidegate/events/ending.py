@@ -6,8 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from tidegate.errors import EventBusError, ShutdownTimeout
+from tidegate.events.consumer import ConsumerTransport
 from tidegate.events.dispatch import finish
-from tidegate.events.transports.base import ConsumerTransport
 from tidegate.events.transports.memory import MemoryTransport
 
 if TYPE_CHECKING:

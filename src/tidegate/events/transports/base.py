@@ -7,17 +7,15 @@ Bus and transports share the types of this module; the contract is tested by
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, NotRequired, Protocol, TypedDict, runtime_checkable
+from typing import TYPE_CHECKING, Any, NotRequired, Protocol, TypedDict
 
 import msgspec
 
 if TYPE_CHECKING:
-    from asyncio import Future
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from tidegate.config import Config
-    from tidegate.events.dispatch import Dispatcher
     from tidegate.events.envelope import Envelope
     from tidegate.events.retry import Retry
     from tidegate.events.router import Router
@@ -25,7 +23,6 @@ if TYPE_CHECKING:
 __all__ = [
     "BusContext",
     "Capabilities",
-    "ConsumerTransport",
     "Deliver",
     "Frame",
     "GaveUp",
@@ -71,13 +68,13 @@ class Receipt:
 
     Attributes:
         upcoming: returns the frames that will be delivered next.
-        recorded: set by the inbox. The transport acknowledges only once it is done.
+        recorded: ``None``, or a future that the inbox sets. The acknowledgement waits for it.
     """
 
     __slots__ = ("recorded", "upcoming")
 
     upcoming: Callable[[], Iterable[Frame]]
-    recorded: Future[None] | None
+    recorded: Any
 
 
 class Frame(msgspec.Struct, frozen=True):
@@ -242,24 +239,6 @@ class RelayTransport(TxTransport, Protocol):
 
     async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         """Stop forwarding. Publishing keeps working until `stop`."""
-
-
-@runtime_checkable
-class ConsumerTransport(Transport, Protocol):
-    """A transport that runs handlers with `tidegate.events.consumer.Consumer`."""
-
-    healthy: bool
-    """Whether its server is reachable."""
-
-    attempt_timeout: float
-    """The most seconds until an unfinished attempt is repeated, for the inbox's retention check."""
-
-    @property
-    def dispatchers(self) -> Sequence[Dispatcher]:
-        """The dispatcher of each subscription."""
-
-    async def stop_consuming(self, timeout: float) -> None:  # noqa: ASYNC109
-        """Stop reading and wait for running handlers. Publishing keeps working until `stop`."""
 
 
 class GroupInfo(TypedDict):
