@@ -160,21 +160,6 @@ async def test_other_keys_pass_the_backlog_of_a_key_that_waits_for_a_retry(backe
         assert await until(lambda: seen) == [-1]
 
 
-async def test_a_long_handler_is_not_reclaimed(backend):
-    bus, calls = make_bus(backend, claim_idle=1, claim_interval=0.05), []
-
-    async def slow(data):
-        calls.append(data)
-        await asyncio.sleep(2)
-
-    for _ in range(2):
-        bus.subscribe("item", slow, group="g")
-    async with bus:
-        await bus.publish(item(1))
-        await drained(bus)
-    assert calls == [1]
-
-
 async def test_a_deleted_group_resumes_where_it_was(backend):
     bus = make_bus(backend)
     seen = record(bus)

@@ -132,6 +132,7 @@ async def test_admin_routes_and_presence_events(backend, config, letters):
     assert seen == [[{"channel": "room"}], [{"channel": "room"}], [{"user": "u1"}]]
 
 
+@pytest.mark.backends
 async def test_the_documented_worker(redis, sqlite_url, tmp_path):
     lay_out(ROOT / "docs" / "consumers.md", tmp_path)
     await sql(sqlite_url, "CREATE TABLE invoice (order_id integer)")

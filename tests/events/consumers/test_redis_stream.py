@@ -51,6 +51,22 @@ async def test_a_dead_peer_blocks_only_its_keys_until_they_are_reclaimed(redis):
         await until(lambda: seen == ["free", *range(8)])
 
 
+async def test_heartbeats_keep_a_long_handler_from_being_reclaimed(redis):
+    bus, gate = make_bus(redis, claim_idle=600, block_timeout=0.05), asyncio.Event()
+    bus.subscribe("item", gate.wait, group="g")
+
+    def pending(idle=0):
+        return redis.server.command("XPENDING", STREAM, "g", "IDLE", idle, "-", "+", 1)
+
+    async with bus:
+        await bus.publish(item(1))
+        ((entry, owner, _, _),) = await until(pending)
+        redis.server.command("XCLAIM", STREAM, "g", owner, 0, entry, "IDLE", 300_000, "JUSTID")
+        await until(lambda: not pending(300_000))
+        assert pending()[0][1::2] == [owner, 1]
+        gate.set()
+
+
 async def test_trimming_waits_for_the_slowest_group(redis, caplog):
     async with make_bus(redis, max_len_approx=100) as bus:
         await bus.publish(item(0))
