@@ -1,7 +1,6 @@
-"""The kinds of settings: what each may be, in words, and how it is read from a text. Pure.
+"""Field types that validate TOML values and parse environment variables.
 
-A file has numbers, truths and lists; the environment has texts only. Here both end as the same
-value, or as ``None``, which is no setting's value: then it is not allowed.
+Both sources produce the same value. A validator returns ``None`` for invalid input.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ MAX_SECONDS: Final = 3650 * 86400
 
 _MAX_WHOLE: Final = 2**53 - 1
 _UNITS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "": 1}
-# [0-9], never \d: other scripts have digits too, and int() would take them.
+# Not \d, which can match non-ASCII digits that int() accepts.
 _NUMBER: Final = r"[0-9]{1,12}(?:\.[0-9]{1,9})?"
-# Also as Go writes them: 1h30m0s.
+# Also accepts Go-style durations such as 1h30m0s.
 _DURATION = re.compile(rf"{_NUMBER}|(?:{_NUMBER}(?:ms|s|m|h|d)){{1,5}}", re.ASCII)
 _PART = re.compile(rf"({_NUMBER})(ms|s|m|h|d|)", re.ASCII)
 _WHOLE = re.compile(r"[0-9]{1,18}", re.ASCII)
@@ -42,14 +41,14 @@ _TRUTHS: Final = {"true": True, "1": True, "false": False, "0": False}
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What a setting may be.
+    """The type of a setting.
 
     Attributes:
-        allowed: that in words, to follow "must be".
-        check: returns the value as it is used, or ``None`` if it is not allowed.
-        from_text: makes of an environment variable's text what ``check`` takes.
-        secret: the value is never shown.
-        from_environ: it may stand in the environment, as a text ``env:NAME`` says.
+        allowed: describes valid values, to follow "must be" in errors.
+        check: returns the normalized value, or ``None`` if it is invalid.
+        from_text: converts an environment variable to input for ``check``.
+        secret: the value is never displayed.
+        from_environ: ``env:NAME`` references are resolved.
     """
 
     allowed: str
@@ -60,7 +59,7 @@ class Kind:
 
 
 def boolean() -> Kind:
-    """True or false; as a text also 1 or 0."""
+    """A boolean; also 1 or 0 in the environment."""
     return Kind(
         "true or false",
         lambda value: value if isinstance(value, bool) else None,
@@ -69,7 +68,7 @@ def boolean() -> Kind:
 
 
 def whole(low: int, high: int | None = None) -> Kind:
-    """A whole number from ``low`` to ``high``."""
+    """An integer from ``low`` to ``high``."""
     top = _MAX_WHOLE if high is None else high
 
     def check(value: Any) -> int | None:
@@ -79,26 +78,26 @@ def whole(low: int, high: int | None = None) -> Kind:
 
     bounds = f"of at least {low}" if high is None else f"from {low} to {high}"
     return Kind(
-        f"a whole number {bounds}",
+        f"an integer {bounds}",
         check,
         lambda text: int(text) if _WHOLE.fullmatch(text) else None,
     )
 
 
 def duration(*, zero: bool = False) -> Kind:
-    """A time, of more than 0 or, with ``zero``, 0 or more; it ends as seconds."""
+    """A positive duration, normalized to seconds. ``zero`` also allows 0."""
 
     def check(value: Any) -> float | None:
         seconds = _seconds(value) if isinstance(value, str) else value
         if not isinstance(seconds, int | float) or isinstance(seconds, bool):
             return None
-        # Compared before it becomes a float, which not every whole number can.
+        # Compare first, because a huge integer overflows float().
         if not 0 <= seconds <= MAX_SECONDS or (seconds == 0 and not zero):
             return None
         return float(seconds)
 
     least = "0 or more" if zero else "more than 0"
-    return Kind(f'seconds, or a text such as "15s", "10m", "1h" or "2d", {least}', check)
+    return Kind(f'seconds, or a string such as "15s", "10m", "1h" or "2d", {least}', check)
 
 
 def choice(*names: str) -> Kind:
@@ -110,7 +109,7 @@ def choice(*names: str) -> Kind:
 
 
 def string(allowed: str, pattern: str, *, secret: bool = False, from_environ: bool = False) -> Kind:
-    """A text that matches ``pattern`` from end to end."""
+    """A string that fully matches ``pattern``."""
     form = re.compile(pattern, re.ASCII)
 
     def check(value: Any) -> str | None:
@@ -122,7 +121,7 @@ def string(allowed: str, pattern: str, *, secret: bool = False, from_environ: bo
 def strings(
     allowed: str, pattern: str, *, secret: bool = False, from_environ: bool = False
 ) -> Kind:
-    """A list of texts that match ``pattern``; as one text, with commas between them."""
+    """A list of strings that match ``pattern``; comma-separated in the environment."""
     one = string(allowed, pattern)
 
     def check(value: Any) -> tuple[str, ...] | None:
@@ -134,7 +133,7 @@ def strings(
 
 
 def networks() -> Kind:
-    """A list of networks or addresses; as one text, with commas between them."""
+    """A list of networks or addresses; comma-separated in the environment."""
 
     def check(value: Any) -> tuple[str, ...] | None:
         if not isinstance(value, list | tuple):
@@ -148,9 +147,9 @@ def networks() -> Kind:
 
 
 def _text(value: Any) -> str:
-    # A number is an address too, for `ip_network`.
+    # ip_network() would accept an integer as an address.
     if not isinstance(value, str):
-        raise ValueError  # noqa: TRY004 - as what is no network
+        raise ValueError  # noqa: TRY004 - handled like an invalid network
     return value
 
 

@@ -1,4 +1,4 @@
-"""Reading a configuration: flags go before the environment, that before the file, then defaults."""
+"""Load the configuration. Precedence: flags, environment, file, defaults."""
 
 from __future__ import annotations
 
@@ -47,23 +47,21 @@ def load_config(
     environ: Mapping[str, str] | None = None,
     overrides: Mapping[str, Any] | None = None,
 ) -> Config:
-    """Read the settings.
+    """Load and validate the settings.
+
+    Each is validated individually. Callers check combinations, such as a public bind address
+    without authentication.
 
     Args:
-        path: a ``tidegate.toml``; ``None`` for no file. A relative path in it (``data``,
-            ``jwt_key_file``, ``tls_cert``, ``tls_key``) is resolved against its directory.
-        environ: the environment, by default the process's; a setting is ``TIDEGATE__SECTION__KEY``.
-        overrides: settings that go before all others, such as those of flags: by section and key,
-            as in the file. ``None`` as a value is as good as no such key.
-
-    Returns:
-        The settings, each of them checked by itself. What makes no sense together, as a server
-        that strangers can reach without a token, is for those to say who use them.
+        path: a ``tidegate.toml``, if any. Relative paths in it (``data``, ``jwt_key_file``,
+            ``tls_cert``, ``tls_key``) are resolved against its directory.
+        environ: holds ``TIDEGATE__SECTION__KEY`` variables; `os.environ` by default.
+        overrides: highest-precedence settings, such as flags, nested as in the file. ``None``
+            values are ignored.
 
     Raises:
-        ConfigError: the file is missing or cannot be read; there is no such section or key; a
-            value is not allowed. The message says where, and what is allowed; it never shows a
-            secret.
+        ConfigError: the file is unreadable, a section or key is unknown, or a value is invalid. The
+            message gives the location and the valid values, and never a secret.
     """
     settings: dict[tuple[str, ...], Setting] = {}
     if path is not None:
@@ -71,7 +69,7 @@ def load_config(
         _add(settings, from_mapping(read_file(file), str(file)))
         _take_from(file.parent, settings)
     names = [path[1] for path in settings if path[0] == "namespaces" and len(path) == 2]
-    # Not as the default value: every signature and its documentation would show all of it.
+    # As a default argument, the whole environment would appear in help() and generated docs.
     environ = os.environ if environ is None else environ
     _add(settings, from_environ(environ, names))
     _add(settings, from_mapping(overrides or {}))
@@ -86,7 +84,7 @@ def load_config(
 
 
 def _add(settings: dict[tuple[str, ...], Setting], more: Iterable[Setting]) -> None:
-    """Put the settings of one source over those of the sources before."""
+    """Merge a source's settings over the earlier ones."""
     layer = {setting.path: setting for setting in more}
     # Each pair is one setting with two spellings, so either overrides the other.
     for one, other in ((_BROKER, _DATA), (_KEY, _KEY_FILE)):
@@ -111,7 +109,7 @@ def _take_from(folder: Path, settings: dict[tuple[str, ...], Setting]) -> None:
 
 
 def _resolve_secrets(settings: dict[tuple[str, ...], Setting], environ: Mapping[str, str]) -> None:
-    """Put in the place of each ``env:NAME`` what the environment has there."""
+    """Replace each ``env:NAME`` with the variable's value."""
     for path, given in list(settings.items()):
         kind = kinds_of(SECTIONS[path[0]])[path[1]] if path[0] in SECTIONS else None
         if kind is None or not kind.from_environ:
@@ -129,8 +127,8 @@ def _resolved(
         return text
     name, where = text.removeprefix(_FROM_ENVIRON).rstrip("\r"), given.where
     if _VARIABLE.fullmatch(name) is None:
-        # Not shown: it may be a secret that only looks like it.
-        raise ConfigError(f"{where}: what follows {_FROM_ENVIRON} is no variable's name")
+        # Not quoted, in case it is a secret that starts with "env:".
+        raise ConfigError(f"{where}: {_FROM_ENVIRON} must be followed by a variable name")
     found = clean_variable(given.path[-1], environ.get(name, ""))
     if not found:
         raise ConfigError(f"{where}: the environment variable {name} is not set")
@@ -140,7 +138,7 @@ def _resolved(
 
 
 def _nested(settings: Mapping[tuple[str, ...], Setting], name: str, kind: type[_Nested]) -> _Nested:
-    """A section with those within it."""
+    """Build a section and its subsections."""
     own = _section(settings, name)
     for field in kind.__struct_fields__:
         inner = SECTIONS.get(f"{name}.{field}")

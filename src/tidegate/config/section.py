@@ -1,4 +1,4 @@
-"""What a section of a configuration is: keys with their kinds, and sections within it. Pure."""
+"""The base class of configuration sections, and introspection of their fields."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ["Section", "kinds_of", "sections_in"]
 
 
 class Section(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Shows all but its secrets."""
+    """A configuration section whose `repr` hides secrets."""
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
-        """What `repr` and rich show."""
+        """Return the fields with secrets masked."""
         secret = {name for name, kind in kinds_of(type(self)).items() if kind.secret}
         shown = [(name, getattr(self, name)) for name in self.__struct_fields__]
         return [(name, "..." if name in secret and value else value) for name, value in shown]
@@ -32,7 +32,7 @@ _KINDS: Final[dict[type[Struct], Mapping[str, Kind]]] = {}
 
 
 def kinds_of(section: type[Struct]) -> Mapping[str, Kind]:
-    """Return what each key of a section may be, in the order of its keys."""
+    """Return a section's field types in declaration order."""
     kinds = _KINDS.get(section)
     if kinds is None:
         hints = get_type_hints(section, include_extras=True)
@@ -46,7 +46,7 @@ def kinds_of(section: type[Struct]) -> Mapping[str, Kind]:
 
 
 def sections_in(name: str, section: type[Struct]) -> dict[str, type[Struct]]:
-    """A section and all within it, by name: ``events``, ``events.inbox``, and so on."""
+    """Return a section and its subsections by dotted name, such as ``events.inbox``."""
     found = {name: section}
     hints = get_type_hints(section)
     for field in section.__struct_fields__:

@@ -1,4 +1,4 @@
-"""The sections of a configuration: their keys, defaults, and what each key may be. Pure."""
+"""The configuration's sections, with their keys, types and defaults."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tidegate.config.kinds import (
     whole,
 )
 from tidegate.config.section import Section
-from tidegate.gateway.namespaces import (  # noqa: TC001 - hints are read when it runs
+from tidegate.gateway.namespaces import (  # noqa: TC001 - hints are read at run time
     Namespace,
     Recovery,
     SlowPolicy,
@@ -38,7 +38,7 @@ _MAX_BYTES: Final = 1024 * _MIB
 
 
 class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The section ``[server]``: what ``tidegate serve`` is told. Durations are in seconds."""
+    """The ``[server]`` section, for ``tidegate serve``. Durations are in seconds."""
 
     host: Annotated[str, string("an address or a host name", r"[^\s/]{1,255}")] = "127.0.0.1"
     """The address to bind."""
@@ -55,29 +55,29 @@ class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             from_environ=True,
         ),
     ] = None
-    """What every client must present."""
+    """A shared bearer token with full access."""
     dev: Annotated[bool, boolean()] = False
     """For development, on loopback only."""
     allow_origins: Annotated[
         tuple[str, ...], strings('a list of origins such as "https://app.example"', r"[!-~]{1,512}")
     ] = ()
-    """Origins of other servers whose pages may call this one."""
+    """Origins allowed to make cross-origin (CORS) requests."""
     tls_cert: Annotated[str | None, string("the path of a file", r"[^\0]{1,4096}")] = None
-    """The certificate, with its chain, in PEM; then the server speaks TLS."""
+    """A PEM certificate chain. Setting it enables TLS."""
     tls_key: Annotated[str | None, string("the path of a file", r"[^\0]{1,4096}")] = None
-    """Its key."""
+    """The certificate's private key."""
     http2: Annotated[bool, boolean()] = False
-    """Whether HTTP/2 is spoken too: experimental, and with TLS only."""
+    """Enable HTTP/2. Experimental; requires TLS."""
     event_ring_size: Annotated[int, whole(0)] = 8000
     """Events that each session keeps for replay."""
     max_sessions: Annotated[int, whole(1)] = 1000
-    """Sessions at one time."""
+    """The maximum number of concurrent sessions."""
     idle_seconds: Annotated[float, duration()] = 1800.0
-    """After how long without use a session is ended."""
+    """The idle timeout of a session."""
     drain_seconds: Annotated[float | None, duration(zero=True)] = None
-    """Over which to spread the ends of streams when the server stops; ``None``: by the broker."""
+    """The period over which shutdown closes streams. The default depends on the broker."""
     refusal: Annotated[Literal["auto", "status"], choice("auto", "status")] = "auto"
-    """How a stream is refused: as its client takes it best, or always by the plain status."""
+    """Whether a refusal adapts to the client or always uses a plain HTTP status."""
     open_metrics: Annotated[bool, boolean()] = False
     """Whether ``/metrics`` needs no token."""
 
@@ -95,41 +95,41 @@ class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = None
     """The broker's URL; it may hold a password."""
     data: Annotated[str | None, string("a folder", r"[^\0]{1,4096}")] = None
-    """The folder of a durable history: short for SQLite in it."""
+    """A directory for durable history; shorthand for a SQLite broker in it."""
     node: Annotated[
         str | None, string("1 to 128 of A-Z a-z 0-9 . _ ~ -", r"[A-Za-z0-9._~-]{1,128}")
     ] = None
-    """The node's name; ``None``: one is made up."""
+    """The node's name; random by default."""
     heartbeat: Annotated[float, duration()] = 15.0
-    """After so much silence a stream gets a comment."""
+    """The idle time after which a stream receives a heartbeat comment."""
     retry_ms: Annotated[int, whole(1, 3_600_000)] = 3000
-    """Milliseconds that a client is told to wait before it comes back."""
+    """The reconnect delay sent to clients, in milliseconds."""
     write_timeout: Annotated[float, duration()] = 30.0
-    """A write blocked for so long evicts the client."""
+    """A client is evicted if a write blocks for this long."""
     max_age: Annotated[float | None, duration()] = None
-    """A stream so old ends, ± 10 %, and its client comes back; ``None``: never."""
+    """The stream lifetime, ± 10 %, after which the client reconnects. Unlimited by default."""
     max_channels: Annotated[int, whole(1, 200)] = 100
-    """Channels of one stream."""
+    """The channel limit per stream."""
     max_body_bytes: Annotated[int, whole(1024, _MAX_BYTES)] = _MIB
-    """Bytes of a request's body."""
+    """The request body size limit."""
     max_event_bytes: Annotated[int, whole(1024, _MAX_BYTES)] = _MIB
-    """Bytes of an event."""
+    """The event size limit."""
     streams_per_user: Annotated[int, whole(1)] = 32
-    """Streams of one user."""
+    """The concurrent stream limit per user."""
     streams_per_address: Annotated[int, whole(1)] = 256
-    """Streams of one address, or of one /64 of IPv6."""
+    """The concurrent stream limit per IPv4 address or IPv6 /64."""
     streams_per_second: Annotated[int, whole(1)] = 2000
-    """Streams that begin in a second."""
+    """The rate limit for new streams."""
     trusted_proxies: Annotated[tuple[str, ...], networks()] = ("127.0.0.0/8", "::1/128")
-    """Whose ``X-Forwarded-For`` says where a client is."""
+    """The proxies whose ``X-Forwarded-For`` is trusted."""
     max_backlog_bytes: Annotated[int, whole(_MIB)] = 512 * _MIB
-    """Bytes that may wait for all streams together."""
+    """The total backlog limit of all streams."""
     max_history_bytes: Annotated[int | None, whole(_MIB)] = None
     """The process's budget for in-memory history; ``None`` keeps the default of 256 MiB."""
     presence_ttl: Annotated[float, duration()] = 30.0
     """The time within which a dead node's streams leave presence."""
     unsubscribe_delay: Annotated[float, duration(zero=True)] = 1.0
-    """How long a channel is followed after its last subscriber left."""
+    """How long to stay subscribed to a channel after its last stream closes."""
 
     @property
     def broker_url(self) -> str:
@@ -142,7 +142,7 @@ class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The section ``[access]``: who may do what. Durations are in seconds."""
+    """The ``[access]`` section: authentication and authorization. Durations are in seconds."""
 
     jwt_key: Annotated[
         str | None,
@@ -162,33 +162,34 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     jwks_url: Annotated[
         str | None, string("an http URL", r"https?://[!-~]{1,2048}", secret=True)
     ] = None
-    """Where the issuer's keys are, instead of ``jwt_key``."""
-    issuer: Annotated[str | None, string("a text", r"[^\0]{1,1024}")] = None
+    """The issuer's JWKS URL, instead of ``jwt_key``."""
+    issuer: Annotated[str | None, string("a string", r"[^\0]{1,1024}")] = None
     """The ``iss`` that a token must have."""
-    audience: Annotated[str | None, string("a text", r"[^\0]{1,1024}")] = None
+    audience: Annotated[str | None, string("a string", r"[^\0]{1,1024}")] = None
     """The ``aud`` that a token must have; ``None``: it must have none."""
     leeway: Annotated[float, duration(zero=True)] = 0.0
-    """By how much the issuer's clock may be wrong."""
+    """The tolerated clock skew of the issuer."""
     cookie: Annotated[str, string("a cookie's name", r"[A-Za-z0-9_.-]{1,128}")] = "tidegate_token"
-    """The cookie that may bear a token."""
+    """The name of the JWT cookie."""
     api_keys: Annotated[
         tuple[str, ...],
         strings(
-            'a list of keys of at least 32 characters, as they are, as "sha256:HEX" or "env:NAME"',
+            'a list of keys of at least 32 characters, in plain text, as "sha256:HEX" or '
+            '"env:NAME"',
             r"env:.{1,256}|sha256:[0-9a-f]{64}|(?!sha256:)[!-+\--~]{32,4096}",
             secret=True,
             from_environ=True,
         ),
     ] = ()
-    """What back ends present, which may do everything."""
+    """Backend API keys with full access."""
     webhook: Annotated[
         str | None, string("an http URL", r"https?://[!-~]{1,2048}", secret=True)
     ] = None
-    """What is asked about clients that bear no token."""
+    """The URL that authorizes requests without a token."""
     webhook_timeout: Annotated[float, duration()] = 5.0
-    """How long it may take to answer."""
+    """The timeout of a webhook request."""
     webhook_ttl: Annotated[float, duration()] = 10.0
-    """How long its answer counts."""
+    """How long webhook responses are cached."""
     ticket_key: Annotated[
         str | None,
         string(
@@ -198,36 +199,33 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             from_environ=True,
         ),
     ] = None
-    """What tickets are signed with, the same on all nodes."""
+    """The ticket signing key, which must be the same on all nodes."""
 
     @property
     def is_set(self) -> bool:
-        """Whether it says who may do anything."""
+        """Whether any authentication method is configured."""
         return bool(
             self.jwt_key or self.jwt_key_file or self.jwks_url or self.api_keys or self.webhook
         )
 
 
 class NamespaceOptions(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A section ``[namespaces.NAME]``: what of a `Namespace` a file can express.
-
-    Its defaults are those of `Namespace`, which is what a configuration holds in the end.
-    """
+    """A ``[namespaces.NAME]`` section. It is loaded as a `Namespace`, with the same defaults."""
 
     history_size: Annotated[int, whole(0, 10_000_000)] = 1000
-    """Events kept."""
+    """The number of events to retain."""
     history_ttl: Annotated[float, duration()] = 3600.0
-    """How long after the last publish they are dropped."""
+    """The time after the last publish until the history is dropped."""
     idempotency_ttl: Annotated[float | None, duration()] = None
     """How long an idempotency key is remembered; ``None``: as long as ``history_ttl``."""
     recovery: Annotated[Recovery, choice("all", "latest")] = "all"
-    """What a returning client gets."""
+    """Which missed events a reconnecting client receives."""
     slow: Annotated[SlowPolicy, choice("evict", "conflate", "drop_oldest")] = "evict"
-    """What is done for a subscriber that does not keep up."""
+    """How to handle a subscriber whose backlog is full."""
     max_subscribers: Annotated[int | None, whole(1)] = None
     """Per channel and node; ``None`` for no limit."""
     anonymous: Annotated[bool, boolean()] = False
-    """Who has no credentials may read, too."""
+    """Allow reading without credentials."""
     publish_from_client: Annotated[bool, boolean()] = False
     """Users who may read may publish."""
     presence: Annotated[bool, boolean()] = False
@@ -240,7 +238,7 @@ class NamespaceOptions(Section, frozen=True, kw_only=True, forbid_unknown_fields
             '"stored" or the http URL of a webhook', r"stored|https?://[!-~]{1,2048}", secret=True
         ),
     ] = None
-    """Where a channel's state comes from."""
+    """The source of channel snapshots."""
     snapshot_ttl: Annotated[float, duration()] = 30 * 86400.0
     """How long an unused channel keeps its stored snapshot and last version."""
 

@@ -1,4 +1,4 @@
-"""Where settings come from: a file, the environment, overrides. Each gives checked settings."""
+"""Read and validate settings from a file, the environment or overrides."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ __all__ = [
 ]
 
 PREFIX: Final = "TIDEGATE__"
-"""What the name of each environment variable that is a setting begins with."""
+"""The prefix of configuration variables."""
 
 MAX_FILE_BYTES: Final = 1024 * 1024
-"""The largest file that is taken for a configuration."""
+"""The size limit of configuration and key files."""
 
 _NAMESPACES: Final = "namespaces"
 SECTIONS: Final[dict[str, type[Struct]]] = {
@@ -48,7 +48,7 @@ SECTIONS: Final[dict[str, type[Struct]]] = {
     "access": AccessConfig,
     **sections_in("events", EventsConfig),
 }
-"""The sections that have their keys themselves, by name; one within another is ``outer.inner``."""
+"""All sections except namespaces, by dotted name."""
 
 _SECTION_NAMES: Final = [*(name for name in SECTIONS if "." not in name), _NAMESPACES]
 _SHOWN: Final = 80
@@ -56,13 +56,13 @@ _SHOWN: Final = 80
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting that somebody gave.
+    """An explicitly configured setting.
 
     Attributes:
-        path: ``(section, key)``, the section as in `SECTIONS`; or ``("namespaces", name, key)``.
-            Just ``("namespaces", name)`` is a namespace without an option.
-        value: checked, as it is used.
-        where: what a message about it begins with.
+        path: ``(section, key)`` or ``("namespaces", name, key)``. Without a key, the latter
+            declares a namespace.
+        value: the validated, normalized value.
+        where: its location, used as the prefix of error messages.
     """
 
     path: tuple[str, ...]
@@ -82,10 +82,10 @@ def read_text(path: Path) -> str:
     except FileNotFoundError:
         raise ConfigError(f"{path}: there is no such file") from None
     except (OSError, ValueError) as error:
-        problem = getattr(error, "strerror", None) or "that is no path"
-        raise ConfigError(f"{path}: it cannot be read: {problem}") from None
+        problem = getattr(error, "strerror", None) or "invalid path"
+        raise ConfigError(f"{path}: the file cannot be read: {problem}") from None
     if len(raw) > MAX_FILE_BYTES:
-        raise ConfigError(f"{path}: it is larger than {MAX_FILE_BYTES} bytes")
+        raise ConfigError(f"{path}: the file is larger than {MAX_FILE_BYTES} bytes")
     encoding = "UTF-8"
     if raw.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
         encoding = "UTF-32"
@@ -118,20 +118,16 @@ def read_file(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: it is no TOML: {error}") from None
+        raise ConfigError(f"{path}: invalid TOML: {error}") from None
     except (ValueError, RecursionError):
-        raise ConfigError(f"{path}: it is no TOML: a value is too large or too deep") from None
+        raise ConfigError(f"{path}: invalid TOML: a value is too large or too deep") from None
 
 
 def from_mapping(values: Mapping[str, Any], source: str = "") -> Iterator[Setting]:
-    """Check nested settings: sections of keys, as a file has them. A value of ``None`` is not one.
-
-    Args:
-        values: by section.
-        source: where they are from, to begin a message with.
+    """Validate settings nested as in the file, skipping ``None``. ``source`` prefixes errors.
 
     Raises:
-        ConfigError: a section or a key does not exist, or a value is not allowed.
+        ConfigError: a section or key is unknown, or a value is invalid.
     """
     start = f"{source}: " if source else ""
     for section, table in values.items():
@@ -152,17 +148,13 @@ def from_mapping(values: Mapping[str, Any], source: str = "") -> Iterator[Settin
 
 
 def from_environ(environ: Mapping[str, str], namespaces: Iterable[str] = ()) -> Iterator[Setting]:
-    """Check the settings of the environment.
+    """Validate the environment variables that start with `PREFIX`.
 
-    Sections and keys are read without regard to case; so is a namespace that is known already, and
-    a new one is taken in lower case.
-
-    Args:
-        environ: variables; those that do not begin with `PREFIX` are passed over.
-        namespaces: the names of those that are known.
+    Sections, keys and the known ``namespaces`` match case-insensitively. New namespace names are
+    lowercased.
 
     Raises:
-        ConfigError: a variable names no setting, or its value is not allowed.
+        ConfigError: a setting is unknown or its value is invalid.
     """
     known: dict[str, list[str]] = {}
     seen: dict[tuple[str, ...], str] = {}
@@ -173,7 +165,7 @@ def from_environ(environ: Mapping[str, str], namespaces: Iterable[str] = ()) -> 
             continue
         where = _escaped(variable)
         section, _, rest = variable[len(PREFIX) :].lower().partition("__")
-        # Only the ends are split off: a namespace may have two underscores of its own.
+        # Split only at the ends, because a namespace name may contain two underscores.
         name, _, key = rest.rpartition("__")
         inner = f"{section}.{name.replace('__', '.')}"
         if inner in SECTIONS:
@@ -185,11 +177,13 @@ def from_environ(environ: Mapping[str, str], namespaces: Iterable[str] = ()) -> 
         if section == _NAMESPACES:
             candidates = known.get(name, [name])
             if len(candidates) > 1:
-                raise ConfigError(f"{where}: that may be {' or '.join(candidates)}; use the file")
+                raise ConfigError(
+                    f"{where}: the namespace may be {' or '.join(candidates)}; use the file"
+                )
             path = (section, candidates[0], key)
             yield Setting(path[:2], None, where)
         if path in seen:
-            raise ConfigError(f"{where}: {seen[path]} is the same setting; leave one away")
+            raise ConfigError(f"{where}: {seen[path]} is the same setting; remove one")
         seen[path] = where
         kind, text = kinds[key], clean_variable(key, environ[variable])
         yield Setting(path, _checked(kind.from_text(text), text, kind, where), where)
@@ -208,7 +202,7 @@ def _kinds_in(section: str, name: str, key: str, where: str) -> Mapping[str, Kin
 
 
 def _of_section(name: str, table: Mapping[str, Any], where: str) -> Iterator[Setting]:
-    """The settings of a section and of those within it."""
+    """Yield the settings of a section and its subsections."""
     kinds = kinds_of(SECTIONS[name])
     inner = [one for one in SECTIONS[name].__struct_fields__ if one not in kinds]
     for key in inner:
@@ -251,7 +245,7 @@ def _checked(value: Any, given: Any, kind: Kind, where: str) -> Any:
 
 
 def _unknown(noun: str, given: object, names: Iterable[str]) -> str:
-    """There is none; the one that may be meant, or all that there are."""
+    """Describe an unknown name, suggesting a close match or listing the valid names."""
     text = str(given)
     near = get_close_matches(text[:_SHOWN].lower(), names, n=1)
     tail = f"did you mean {near[0]}?" if near else f"the {noun}s are {', '.join(names)}"
@@ -259,20 +253,20 @@ def _unknown(noun: str, given: object, names: Iterable[str]) -> str:
 
 
 def _escaped(name: str) -> str:
-    """A name for a message: one line, short, escaped."""
+    """Truncate and escape a name for an error message."""
     return ascii(name if len(name) <= _SHOWN else name[:_SHOWN] + "...")[1:-1]
 
 
 def _describe(value: object) -> str:
-    """A value for a message."""
+    """Format a value for an error message."""
     if isinstance(value, str):
         return f'"{_escaped(value)}"'
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int) and value.bit_length() > 128:
-        return "a number of that size"  # Python refuses to write the longest ones
+        return "a number of that size"  # str() rejects very large integers
     if isinstance(value, int | float):
         return str(value)
     if isinstance(value, Mapping):
         return "a table"
-    return "such a list" if isinstance(value, list | tuple) else f"a {type(value).__name__}"
+    return "the given list" if isinstance(value, list | tuple) else f"a {type(value).__name__}"

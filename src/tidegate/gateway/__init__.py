@@ -1,4 +1,4 @@
-"""The Gateway: many channels, many streams, resume on any node."""
+"""The gateway: multi-channel streams that can resume on any node."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _HOMES: Final = {
 
 
 def __getattr__(name: str) -> Any:
-    # Not above: brokers are of use where the packages of a server are not installed.
+    # Lazy, so that brokers can be imported without the server's dependencies.
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

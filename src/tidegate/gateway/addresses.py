@@ -1,4 +1,4 @@
-"""Whose address a request comes from, behind proxies too, and what it counts as. Pure."""
+"""Resolve a client's IP address, including behind reverse proxies."""
 
 from __future__ import annotations
 
@@ -12,44 +12,41 @@ if TYPE_CHECKING:
 __all__ = ["LOOPBACK", "UNKNOWN", "Proxies", "counted_as", "is_loopback"]
 
 LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
-"""The networks of the machine itself."""
 
 UNKNOWN: Final = "unknown"
-"""The address of all who have none that can be read; some proxies write so too."""
+"""Stands for any unparsable address. Some proxies send this value too."""
 
 _HERE: Final = "127.0.0.1"
 _MAX_HOPS: Final = 32
 _SITE_BITS: Final = 64
 _REMEMBERED: Final = 256
-"""Addresses whose reading is remembered: the proxies', and a client's who comes back at once."""
+"""Enough for the proxies and for clients that reconnect immediately."""
 
 
 class Proxies:
-    """The proxies whose word on a client's address is taken.
+    """The proxies whose ``X-Forwarded-For`` is trusted.
 
     Args:
-        trusted: their networks, such as ``10.0.0.0/8``, or single addresses.
+        trusted: networks, such as ``10.0.0.0/8``, or single addresses.
 
     Raises:
-        ValueError: one is no network.
+        ValueError: an entry is neither.
     """
 
     def __init__(self, trusted: Iterable[str] = LOOPBACK) -> None:
         self._networks = tuple(ip_network(one, strict=False) for one in trusted)
-        # Mostly the same few, and looking takes microseconds.
+        # The same few addresses recur, and each lookup takes microseconds.
         self._trusts = lru_cache(maxsize=_REMEMBERED)(self._look)
 
     def client(self, peer: str | None, forwarded: Sequence[bytes]) -> str:
-        """Return the address of the client that a request comes from.
+        """Return the client's IP address.
 
-        ``X-Forwarded-For`` is read from its end, where the proxy next to us has written, and no
-        further than the first address that is no trusted proxy's: what stands before that may be
-        anybody's invention.
+        ``X-Forwarded-For`` is read from right to left, up to the first untrusted address. Earlier
+        entries may be forged.
 
         Args:
-            peer: who is at the other end of the connection; ``None``: a Unix socket, which counts
-                as loopback.
-            forwarded: the values of ``X-Forwarded-For``, in their order.
+            peer: the connection's peer; ``None`` for a Unix socket, which is treated as loopback.
+            forwarded: the ``X-Forwarded-For`` values, in order.
         """
         address = _host_of(peer or _HERE)
         if not forwarded or not self._trusts(address):
@@ -68,21 +65,14 @@ class Proxies:
 
 
 def is_loopback(address: str) -> bool:
-    """Tell whether an address is the machine's own.
-
-    Args:
-        address: as `Proxies.client` returned it.
-    """
+    """Return whether an address from `Proxies.client` is loopback."""
     return address == "::1" or address.startswith("127.")
 
 
 def counted_as(address: str) -> str | int:
-    """Return what an address counts as: itself, or of IPv6 its /64, which one site has whole.
+    """Return the key under which an address from `Proxies.client` is limited.
 
-    The latter is the number of that network: thousands of them are kept.
-
-    Args:
-        address: as `Proxies.client` returned it.
+    IPv6 is limited per /64, which one site controls. That key is an integer to save memory.
     """
     return _site_of(address) if ":" in address else address
 
@@ -97,14 +87,14 @@ def _parsed(address: str) -> IPv4Address | IPv6Address | None:
         known = ip_address(address)
     except ValueError:
         return None
-    # How a socket of both families names a client of IPv4.
+    # A dual-stack socket reports IPv4 clients as mapped IPv6 addresses.
     mapped = known.ipv4_mapped if isinstance(known, IPv6Address) else None
     return known if mapped is None else mapped
 
 
 @lru_cache(maxsize=_REMEMBERED)
 def _host_of(entry: str) -> str:
-    """Return the address of an entry, which some proxies write with a port, in one form."""
+    """Normalize an address and strip the port that some proxies add."""
     host = entry.strip()
     if host.startswith("["):
         host = host[1:].partition("]")[0]

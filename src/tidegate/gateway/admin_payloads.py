@@ -1,4 +1,4 @@
-"""What those who look after a node may send and what they get, checked whole."""
+"""Request and response bodies of the admin routes."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ __all__ = [
 
 
 class StreamInspector(Protocol):
-    """Knows the streams that domain events are kept in: `EventBus.stream_inspector` is one."""
+    """Lists the event bus's durable streams; see `EventBus.stream_inspector`."""
 
     @property
     def enabled(self) -> bool:
-        """Whether there can be any."""
+        """Whether a stream transport is configured."""
 
     async def streams(self) -> Sequence[Any]:
-        """List them, each as an `EventStreamState` is in JSON."""
+        """List the streams in the JSON shape of `EventStreamState`."""
 
 
 class EventGroupState(msgspec.Struct):
-    """Who reads a stream of events together, and how far behind that is; null: not known."""
+    """A consumer group. Its lag is null if unknown."""
 
     name: str
     consumers: int
@@ -57,7 +57,7 @@ class EventGroupState(msgspec.Struct):
 
 
 class EventStreamState(msgspec.Struct, omit_defaults=True):
-    """A stream that domain events are kept in; ``error`` says why not all is known of it."""
+    """A durable event stream. ``error`` is set if it could not be fully inspected."""
 
     stream: str
     length: int
@@ -66,17 +66,17 @@ class EventStreamState(msgspec.Struct, omit_defaults=True):
 
 
 class EventStreamList(msgspec.Struct):
-    """The streams that domain events are kept in, and whether there can be any."""
+    """The durable event streams, and whether a stream transport is configured."""
 
     enabled: bool
     streams: list[EventStreamState]
 
 
 class StreamState(msgspec.Struct, omit_defaults=True):
-    """An open stream: whose it is, what it was asked for, and since when it is open.
+    """An open stream.
 
-    The time is in seconds since 1970; a session is called session/ID. The node is named if the
-    broker is shared.
+    ``since`` is Unix time. A session is listed as session/ID. ``node`` is set if the broker is
+    shared.
     """
 
     id: str
@@ -103,13 +103,13 @@ class NodeList(msgspec.Struct):
 
 
 class DisconnectedAnswer(msgspec.Struct):
-    """How many streams were ended."""
+    """The number of streams closed."""
 
     disconnected: int
 
 
 class RevokeBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
-    """The body of ``POST /v1/tokens/revoke``: one token, or all of a user."""
+    """The body of ``POST /v1/tokens/revoke``: a token or a user."""
 
     token_id: str | None = None
     user: str | None = None
@@ -120,30 +120,22 @@ _revoke = msgspec.json.Decoder(RevokeBody)
 
 
 def parse_streams_query(query: QueryParams) -> tuple[str, int]:
-    """Read which page of the streams is asked for: behind which id, and how many.
-
-    Raises:
-        BadInput: its code says what is wrong.
-    """
+    """Return the page's ``after`` and ``limit``, or raise `BadInput`."""
     return one_of(query, "after") or "", page_limit(query)
 
 
 def parse_revocation(body: bytes) -> RevokeBody:
-    """Read what is to be revoked.
-
-    Raises:
-        BadInput: its code says what is wrong.
-    """
+    """Parse a revocation, or raise `BadInput`."""
     asked = decoded(_revoke, body)
     if (asked.token_id is None) == (asked.user is None):
-        raise BadInput("invalid_body", "what is revoked is either tokenId or user")
+        raise BadInput("invalid_body", "give either tokenId or user")
     if not (asked.token_id or asked.user):
-        raise BadInput("invalid_body", "tokenId and user are not empty")
+        raise BadInput("invalid_body", "tokenId or user must not be empty")
     return asked
 
 
 async def states_of_events(inspector: StreamInspector | None) -> EventStreamList:
-    """Return what is told of the streams of events."""
+    """Describe the event bus's durable streams."""
     if inspector is None or not inspector.enabled:
         return EventStreamList(enabled=False, streams=[])
     streams = msgspec.convert(await inspector.streams(), list[EventStreamState])
@@ -151,6 +143,6 @@ async def states_of_events(inspector: StreamInspector | None) -> EventStreamList
 
 
 def state_of(stream: OpenStream, node: str | None = None) -> StreamState:
-    """Return what is told of a stream."""
+    """Describe an open stream."""
     since = math.floor(stream.since * 1000) / 1000
     return StreamState(stream.id, stream.user, stream.address, list(stream.channels), since, node)

@@ -35,12 +35,12 @@ _INSPECTION_SECONDS: Final = 10.0
 
 
 class AdminRoutes:
-    """Endpoints for those whose grant says ``admin``.
+    """Endpoints that require the admin permission.
 
     Args:
-        gateway: whose streams they are about.
-        check: raises unless a request may use them.
-        body: reads a request's body, within bounds.
+        gateway: the service to manage.
+        check: raises unless the request is authorized.
+        body: reads a request body within the size and time limits.
 
     Attributes:
         endpoints: by path and method.
@@ -60,7 +60,7 @@ class AdminRoutes:
             "/v1/nodes": {"GET": self._nodes},
             "/v1/streams": {"GET": self._streams},
             "/v1/streams/{stream}/disconnect": {"POST": self._disconnect_stream},
-            # A user may be called by a path, as by the URL of an account.
+            # A user id may contain slashes, for example an account URL.
             "/v1/users/{user:path}/disconnect": {"POST": self._disconnect_user},
             "/v1/tokens/revoke": {"POST": self._revoke},
             "/v1/events/streams": {"GET": self._event_streams},
@@ -101,6 +101,6 @@ class AdminRoutes:
             async with asyncio.timeout(_INSPECTION_SECONDS):
                 return json_answer(await states_of_events(self._gateway.stream_inspector))
         except Exception:  # noqa: BLE001 - whatever a transport raises
-            _log.exception("the streams of events could not be read")
-            error = "the streams of events cannot be read for now; the server's log says why"
+            _log.exception("cannot read the event streams")
+            error = "the event streams are temporarily unavailable; see the server's log"
             return error_answer(503, "event_streams_unavailable", error, retry_after())

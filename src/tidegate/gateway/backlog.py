@@ -1,4 +1,4 @@
-"""What waits for one stream: frames of all its channels, bounded, in the order they came. Pure."""
+"""The bounded FIFO queue of frames for one stream."""
 
 from __future__ import annotations
 
@@ -21,16 +21,15 @@ _UNCOUNTED: Final = -1
 
 
 class Entry:
-    """One frame that waits.
+    """A queued frame.
 
     Attributes:
-        member: the channel that it belongs to; ``None``: to the stream.
-        frame: an event, a control frame, or ``None`` where events were dropped: what is then
-            to be said is known when it is taken.
-        place: where the stream is in the channel behind it; ``None``: where it was.
-        before: where it was before that; known when it has been taken.
-        size: what it counts in bytes while it waits; negative: it does not count.
-        dropped: it is no longer to be taken.
+        member: the channel consumer it belongs to; ``None`` for a stream-level frame.
+        frame: ``None`` marks dropped events; the resync frame is built on dequeue.
+        place: the channel position after this frame; ``None`` if unchanged.
+        before: the position before it, set on dequeue.
+        size: bytes counted against the limit; negative if exempt.
+        dropped: skip this entry on dequeue.
     """
 
     __slots__ = ("before", "dropped", "frame", "member", "place", "size")
@@ -51,10 +50,7 @@ class Entry:
 
 
 class MissedEntry(Entry):
-    """An event that its client had missed before it came.
-
-    It is no late delivery, and no newer one stands for it.
-    """
+    """A replayed event. It is excluded from latency metrics and never conflated."""
 
     __slots__ = ()
 
@@ -62,20 +58,20 @@ class MissedEntry(Entry):
 class StreamBacklog(Watermarks):
     """The queue between a stream's channels and its socket.
 
-    Live events count against the caps; control frames, and an event handed to a waiting
-    consumer, do not. What a channel does when the caps are reached is its namespace's choice.
+    Live events count against the limits. Control frames and an event handed to a waiting reader do
+    not. The namespace's ``slow`` policy decides what happens on overflow.
 
     Attributes:
-        waiting: a consumer waits; the next frame is handed to it uncounted.
-        closed: nothing is taken in any more.
-        returned: as many that wait in front were put back: nothing may go before them.
+        waiting: a reader is waiting, so the next frame is exempt from the limits.
+        closed: no more frames are accepted.
+        returned: the number of leading entries that were put back and must be sent first.
     """
 
     __slots__ = ("_dropped", "_entries", "closed", "returned", "waiting")
 
     def __init__(self, max_frames: int, max_bytes: int) -> None:
         super().__init__(max_frames, max_bytes)
-        # Without a deque while nothing waits: an empty one takes 760 bytes.
+        # Allocated on demand: an empty deque takes 760 bytes.
         self._entries: deque[Entry] | None = None
         self._dropped = 0
         self.returned = 0
@@ -86,7 +82,7 @@ class StreamBacklog(Watermarks):
         return 0 if self._entries is None else len(self._entries) - self._dropped
 
     def push(self, member: Member, frame: EventFrame) -> EvictionReason | None:
-        """Take in a live event, or say which cap forbids it. Not on a closed backlog."""
+        """Queue a live event, or return the limit it exceeds. The backlog must be open."""
         if self.waiting:
             self.waiting = False
             size = _UNCOUNTED
@@ -101,14 +97,14 @@ class StreamBacklog(Watermarks):
         return None
 
     def force(self, entry: Entry) -> None:
-        """Put an entry at the back, whatever the caps say; ignored when closed."""
+        """Append an entry regardless of the limits, unless the backlog is closed."""
         if not self.closed:
             self.waiting = False
             entry.size = _UNCOUNTED
             self._append(entry)
 
     def has_event(self, member: Member) -> bool:
-        """Tell whether the last thing that waits of a channel is an event to be replaced."""
+        """Return whether the channel's last queued entry can be conflated."""
         last = member.last_entry
         return (
             last is not None
@@ -117,13 +113,9 @@ class StreamBacklog(Watermarks):
         )
 
     def replace_last(self, member: Member, frame: EventFrame) -> EvictionReason | None:
-        """Let an event take the place of the channel's last one, which waits.
-
-        Returns:
-            Why it cannot: it is so much larger that the stream would have too many bytes.
-        """
+        """Replace the channel's last queued event, or return the limit this would exceed."""
         last = member.last_entry
-        assert last is not None  # noqa: S101 - `has_event` has said so
+        assert last is not None  # noqa: S101 - checked by `has_event`
         if last.size != _UNCOUNTED:
             size = len(frame.sse)
             if self.live_count > 1 and self.live_bytes - last.size + size > self.max_bytes:
@@ -135,15 +127,11 @@ class StreamBacklog(Watermarks):
         return None
 
     def drop_oldest(self, member: Member, place: Place) -> bool:
-        """Drop the oldest event of a channel to make room; where it stood, that will be said.
-
-        Args:
-            member: the channel.
-            place: behind the event that looks for room.
+        """Replace the channel's oldest queued event with a gap marker.
 
         Returns:
-            Whether there is more room now. If not, none of the channel's own waits, and the new
-            event counts as dropped.
+            Whether space was freed. If not, the channel has no queued events, and the incoming
+            event at ``place`` is marked as dropped instead.
         """
         marker: Entry | None = None
         made_room = False
@@ -153,8 +141,7 @@ class StreamBacklog(Watermarks):
             if entry.frame is None:
                 marker = entry
             elif entry.size == _UNCOUNTED:
-                # A control frame moves the cursor by itself: no mark before it may speak of
-                # what comes behind it.
+                # A control frame moves the cursor, so an earlier marker cannot cover later events.
                 marker = None
             else:
                 self._uncount(entry)
@@ -166,7 +153,7 @@ class StreamBacklog(Watermarks):
                 made_room = True
                 break
         else:
-            # The room is taken by other channels: it is the new event that goes.
+            # Other channels fill the backlog, so drop the incoming event.
             if marker is None:
                 self.force(Entry(member, None, place))
             else:
@@ -177,7 +164,7 @@ class StreamBacklog(Watermarks):
         return made_room
 
     def pop(self) -> Entry | None:
-        """Take the oldest entry; ``None`` when there is none."""
+        """Remove and return the oldest entry, if any."""
         entries = self._entries
         while entries:
             entry = entries.popleft()
@@ -201,10 +188,7 @@ class StreamBacklog(Watermarks):
         return None
 
     def put_back(self, entries: Sequence[Entry]) -> None:
-        """Put what was taken last in front again; it counts as it did, whatever the caps say.
-
-        Also on a closed backlog: what waits there can still be taken.
-        """
+        """Requeue the last popped entries at the front, even if the backlog is full or closed."""
         if entries and self._entries is None:
             self._entries = deque()
         self.returned += len(entries)
@@ -221,7 +205,7 @@ class StreamBacklog(Watermarks):
                     member.last_entry = entry
 
     def purge(self, member: Member) -> None:
-        """Drop whatever waits of one channel."""
+        """Drop all queued entries of one channel."""
         for entry in self._entries or ():
             if entry.member is member and not entry.dropped:
                 if entry.size != _UNCOUNTED:
@@ -230,23 +214,23 @@ class StreamBacklog(Watermarks):
         member.last_entry = None
 
     def entries(self) -> list[Entry]:
-        """Return what waits, the oldest first."""
+        """Return the queued entries, oldest first."""
         return [entry for entry in self._entries or () if not entry.dropped]
 
     def oldest_event(self) -> EventFrame | None:
-        """Return the oldest event that waits."""
+        """Return the oldest queued event."""
         for entry in self._entries or ():
             if isinstance(entry.frame, EventFrame) and not entry.dropped:
                 return entry.frame
         return None
 
     def close(self) -> None:
-        """Take nothing in any more; what waits can still be taken."""
+        """Stop accepting frames. Queued frames can still be read."""
         self.closed = True
         self.waiting = False
 
     def abort(self) -> None:
-        """Take nothing in any more and drop what waits."""
+        """Stop accepting frames and discard the queue."""
         self.close()
         self._entries = None
         self._dropped = self.returned = self.live_count = self.live_bytes = 0

@@ -1,8 +1,7 @@
-"""The chain rule: every event names its predecessor, and nothing else is believed. Pure.
+"""The continuity rule: an event's ``prev`` must equal the current position, in the same epoch.
 
-Whatever resumes, merges or delivers asks one question: is the next event's ``prev`` the position
-I hold, in the same epoch? `Chain` asks it where a node takes events in, `find` where a page of
-history is joined to a place.
+Resuming, merging and delivery rely on this check alone. `Chain` applies it to incoming events, and
+`find` to history pages.
 """
 
 from __future__ import annotations
@@ -20,68 +19,61 @@ if TYPE_CHECKING:
 __all__ = ["Chain", "Gap", "Link", "Linked", "break_of", "find"]
 
 Gap = Literal["ring_evicted", "history_rewound"]
-"""Why two places do not link: what lies between is gone, or the later one never was."""
+"""Why two positions do not link: events between them expired, or the history was rolled back."""
 
 _position = attrgetter("position")
 
 _NO_ITEMS: Final[list[Any]] = []
 _NO_INDEX: Final[dict[str, int]] = {}
-"""Shared by all chains without an event, and never written to: most channels of one user have none
-for long, and empty ones of their own would take 120 bytes."""
+"""Read-only placeholders that save 120 bytes per empty chain, common on per-user channels."""
 
 
 class Linked(Protocol):
-    """What a chain is made of."""
+    """An event that refers to its predecessor."""
 
     @property
     def position(self) -> str:
-        """Its place."""
+        """The event's position."""
 
     @property
     def prev(self) -> str:
-        """The place of its predecessor."""
+        """The predecessor's position."""
 
     @property
     def epoch(self) -> str:
-        """The life of the history that both belong to."""
+        """The history generation that both positions belong to."""
 
     @property
     def size(self) -> int:
-        """Roughly the bytes that it takes."""
+        """The approximate size in bytes."""
 
 
 class Link(enum.Enum):
-    """What a `Chain` says to an event that it is offered."""
+    """The result of `Chain.offer`."""
 
     APPENDED = "appended"
-    """It follows the head, and is the head now."""
+    """The event is the new head."""
 
     KNOWN = "known"
-    """It is in the chain already."""
+    """The event is a duplicate."""
 
     UNLINKED = "unlinked"
-    """Only the history can tell where it belongs."""
+    """The event does not follow the head; a history read is needed."""
 
 
 E = TypeVar("E", bound=Linked)
 
 
 class Chain(Generic[E]):
-    """The newest events of one channel that a node knows: one linked chain of one epoch.
+    """A ring buffer of a channel's newest events, always contiguous and from one epoch.
 
-    It never holds anything else: what does not link is not taken in, and a reset empties it.
-    Appending and finding a position are O(1).
-
-    Args:
-        max_events: the most events held.
-        max_bytes: the most bytes of them; the newest is held in any case.
+    Appends and lookups are O(1). The newest event is kept even if it exceeds ``max_bytes``.
 
     Attributes:
-        epoch: the life of the history that all positions belong to.
-        base: the position before the oldest event held.
+        base: the position before the oldest retained event.
         head: the position of the newest event, or ``base``.
-        bytes: the total size of the events held.
-        lives: how often it has been reset: what was read before that says nothing of it.
+        bytes: the total size of the retained events.
+        generation: incremented on reset, which invalidates reads started earlier.
     """
 
     __slots__ = (
@@ -105,7 +97,7 @@ class Chain(Generic[E]):
         self.lives = 0
         self.base = self.head = ""
         self._items: list[E | None] = _NO_ITEMS
-        self._start = 0  # where in the list the oldest stands
+        self._start = 0  # the list index of the oldest event
         self._offset = 0  # the serial number of the list's first item
         self._index = _NO_INDEX
         self.bytes = 0
@@ -114,7 +106,7 @@ class Chain(Generic[E]):
         return len(self._items) - self._start
 
     def reset(self, head: Head) -> None:
-        """Begin anew, empty, at a head that the primary has named."""
+        """Empty the chain and restart it at a head read from the primary."""
         self.epoch = head.epoch
         self.lives += 1
         self.base = self.head = head.position
@@ -123,10 +115,10 @@ class Chain(Generic[E]):
         self._start = self.bytes = 0
 
     def offer(self, item: E) -> Link:
-        """Take an event in if it follows the head.
+        """Append an event if it follows the head.
 
-        One that does not is dropped as old only if that very position is here: also one that
-        sorts before the head may be news, where a clock went back or a replica was promoted.
+        An event is a duplicate only if its exact position is in the chain. One that sorts before
+        the head may be new, after a clock step or a replica promotion.
         """
         if item.epoch == self.epoch:
             if item.prev == self.head:
@@ -137,28 +129,24 @@ class Chain(Generic[E]):
         return Link.UNLINKED
 
     def holds(self, position: str) -> bool:
-        """Tell whether a place is in the chain: what follows it can be read from here."""
+        """Return whether the events after a position can be read from the chain."""
         return position == self.base or position in self._index
 
     def reached(self, position: str, since: str) -> bool:
-        """Tell whether a place is in the chain, and not before another one that once was.
+        """Return whether ``position`` is in the chain and not before the earlier head ``since``.
 
-        A head that the chain has left behind is no proof of health: it is a lost tail.
-
-        Args:
-            position: the place.
-            since: what was the head at some time of this epoch.
+        A broker head older than ``since`` means that the broker lost its newest events.
         """
         if not self.holds(position):
             return False
         return not self.holds(since) or self._next_serial(position) >= self._next_serial(since)
 
     def count_after(self, position: str) -> int:
-        """Return how many events follow a place that the chain holds."""
+        """Count the events after a position in the chain."""
         return self._offset + len(self._items) - self._next_serial(position)
 
     def next_after(self, position: str) -> E | None:
-        """Return the event that follows a place that the chain holds; ``None`` at the head."""
+        """Return the event after a position in the chain, or ``None`` at the head."""
         where = self._next_serial(position) - self._offset
         return self._items[where] if where < len(self._items) else None
 
@@ -200,29 +188,27 @@ class Chain(Generic[E]):
 
 
 def break_of(held: str, prev: str) -> Gap | None:
-    """Tell why what comes next does not link to a place; ``None`` if it does.
+    """Classify the gap after a position, or return ``None`` if there is none.
 
     Args:
-        held: the place.
-        prev: the ``prev`` of the first event after it that the history has, or the head if it
-            has none.
+        held: the reader's position.
+        prev: the ``prev`` of the next event in history, or the head if there is no next event.
     """
     if prev == held:
         return None
-    # An older one: the history reaches back behind the place, and does not know it.
+    # If prev is older, the history spans the position but does not contain it.
     return "ring_evicted" if prev > held else "history_rewound"
 
 
 def find(page: HistoryPage, held: str) -> int | Gap | None:
-    """Find where a page goes on from a place of its epoch.
+    """Find where a page continues from a position in the same epoch.
 
-    Args:
-        page: oldest first, read after ``held`` was known; it begins after ``held`` or before.
-        held: the place.
+    The page must be ordered oldest first, read after ``held`` was known, and requested from
+    ``held`` or earlier.
 
     Returns:
-        The index of the first event after it, if that links; the length of the page at its
-        end. ``None``: the page ends before the place. Otherwise why it does not link.
+        The index of the next event (the page's length at its end), the kind of gap if it does not
+        link, or ``None`` if the page ends before ``held``.
     """
     publications: Sequence[Linked] = page.publications
     index = bisect_right(publications, held, key=_position)

@@ -1,4 +1,4 @@
-"""What a node counts: cheap where it happens, and read when somebody asks. Pure."""
+"""Node counters, cheap to update and aggregated on demand."""
 
 from __future__ import annotations
 
@@ -22,23 +22,21 @@ __all__ = ["NodeCounts", "NodeStatistics"]
 
 
 class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's counters since it started, and what there is at this moment.
+    """A node's current gauges and cumulative counters.
 
     Attributes:
-        streams: open ones.
-        channels: that somebody holds, or held a moment ago.
-        subscriptions: of streams to channels.
-        publications: events that were published here and stored; duplicates and suppressed ones
-            are none.
-        history_reads: from the broker.
-        ring_reads: returning streams that went on from this node's own memory, by channel.
-        gaps_healed: by a read of history, without anybody's noticing.
-        resumes: how returning streams began, by channel: what was lost by its reason, and ``""``
-            for those that missed nothing.
-        resyncs: by reason: how often a stream was told that events are gone.
-        warnings: given to slow streams.
-        evictions: by reason.
-        reconnects: how often the broker could be reached again.
+        streams: open streams.
+        channels: channels with current or recent subscribers.
+        subscriptions: pairs of stream and channel.
+        publications: events stored through this node, excluding duplicate and suppressed ones.
+        history_reads: reads from the broker.
+        ring_reads: channel resumes served from the node's memory.
+        gaps_healed: gaps filled from history without affecting clients.
+        resumes: channel resumes by resync reason; ``""`` if nothing was lost.
+        resyncs: resync frames by reason.
+        warnings: slow-client warnings.
+        evictions: evictions by reason.
+        reconnects: recoveries of the broker connection.
     """
 
     streams: int
@@ -56,15 +54,7 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeCounts:
-    """A node's counters since it started; whoever does something counts it.
-
-    Args:
-        clock: the time in seconds since 1970.
-
-    Attributes:
-        deliveries: the events that its streams have been written. For the others see
-            `NodeStatistics`.
-    """
+    """The mutable counters behind `NodeStatistics`, plus delivery counts and latency."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -80,7 +70,7 @@ class NodeCounts:
         self.reconnects = 0
 
     def statistics(self, *, streams: int, channels: int, subscriptions: int) -> NodeStatistics:
-        """Return the counters at this moment, with what there is; see `NodeStatistics`."""
+        """Return a copy of the counters together with the given gauges."""
         return NodeStatistics(
             streams=streams,
             channels=channels,
@@ -97,7 +87,7 @@ class NodeCounts:
         )
 
     def published(self, results: Iterable[PublishResult | PublishError]) -> None:
-        """Count events that were published, by what became of them."""
+        """Count the newly stored events."""
         self.publications += sum(
             [
                 isinstance(result, PublishResult) and not (result.duplicate or result.suppressed)
@@ -106,7 +96,7 @@ class NodeCounts:
         )
 
     def written(self, batch: Sequence[tuple[bytes, Entry]], streams: int, ago: float = 0.0) -> None:
-        """Count frames that were written to so many streams; see `WireFeed.written`."""
+        """Count a batch written to ``streams`` streams; see `WireFeed.written`."""
         events = missed = 0
         oldest: EventFrame | None = None
         for _, entry in batch:
@@ -121,8 +111,8 @@ class NodeCounts:
         deliveries.events += events * streams
         published = None if oldest is None else oldest.published_ms
         if published is not None:
-            # Whole milliseconds both, or the mean would be half of one too high. And another
-            # node's clock may be ahead of this one's.
+            # Truncate both times to avoid a 0.5 ms bias. The difference can be negative if another
+            # node's clock is ahead.
             late = int((self._clock() - ago) * 1000) - published
             deliveries.seconds.observe(
                 late / 1000 if late > 0 else 0.0, (events - missed) * streams

@@ -1,4 +1,4 @@
-"""The cursor of a stream: one text that finds its place in every channel, on any node. Pure.
+"""Encode and validate cursors, which hold a stream's position in each channel for any node.
 
 ::
 
@@ -6,13 +6,12 @@
     | check   name 4, epoch 4, position 16: a slot of 24 characters for each channel
     version
 
-A slot says in which life (epoch) of which channel a position was reached. Names and epochs stand
-as hashes of 3 bytes, so a wrong match is possible; it does no harm, since the position, with its
-4 random bytes, links in no other channel. The order of the slots means nothing.
+Names and epochs are stored as 3-byte hashes. A collision is harmless, because a position's 4 random
+bytes do not link in another channel. Slot order is irrelevant.
 
-The check is a sum over the slots, so that one slot is replaced without a look at the others. What
-a slot adds is the square of its CRC in a prime field. The CRC itself would not do: it is linear,
-and where two slots exchange a character at the same place, the two changes often cancel out.
+The checksum is a sum over the slots, so one slot can be replaced in O(1). Each contributes the
+square of its CRC in a prime field. A plain CRC is linear, so swapping a character between two slots
+would often cancel out.
 """
 
 from __future__ import annotations
@@ -41,10 +40,9 @@ __all__ = [
 ]
 
 MAX_SLOTS: Final = 200
-"""Channels that a cursor has room for."""
+"""The maximum number of channels in a cursor."""
 
 SLOT_LENGTH: Final = 24
-"""Characters of a slot."""
 
 _VERSION: Final = "1"
 _HASH_BYTES: Final = 3
@@ -60,11 +58,11 @@ _PAIRS: Final = tuple(a + b for a in ALPHABET for b in ALPHABET)
 
 
 class Slot:
-    """A channel's place, ready to stand in any number of cursors. Never changed once made.
+    """An encoded channel position. Immutable and shared between cursors.
 
     Attributes:
         text: 24 characters.
-        check: what it adds to a cursor's check.
+        check: its contribution to the cursor's checksum.
     """
 
     __slots__ = ("check", "text")
@@ -78,57 +76,39 @@ class Slot:
 
 
 def name_hash(name: str) -> str:
-    """Return the 4 characters that stand for a channel's name."""
+    """Return the 4-character hash of a channel name."""
     raw = name.encode("utf-8", "surrogatepass")
     return pack(blake2b(raw, digest_size=_HASH_BYTES).digest())
 
 
 def epoch_hash(epoch: str) -> str:
-    """Return the 4 characters that stand for an epoch."""
+    """Return the 4-character hash of an epoch."""
     raw = epoch.encode("utf-8", "surrogatepass")
     return pack(blake2b(raw, digest_size=_HASH_BYTES, person=b"tidegate epoch").digest())
 
 
 def make_slot(prefix: str, epoch_text: str, position: str) -> Slot:
-    """Make a channel's slot; once for each event, whatever the number of streams.
-
-    Args:
-        prefix: the channel's `name_hash`.
-        epoch_text: the epoch's `epoch_hash`.
-        position: of the last event that the stream has had; "" before the first.
-    """
+    """Build a slot from a `name_hash`, an `epoch_hash` and the last position ("" if none)."""
     return Slot(prefix + epoch_text + (position or ZERO))
 
 
 class CursorWriter:
-    """Writes the cursors of one stream, one after the other.
-
-    Args:
-        slots: where the stream stands in each of its channels, 1 to `MAX_SLOTS` of them.
-
-    Raises:
-        ValueError: no slot, or too many.
-    """
+    """Maintains one stream's cursor. Raises `ValueError` unless given 1 to `MAX_SLOTS` slots."""
 
     __slots__ = ("_slots", "_sum")
 
     def __init__(self, slots: Sequence[Slot]) -> None:
         if not 1 <= len(slots) <= MAX_SLOTS:
-            raise ValueError(f"a cursor has 1 to {MAX_SLOTS} slots, not {len(slots)}")
+            raise ValueError(f"a cursor must have 1 to {MAX_SLOTS} slots, not {len(slots)}")
         self._slots = list(slots)
         self._sum = sum([slot.check for slot in slots]) % _PRIME
 
     def copy(self) -> CursorWriter:
-        """Return one that stands at the same places and moves by itself."""
+        """Return an independent copy."""
         return CursorWriter(self._slots)
 
     def replace(self, index: int, slot: Slot) -> None:
-        """Move on in one channel.
-
-        Args:
-            index: where the channel's slot stood when the writer was made.
-            slot: its new one.
-        """
+        """Replace one channel's slot and update the checksum in O(1)."""
         slots = self._slots
         self._sum = (self._sum + slot.check - slots[index].check) % _PRIME
         slots[index] = slot
@@ -139,11 +119,7 @@ class CursorWriter:
 
 
 class ParsedCursor:
-    """A cursor that a client brought back, and that has passed its check.
-
-    Attributes:
-        count: the number of its slots.
-    """
+    """A client's cursor with a valid checksum and ``count`` slots."""
 
     __slots__ = ("_places", "count")
 
@@ -159,26 +135,15 @@ class ParsedCursor:
             self._places.setdefault(slot[:HASH_LENGTH], []).append(place)
 
     def find(self, name: str) -> list[tuple[str, str]]:
-        """Return the places that may be those of a channel.
+        """Return a channel's candidate pairs of `epoch_hash` and position ("" if none).
 
-        Mostly none or one; more if names of several channels of the stream have the same hash, and
-        then only one of them, if any, is the channel's.
-
-        Args:
-            name: the channel's name.
-
-        Returns:
-            Pairs of an `epoch_hash` and a position, "" before the first event.
+        There are several only if name hashes collide; at most one then belongs to the channel.
         """
         return list(self._places.get(name_hash(name), ()))
 
 
 def parse_cursor(text: object) -> ParsedCursor | None:
-    """Read what a client gives as its cursor; never fails.
-
-    Returns:
-        The cursor; ``None`` for a text that `CursorWriter.text` cannot have written.
-    """
+    """Validate and parse a client's cursor. Return ``None`` if it is invalid; never raise."""
     if not isinstance(text, str) or len(text) > _MAX_LENGTH or _FORM.fullmatch(text) is None:
         return None
     slots = [text[at : at + SLOT_LENGTH] for at in range(_HEAD_LENGTH, len(text), SLOT_LENGTH)]

@@ -1,4 +1,4 @@
-"""What a consumer in this process gets: events and control frames as objects. Pure."""
+"""Decoded events and control frames for in-process subscribers."""
 
 from __future__ import annotations
 
@@ -15,19 +15,16 @@ __all__ = ["GatewayEvent"]
 
 
 class GatewayEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """An event of a channel, or a control frame for this subscriber.
+    """A channel event or a control frame.
 
     Attributes:
         id: the event's position in its channel; ``None`` for a control frame.
-        channel: the channel's name; ``None`` for a control frame that speaks of the stream.
-        type: what happened.
-        data: what the publisher gave, as JSON gives it back.
-        cursor: what resumes the subscription behind this frame.
-        epoch: the life of the channel's history that ``id`` and ``prev`` belong to.
-        prev: the position of the event before it; ``""`` for the first of an epoch.
-        meta: the publisher's own, and ``serverTimestamp`` in ms since 1970.
-        tags: as published.
-        version: as published.
+        channel: ``None`` for a stream-level control frame.
+        data: the published data after a JSON round trip.
+        cursor: resumes the subscription after this frame.
+        epoch: the history generation that ``id`` and ``prev`` belong to.
+        prev: the preceding position; ``""`` for the first event of an epoch.
+        meta: the publisher's metadata, plus ``serverTimestamp`` in Unix milliseconds.
     """
 
     id: str | None
@@ -43,7 +40,7 @@ class GatewayEvent(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of_event(cls, frame: EventFrame, cursor: str) -> GatewayEvent:
-        """Make one of a shared event frame; the payload is decoded anew for each."""
+        """Decode a shared event frame into a private copy."""
         publication = frame.publication
         payload = msgspec.json.decode(publication.payload)
         return cls(
@@ -61,7 +58,7 @@ class GatewayEvent(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of_control(cls, frame: ControlFrame, cursor: str) -> GatewayEvent:
-        """Make one of a control frame."""
+        """Decode a control frame."""
         data = {
             key: msgspec.json.decode(value) if isinstance(value, msgspec.Raw) else value
             for key, value in frame.data.items()

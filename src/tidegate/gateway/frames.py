@@ -1,4 +1,4 @@
-"""What is written to a stream of channels: shared event frames, and control frames. Pure."""
+"""The event and control frames of gateway streams."""
 
 from __future__ import annotations
 
@@ -46,23 +46,18 @@ _text: Final = msgspec.json.Encoder().encode
 _STAMP: Final = b'"serverTimestamp":'
 _STAMP_BEGINS: Final = len(_STAMP)
 _STAMP_DIGITS: Final = 13
-"""Of a time in ms since 1970, from 2001 to 2286."""
+"""The length of a Unix time in milliseconds, from 2001 to 2286."""
 _NO_ID: Final = "\0"
 _NO_TIME: Final = -1
 
 
 class Place:
-    """A place in a channel, and how it stands in a cursor. Immutable and shared.
+    """An epoch and position with their cursor ``slot``. Immutable and shared.
 
     Args:
-        prefix: the hashes of the channel's name and of the epoch, as a cursor has them.
-        epoch: the life of the history; ``""`` for one that only its hash is known of.
-        position: the position in it.
-
-    Attributes:
-        epoch: as given.
-        position: as given.
-        slot: what stands for both in a cursor.
+        prefix: the hashes of the channel name and the epoch.
+        epoch: ``""`` if only its hash is known.
+        position: the position in that epoch.
     """
 
     __slots__ = ("epoch", "position", "slot")
@@ -77,8 +72,8 @@ class Place:
 
 
 def event_envelope(channel: str, event: Publication) -> bytes:
-    """Return an event as it stands on the wire: one line of compact JSON."""
-    # Spliced, not encoded again: names, types and positions need no escape.
+    """Encode an event's envelope as one line of compact JSON."""
+    # Splice instead of re-encoding: names, types and positions need no escaping.
     epoch = _text(event.epoch).decode()
     envelope = (
         f'{{"id":"{event.position}","v":1,"type":"{event.type}",'
@@ -88,18 +83,9 @@ def event_envelope(channel: str, event: Publication) -> bytes:
 
 
 class EventFrame:
-    """An event as all streams of a node share it; encoded for the wire at most once.
+    """An event shared by all streams of a node and encoded at most once.
 
-    Args:
-        channel: the channel's name.
-        prefix: see `Place`.
-        publication: the event.
-
-    Attributes:
-        channel: as given.
-        publication: as given.
-        position: its position; ``prev``, ``epoch`` and ``tags`` likewise.
-        place: the place behind it.
+    ``prefix`` is as in `ChannelPosition`. ``place`` is a stream's position after this event.
     """
 
     __slots__ = ("_sse", "channel", "epoch", "place", "position", "prev", "publication", "tags")
@@ -116,12 +102,12 @@ class EventFrame:
 
     @property
     def size(self) -> int:
-        """Roughly the bytes that it takes."""
+        """The approximate size in bytes."""
         return self.publication.size
 
     @property
     def sse(self) -> bytes:
-        """All of the SSE frame but the ``id:`` line, which is each stream's own."""
+        """The SSE frame without the ``id:`` line, which differs per stream."""
         if self._sse is None:
             event = self.publication
             self._sse = b"event: %b\ndata: %b\n\n" % (
@@ -132,9 +118,9 @@ class EventFrame:
 
     @property
     def published_ms(self) -> int | None:
-        """When it was published, in ms since 1970, if its metadata say so as usual."""
+        """The publish time in Unix milliseconds, if the metadata has it in the usual format."""
         payload = self.publication.payload
-        # From the end, where the metadata are; decoding all of it would take 20 times as long.
+        # Search from the end, where the metadata is. Decoding would take 20 times as long.
         at = payload.rfind(_STAMP) + _STAMP_BEGINS
         try:
             return int(payload[at : at + _STAMP_DIGITS])
@@ -142,19 +128,18 @@ class EventFrame:
             return None
 
     def matches(self, tags: Mapping[str, str]) -> bool:
-        """Tell whether the event has all of ``tags``."""
+        """Return whether the event has all of ``tags``."""
         own = self.tags
         return own is not None and all(own.get(key) == value for key, value in tags.items())
 
 
 class ControlFrame:
-    """What Tidegate itself says to one stream.
+    """A protocol message for one stream.
 
     Attributes:
-        type: one of the reserved types.
-        data: what it says.
-        moves_cursor: it carries the stream's cursor.
-        sse: all of the SSE frame but the ``id:`` line.
+        type: a reserved event type.
+        moves_cursor: the frame is sent with the stream's cursor.
+        sse: the SSE frame without the ``id:`` line.
     """
 
     __slots__ = ("data", "meta", "moves_cursor", "sse", "type")
@@ -185,29 +170,24 @@ def stream_open(
     channels: dict[str, dict[str, Any]],
     denied: Mapping[str, str],
 ) -> ControlFrame:
-    """Say what a stream is and where each of its channels starts: its first frame."""
+    """Build a stream's first frame, with its id and each channel's start position."""
     data = {"streamId": stream_id, "node": node, "channels": channels, "denied": denied}
     return ControlFrame(STREAM_OPEN, data, now_ms, moves_cursor=True)
 
 
 class StreamOpening:
-    """`stream_open` for many streams that start at the same places: written once, then filled in.
-
-    Args:
-        node: see `stream_open`.
-        channels: likewise.
-    """
+    """A pre-encoded `stream_open` template for streams that start at the same positions."""
 
     __slots__ = ("_before", "_behind", "_between")
 
     def __init__(self, node: str, channels: dict[str, dict[str, Any]]) -> None:
         frame = stream_open(_NO_TIME, stream_id=_NO_ID, node=node, channels=channels, denied={})
-        # The id comes first in it, and the time last.
+        # The id is the frame's first value and the timestamp its last.
         self._before, _, rest = frame.sse.partition(msgspec.json.encode(_NO_ID))
         self._between, _, self._behind = rest.rpartition(b"%d" % _NO_TIME)
 
     def sse(self, now_ms: int, stream_id: str) -> bytes:
-        """Return the SSE frame of one stream, all but the ``id:`` line."""
+        """Return one stream's SSE frame without the ``id:`` line."""
         return b'%b"%b"%b%d%b' % (
             self._before,
             stream_id.encode("ascii"),
@@ -226,15 +206,10 @@ def state_resync_required(
     earliest: str | None,
     start: Place,
 ) -> ControlFrame:
-    """Say that events of a channel between two places are gone for this stream.
+    """Build the frame that reports an unrecoverable gap in a channel.
 
-    Args:
-        now_ms: the time to stamp.
-        channel: whose.
-        reason: why.
-        last: the position that the client held, as it was given.
-        earliest: the first event that can still be had; ``None``: there is none yet.
-        start: where the stream goes on: what comes next names it as its ``prev``.
+    ``last`` is the client's position, ``earliest`` the oldest available event, if any, and
+    ``start`` the position that the next event has as its ``prev``.
     """
     data: dict[str, Any] = {"channel": channel, "reason": reason}
     if reason == "epoch_reset":
@@ -257,7 +232,7 @@ def replay_complete(now_ms: int, *, channel: str, replayed: int, last: str) -> C
 
 
 def channel_snapshot(now_ms: int, *, channel: str, snapshot: Snapshot) -> ControlFrame:
-    """Give a channel's full state at a position."""
+    """Build the frame that carries a channel's snapshot."""
     data = {
         "channel": channel,
         "state": msgspec.Raw(snapshot.state),
@@ -278,13 +253,13 @@ def slow_client_warning(now_ms: int, **data: Any) -> ControlFrame:
 
 
 def client_evicted(now_ms: int, **data: Any) -> ControlFrame:
-    """Tell a stream that it was too slow and ends here; it can come back at its cursor."""
+    """Build a slow client's final frame. The client can reconnect with its cursor."""
     return ControlFrame(CLIENT_EVICTED, data, now_ms)
 
 
 def stream_error(
     now_ms: int, *, kind: str, error: str, retry_ms: int | None = None
 ) -> ControlFrame:
-    """Say why a stream ends: a sentence and its kind, and perhaps when to come back."""
+    """Build a failed stream's final frame, with an optional reconnect delay."""
     data = {"error": error, "errorKind": kind}
     return ControlFrame(STREAM_ERROR, data, now_ms, retry_ms=retry_ms)

@@ -1,4 +1,4 @@
-"""`Gateway`: many channels over one broker, in this process and over HTTP."""
+"""`Gateway`: the gateway service as an ASGI application."""
 
 from __future__ import annotations
 
@@ -82,54 +82,53 @@ _LIMITS: Final = StreamLimits()
 
 
 class Gateway:
-    """Many channels, and streams of them, over a broker that may be shared with other nodes.
+    """Publishes and streams channels through a broker that other nodes may share.
 
-    Enter it in your application's lifespan, and mount it as an ASGI app or add its ``routes``
-    to yours; served by itself, it enters itself. Leaving it ends all streams and stops the
-    broker. It can be entered again afterwards, also on another event loop.
+    Enter it in your application's lifespan, then mount it or add its ``routes`` to yours. Served
+    directly, it handles the lifespan itself. Exiting closes all streams and stops the broker. It
+    can be entered again, also on another event loop.
 
     Args:
-        broker: a URL, or a `Broker` that has not been started; the gateway starts and stops it.
-        namespaces: the channels' options; without any every channel has the defaults, with
-            some an unknown namespace is refused.
-        node: the node's name; by default a random one.
-        heartbeat: see `EventStream`; so are ``retry_ms``, ``write_timeout``, ``max_age`` and
+        broker: a URL or an unstarted `Broker`. The gateway starts and stops it.
+        namespaces: channel options. If any are given, unknown namespaces are rejected.
+        node: the node's name; random by default.
+        heartbeat: see `EventStream`, also for ``retry_ms``, ``write_timeout``, ``max_age`` and
             ``refusal``.
-        drain: what ends the streams when the process is to stop; by default one of its own,
-            which it enters and leaves with itself. Awaiting ``gateway.drain()`` drains.
-        drain_seconds: over which its own drain spreads the ends of streams; ``None``: 10 where
-            the broker is shared, and 0 where it is not, since there is no other node to go to.
-        max_body_bytes: how large a request's body may be.
-        max_event_bytes: how large data and metadata of an event may be, as JSON.
-        max_channels: how many channels a stream over HTTP may have, at most 200.
-        limits: how many streams its clients may have.
-        trusted_proxies: whose ``X-Forwarded-For`` says where a client is: networks or addresses.
-        max_backlog_bytes: how much may wait for all streams of the event loop together; over it
-            those for whom most waits are cut.
+        drain: closes streams at shutdown. By default the gateway manages its own. Await
+            ``gateway.drain()`` to start draining.
+        drain_seconds: the period over which its own drain closes streams. Defaults to 10 with a
+            shared broker, and otherwise to 0 because clients have no other node.
+        max_body_bytes: the request body size limit.
+        max_event_bytes: the size limit of an event's data and metadata as JSON.
+        max_channels: the channel limit per HTTP stream, at most 200.
+        limits: stream limits per user, address and second.
+        trusted_proxies: networks or addresses whose ``X-Forwarded-For`` is trusted.
+        max_backlog_bytes: the total backlog limit of the event loop. Above it, the clients with the
+            largest backlogs are disconnected.
         max_history_bytes: sets the process-wide budget for in-memory history on start.
-        unsubscribe_delay: seconds that a channel is kept after its last stream has ended.
-        open_to_all: serve unknown namespaces too, with the defaults.
-        authorize: an async callable that gets the request and the names of its channels, and
-            returns the client's `Grant`; ``None``: it is not known who that is. Without it, and
-            without ``access``, everybody who reaches the routes may use them.
+        unsubscribe_delay: seconds to stay subscribed after a channel's last stream closes.
+        open_to_all: serve unknown namespaces with the default options.
+        authorize: an async callback that receives the request and its channel names, and returns a
+            `Grant`, or ``None`` if unauthenticated. Without this or ``access``, the routes are
+            unprotected.
         allow_unauthenticated: confirms that running without ``authorize`` and ``access`` is
             intended. Otherwise the first unauthenticated request logs a warning.
-        allow_origins: of other servers, whose pages may change something here by a cookie that
-            ``authorize`` goes by; such as ``https://app.example``.
-        access: says the same by tokens, keys or a webhook, as `from_config` makes it.
-        stream_inspector: that of an `EventBus`, whose streams admins can then see.
-        presence_ttl: seconds within which a dead node's streams leave presence. Heartbeats are
-            sent every tenth of it, and a node is considered dead after a third.
+        allow_origins: other origins, such as ``https://app.example``, that may send
+            cookie-authenticated writes.
+        access: authentication by JWT, API key or webhook, as built by `from_config`.
+        stream_inspector: exposes an `EventBus`'s durable streams to admins.
+        presence_ttl: seconds within which a dead node's streams leave presence. Heartbeats are sent
+            every tenth of it, and a node is considered dead after a third.
         on_channel_occupied: called with a channel's name when it gets its first stream.
         on_channel_vacated: called with a channel's name when its last stream closes.
-        on_user_offline: called with a user id when the user's last stream closes. All three may
-            be async, count the streams of all nodes, and run on one node.
-        clock: the time in seconds since 1970.
-        rng: draws from [0, 1), for jitter.
+        on_user_offline: called with a user id when the user's last stream closes. All three may be
+            async, count the streams of all nodes, and run on one node.
+        clock: returns Unix time.
+        rng: returns a random number in [0, 1), for jitter.
 
     Raises:
-        ConfigError: the URL names no broker that there is.
-        ValueError: an option is out of its range.
+        ConfigError: the broker URL is invalid.
+        ValueError: an option is out of range.
     """
 
     def __init__(
@@ -169,7 +168,7 @@ class Gateway:
         checked_integer("max_body_bytes", max_body_bytes, 1)
         checked_integer("max_event_bytes", max_event_bytes, 1)
         if checked_integer("max_channels", max_channels, 1) > MAX_SLOTS:
-            raise ValueError(f"max_channels is at most {MAX_SLOTS}, not {max_channels}")
+            raise ValueError(f"max_channels must be at most {MAX_SLOTS}, not {max_channels}")
         if heartbeat <= 0 or write_timeout <= 0 or (max_age is not None and max_age <= 0):
             raise ValueError("heartbeat, write_timeout and max_age must be positive, in seconds")
         if drain_seconds is not None and drain_seconds < 0:
@@ -177,7 +176,9 @@ class Gateway:
         if not 0 < presence_ttl < math.inf:
             raise ValueError(f"presence_ttl must be positive, in seconds, not {presence_ttl}")
         if access is not None and authorize is not None:
-            raise ValueError("give either authorize or access, which may have one")
+            raise ValueError(
+                "give either authorize or access; an Access can have its own authorize callback"
+            )
         self.access = (
             access_of(
                 AccessConfig(),
@@ -260,15 +261,15 @@ class Gateway:
         environ: Mapping[str, str] | None = None,
         **options: Any,
     ) -> Self:
-        """Make a gateway of a ``tidegate.toml`` and the environment.
+        """Create a gateway from a ``tidegate.toml`` and the environment.
 
         Args:
-            path: of the file; ``None``: the environment alone. Or what was read of both.
-            environ: ``TIDEGATE__GATEWAY__BROKER`` and so on; by default the process's.
-            options: of the gateway; they go before what is configured.
+            path: the file, a loaded `Config`, or ``None`` to use only the environment.
+            environ: variables such as ``TIDEGATE__GATEWAY__BROKER``; `os.environ` by default.
+            options: constructor arguments that override the configuration.
 
         Raises:
-            ConfigError: the file cannot be read, or makes no sense.
+            ConfigError: the configuration is unreadable or invalid.
         """
         config = path if isinstance(path, Config) else load_config(path, environ=environ)
         gateway = config.gateway
@@ -308,11 +309,11 @@ class Gateway:
 
     @property
     def routes(self) -> list[Route]:
-        """The routes, to be put among an application's own."""
+        """The routes, for adding to an application's own."""
         return self._http.routes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request: the ASGI face, for mounting or for a server."""
+        """Handle an ASGI connection."""
         await self._http(scope, receive, send)
 
     @asynccontextmanager
@@ -321,21 +322,21 @@ class Gateway:
             yield {STATE_KEY: self.drain}
 
     def metrics(self, *others: Readings) -> Metrics:
-        """Make the gateway's metrics: an endpoint for a route, or a collector to register.
+        """Create a Prometheus collector that is also a route endpoint.
 
         Args:
-            others: what is to be added to them, such as ``sessions.readings``.
+            others: additional metric sources, such as ``sessions.readings``.
 
         Raises:
             MissingExtra: prometheus-client is not installed.
         """
-        # Not above: who does not look at metrics need not load what shows them.
+        # Lazy, because prometheus-client is optional.
         from tidegate.gateway.readings import GatewayReadings  # noqa: PLC0415
         from tidegate.metrics import Metrics  # noqa: PLC0415
 
         return Metrics(GatewayReadings(self.node, self.drain), *others)
 
-    # -- life ------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         """Start.
@@ -388,7 +389,7 @@ class Gateway:
     def _check_running(self) -> None:
         if not self._running:
             if self._stack is not None:
-                raise RuntimeError("this Gateway has been left")
+                raise RuntimeError("this Gateway has been stopped; enter it again before using it")
             raise RuntimeError("enter the Gateway first: async with gateway, in the lifespan")
 
     # -- publishing ------------------------------------------------------------------------
@@ -404,16 +405,16 @@ class Gateway:
         tags: Mapping[str, str] | None = None,
         meta: dict[str, Any] | None = None,
     ) -> Published:
-        """Publish an event; returns when the broker has stored it.
+        """Publish an event and wait until the broker has stored it.
 
-        Events of one channel are stored in the order of the calls. A cancelled call may still
-        publish. See `Publishable` for the arguments.
+        A channel's events are stored in call order. A cancelled call may still publish. See
+        `Publishable` for the arguments.
 
         Raises:
-            InvalidChannelName: ``channel`` is none.
+            InvalidChannelName: ``channel`` is invalid.
             UnknownNamespace: its namespace is not configured.
-            InvalidEvent: its code says what of the event is wrong.
-            BrokerUnavailable: it is not known to be stored.
+            InvalidEvent: the event is invalid; the code identifies the field.
+            BrokerUnavailable: the event may or may not have been stored.
         """
         event = Publishable(
             channel=channel,
@@ -430,13 +431,10 @@ class Gateway:
     async def publish_many(
         self, events: Iterable[Publishable]
     ) -> list[Published | BrokerUnavailable]:
-        """Publish events in order; all are checked before the first is published.
+        """Validate all events, then publish them in order. Invalid input raises as in `publish`.
 
         Returns:
-            One result for each; an error where an event is not known to be stored.
-
-        Raises:
-            InvalidChannelName: as `publish` does; so are the other errors of bad input.
+            One result per event: `BrokerUnavailable` if storing it was not confirmed.
         """
         requests = [request for event in events for request in self.encode(event)]
         results = await self.publish_encoded(requests)
@@ -450,7 +448,7 @@ class Gateway:
     def encode(
         self, event: Publishable, channels: Sequence[str] | None = None
     ) -> list[PublishRequest]:
-        """Check an event and encode it, for its channel or for others; see `encode_event`."""
+        """Validate and encode an event for its channel or ``channels``; see `encode_event`."""
         return encode_event(
             event,
             self.namespaces,
@@ -462,7 +460,7 @@ class Gateway:
     async def publish_encoded(
         self, requests: Sequence[PublishRequest]
     ) -> list[PublishResult | PublishError]:
-        """Publish what `encode` returned; one result for each, in order."""
+        """Publish requests from `encode` and return their results in order."""
         self._check_running()
         results = await publish_all(
             self._broker, requests, pacer=self._pacer, prepare=self.node.expecting(requests)
@@ -482,26 +480,26 @@ class Gateway:
         max_queued: int = 256,
         max_queued_bytes: int = 2 * _MIB,
     ) -> StreamSubscription:
-        """Make a subscription: ``async with`` it, or return it from a route as `EventStream`.
+        """Create a subscription to use with ``async with`` or pass to `EventStream`.
 
         Args:
-            channels: their names.
-            cursor: what an earlier subscription or stream gave; ``None`` for a new one.
-            tail: for channels that the cursor says nothing of: begin with so many events.
-            from_beginning: likewise: begin with the oldest event that there is.
-            tags: only events that have all of these.
-            max_queued: live events that may wait for it.
-            max_queued_bytes: their bytes.
+            channels: the channel names.
+            cursor: resume from this cursor of an earlier subscription or stream.
+            tail: start channels that are not in the cursor with this many recent events.
+            from_beginning: start those channels with the oldest retained event.
+            tags: deliver only events that have all these tags.
+            max_queued: the backlog limit in live events.
+            max_queued_bytes: the backlog limit in bytes.
 
         Raises:
-            InvalidChannelName: a name is none.
-            InvalidEvent: the tags are none that an event could have.
+            InvalidChannelName: a name is invalid.
+            InvalidEvent: the tags are invalid.
             ValueError: no channel, more than 200, a negative number, or both ``tail`` and
                 ``from_beginning``.
         """
         names = tuple(dict.fromkeys(checked_name(name) for name in channels))
         if not 1 <= len(names) <= MAX_SLOTS:
-            raise ValueError(f"name 1 to {MAX_SLOTS} channels, not {len(names)}")
+            raise ValueError(f"a subscription needs 1 to {MAX_SLOTS} channels, not {len(names)}")
         if tail is not None:
             checked_integer("tail", tail, 0)
             if from_beginning:
@@ -521,7 +519,7 @@ class Gateway:
     def subscription_of(
         self, request: StreamRequest, *, knows_cursor: bool = False
     ) -> StreamSubscription:
-        """Make a subscription of a request that has been checked; see `StreamSubscription`."""
+        """Create a subscription from a validated request; see `StreamSubscription`."""
         self._check_running()
         return StreamSubscription(self.node, request, drain=self.drain, knows_cursor=knows_cursor)
 
@@ -529,7 +527,7 @@ class Gateway:
         """Make the answer to ``GET /v1/stream``; ``None`` if it is not a stream."""
         return self._http.stream_now(request) if self._running else None
 
-    # -- who is connected ------------------------------------------------------------------
+    # -- connected clients -----------------------------------------------------------------
 
     def place_of(self, request: Request, grant: Grant, channels: tuple[str, ...]) -> OpenStream:
         """Return the place of a stream that is about to be opened, for `EventStream`.
@@ -554,7 +552,7 @@ class Gateway:
         return self._cluster
 
     async def presence(self, name: str, *, after: str = "", limit: int = 100) -> PresencePage:
-        """List the streams subscribed to a channel on all nodes.
+        """List the streams subscribed to a channel on all nodes. Raises as `channel` does.
 
         Args:
             name: the channel.
@@ -563,7 +561,6 @@ class Gateway:
 
         Raises:
             ConfigError: the channel's namespace does not track presence.
-            InvalidChannelName: as `channel` does; so are the other errors.
         """
         self._check(name)
         checked_integer("limit", limit, 0)
@@ -626,7 +623,7 @@ class Gateway:
     # -- channels --------------------------------------------------------------------------
 
     def channels(self) -> list[ChannelState]:
-        """Return the channels that streams of this node have, as far as this node knows them."""
+        """List this node's subscribed channels with their locally known heads."""
         self._check_running()
         return [
             ChannelState(one.name, one.chain.epoch, one.chain.head, one.streams)
@@ -634,12 +631,12 @@ class Gateway:
         ]
 
     async def channel(self, name: str) -> ChannelState:
-        """Return where a channel is.
+        """Return a channel's head and its subscriber count on this node.
 
         Raises:
-            InvalidChannelName: ``name`` is none.
+            InvalidChannelName: ``name`` is invalid.
             UnknownNamespace: its namespace is not configured.
-            BrokerUnavailable: the broker does not answer.
+            BrokerUnavailable: the broker is unreachable.
         """
         self._check(name)
         head = (await self._broker.heads([name]))[name]
@@ -649,42 +646,33 @@ class Gateway:
     async def history(
         self, name: str, *, after: str | None = None, limit: int = 100
     ) -> HistoryPage:
-        """Read a part of a channel's history, oldest first.
+        """Read up to ``limit`` events after a position, oldest first.
 
-        Args:
-            name: the channel's.
-            after: only events behind this position.
-            limit: the most events; there may be fewer where they are large.
-
-        Raises:
-            InvalidChannelName: as `channel` does; so are the other errors.
+        Large events may shorten the page. Raises as `channel` does.
         """
         self._check(name)
         checked_integer("limit", limit, 0)
         return await self._broker.history(name, after=after or None, limit=limit)
 
     async def remove_history(self, name: str) -> Head:
-        """Drop a channel's events and snapshot; a new epoch begins, and its streams are told.
+        """Delete a channel's events and snapshot, start a new epoch and notify its streams.
 
-        Raises:
-            InvalidChannelName: as `channel` does; so are the other errors.
+        Raises as `channel` does.
         """
         self._check(name)
         return await self._broker.remove_history(name)
 
     async def put_snapshot(self, name: str, state: Any, position: str | None = None) -> Snapshot:
-        """Store a channel's full state.
+        """Store a channel's full state. Raises as `channel` does.
 
         Args:
-            name: the channel's.
-            state: anything that JSON can express.
-            position: the last event that the state takes account of; by default the head.
+            name: the channel.
+            state: any JSON-serializable value.
+            position: the last event reflected in the state; the head by default.
 
         Raises:
-            InvalidEvent: ``invalid_data``: the state is not JSON.
-            SnapshotAhead: the position is none that the channel has reached, or is behind the
-                stored snapshot's.
-            InvalidChannelName: as `channel` does; so are the other errors.
+            InvalidEvent: ``invalid_data``: the state is not JSON-serializable.
+            SnapshotAhead: the channel has not reached the position, or a newer snapshot exists.
         """
         self._check(name)
         try:
@@ -696,11 +684,9 @@ class Gateway:
         return await self._broker.put_snapshot(name, encoded, position)
 
     async def get_snapshot(self, name: str) -> Snapshot | None:
-        """Return a channel's full state, from where its namespace says; ``None``: there is none.
+        """Return a channel's snapshot, if any, from the source its namespace configures.
 
-        Raises:
-            Exception: what the namespace's provider raised.
-            InvalidChannelName: as `channel` does; so are the other errors.
+        Raises as `channel` does, and propagates the snapshot provider's exceptions.
         """
         self._check(name)
         if self.namespaces.of(name).snapshot is None:
@@ -713,7 +699,7 @@ class Gateway:
 
 
 def _own_or(origins: Iterable[str]) -> MayCall:
-    """Return what lets pages of a server's own origin pass, and of some others."""
+    """Build an origin check that accepts the server's own origin and ``origins``."""
     others = frozenset(origins)
     return lambda origin, host: is_own_origin(origin, host) or origin in others
 

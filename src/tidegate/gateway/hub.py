@@ -1,4 +1,4 @@
-"""Which channels are held here, and what of them the broker is subscribed to."""
+"""The node's active channels and their broker subscriptions."""
 
 from __future__ import annotations
 
@@ -21,21 +21,15 @@ __all__ = ["BATCH", "Hub"]
 _log = logging.getLogger("tidegate.gateway")
 
 BATCH: Final = 512
-"""How many channels go into one call of a broker."""
+"""The maximum number of channels per broker call."""
 
 
 class Hub:
-    """The channels of one node, from the first who holds one until a while after the last.
+    """Keeps one broker subscription per channel in use.
 
-    The first subscribes the broker; who comes meanwhile shares that, and a failure reaches all
-    of them and leaves nothing behind. When the last has left and nobody has come for a while the
-    broker is unsubscribed. A channel's subscribe is never sent while its unsubscribe is under way.
-
-    Args:
-        host: the node.
-        unsubscribe_delay: seconds that a channel that nobody holds is kept, at the least.
-        clock: a time in seconds that only grows.
-        options_of: a channel's options by its name; raises `UnknownNamespace`.
+    Concurrent first subscribers share one subscribe call. If it fails, they all fail and no state
+    remains. A channel is unsubscribed once it has been unused for ``unsubscribe_delay`` seconds on
+    the monotonic ``clock``. It is never subscribed while its unsubscribe is in flight.
     """
 
     def __init__(
@@ -64,14 +58,14 @@ class Hub:
         return iter(self._channels.values())
 
     def get(self, name: str) -> LocalChannel | None:
-        """Return a channel if it is held here."""
+        """Return a channel if it is active on this node."""
         return self._channels.get(name)
 
     def channel(self, name: str) -> LocalChannel:
-        """Return a channel to join; a new one is subscribed to by `subscribe_soon`.
+        """Get or create a channel. Call `subscribe_soon` afterwards.
 
         Raises:
-            UnknownNamespace: no such channel is served.
+            UnknownNamespace: the channel's namespace is not configured.
         """
         channel = self._channels.get(name)
         if channel is None:
@@ -79,21 +73,21 @@ class Hub:
             self._channels[name] = channel
             self._wanted[name] = channel
         elif channel.phase is Phase.LEAVING and channel not in self._unsubscribing:
-            # An unsubscribe failed: nobody knows whether the broker still has it.
+            # An unsubscribe failed, so the broker's state is unknown.
             channel.phase = Phase.SUBSCRIBING
             self._wanted[name] = channel
         self._vacated.pop(channel, None)
         return channel
 
     def vacated(self, channel: LocalChannel) -> None:
-        """Nobody holds a channel any more: it is given up after a while."""
+        """Start the unsubscribe delay of a channel that has no streams left."""
         channel.vacated_at = self._clock()
-        # To the end: they stand in the order in which their time comes.
+        # Reinsert to keep the dict in deadline order.
         self._vacated.pop(channel, None)
         self._vacated[channel] = None
 
     def close(self) -> None:
-        """Forget all channels; the broker is not told."""
+        """Abandon all channels without unsubscribing from the broker."""
         self._closed = True
         for channel in self._channels.values():
             channel.abandon()
@@ -101,13 +95,13 @@ class Hub:
     # -- subscribing -----------------------------------------------------------------------
 
     def subscribe_soon(self) -> None:
-        """Subscribe the broker to all that became wanted in this turn of the loop, in one call."""
+        """Subscribe to all channels requested in this loop iteration together."""
         if self._wanted and not self._flushing:
             self._flushing = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        # Each batch has a task of its own, so that one that hangs holds up no other.
+        # One task per batch, so a stalled batch does not block the others.
         self._flushing = False
         while self._wanted and not self._closed:
             batch = dict(list(self._wanted.items())[:BATCH])
@@ -119,11 +113,11 @@ class Hub:
         try:
             async with asyncio.timeout(CALL_SECONDS):
                 heads = await self._host.broker.subscribe(batch)
-        except Exception as error:  # noqa: BLE001 - whoever waits for it is told
+        except Exception as error:  # noqa: BLE001 - reported to the waiting streams
             problem = error
             if not isinstance(error, BrokerUnavailable):
                 _log.warning("subscribe failed: %r", error)
-                problem = BrokerUnavailable("the broker did not let the channel be subscribed to")
+                problem = BrokerUnavailable("the broker failed to subscribe to the channel")
             self._not_subscribed(batch, problem)
             return
         for name, channel in batch.items():
@@ -132,14 +126,14 @@ class Hub:
                 self.vacated(channel)
 
     def _not_subscribed(self, batch: dict[str, LocalChannel], error: Exception) -> None:
-        # First out of the hub, so that whoever tries again meanwhile finds nothing left behind.
+        # Remove them before notifying streams, so an immediate retry starts clean.
         for name in batch:
             del self._channels[name]
         for channel in batch.values():
             channel.abandon()
             channel.failed(error)
             self._vacated.pop(channel, None)
-        # It is not known how far the broker got.
+        # The subscribe may have partly succeeded.
         self._host.start_task(partial(self._take_back, list(batch)), "unsubscribe")
 
     async def _take_back(self, names: list[str]) -> None:
@@ -148,12 +142,12 @@ class Hub:
             async with asyncio.timeout(CALL_SECONDS):
                 await self._host.broker.unsubscribe(names)
         except (BrokerUnavailable, TimeoutError):
-            _log.debug("a failed subscribe could not be taken back")
+            _log.debug("cannot roll back a failed subscribe")
 
     # -- unsubscribing ---------------------------------------------------------------------
 
     def give_up_vacated(self) -> None:
-        """Unsubscribe the broker from what nobody has held for a while."""
+        """Unsubscribe from channels whose delay has elapsed."""
         limit = self._clock() - self._delay
         leaving: list[LocalChannel] = []
         for channel in list(self._vacated):
@@ -175,13 +169,13 @@ class Hub:
             async with asyncio.timeout(CALL_SECONDS):
                 await self._host.broker.unsubscribe([channel.name for channel in channels])
             done = True
-        except Exception as error:  # noqa: BLE001 - tried again until the broker's set is ours
-            _log.info("unsubscribe failed, again later: %r", error)
+        except Exception as error:  # noqa: BLE001 - retried until it succeeds
+            _log.info("unsubscribe failed and will be retried: %r", error)
         finally:
             self._unsubscribing.difference_update(channels)
         for channel in channels:
             if channel.members:
-                # Somebody came meanwhile: his subscribe wins.
+                # A stream joined during the unsubscribe.
                 channel.phase = Phase.SUBSCRIBING
                 self._wanted[channel.name] = channel
             elif done:

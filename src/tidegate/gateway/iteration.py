@@ -1,4 +1,4 @@
-"""`GatewaySubscription`: channels inside the process, as an async iterator of events."""
+"""In-process subscriptions as async iterators."""
 
 from __future__ import annotations
 
@@ -17,15 +17,11 @@ __all__ = ["GatewaySubscription"]
 
 
 class GatewaySubscription:
-    """Channels inside the process: an async context manager and async iterator of events.
+    """An in-process subscription: an async context manager and iterator of events.
 
-    The same stream as a client's: it is told of gaps, is warned and cut when it is too slow,
-    and goes on later from a `cursor`. Only one task may iterate it. A cancelled iteration
-    loses nothing. A route may return it as ``EventStream(subscription, request)`` instead, not
-    entered.
-
-    Args:
-        open_stream: makes the stream.
+    Like an HTTP client, it is notified of gaps, is warned and evicted if too slow, and can resume
+    from a `cursor`. Only one task may iterate it. Cancelling an iteration loses no events. Instead
+    of entering it, a route can return ``EventStream(subscription, request)``.
     """
 
     def __init__(self, open_stream: Callable[[], Subscription]) -> None:
@@ -36,18 +32,18 @@ class GatewaySubscription:
         self._cursor: str | None = None
 
     def open(self) -> Subscription:
-        """Make the stream: what `__aenter__` does, for wires. Once."""
+        """Create the underlying stream without waiting for it to join. Call at most once."""
         if self._stream is not None:
             raise RuntimeError("this subscription was entered before; subscribe again")
         self._stream = self._open_stream()
         return self._stream
 
     async def __aenter__(self) -> Self:
-        """Join all channels: every publish acknowledged after this is delivered.
+        """Join all channels. Every publish acknowledged afterwards is delivered.
 
         Raises:
-            BrokerUnavailable: the broker does not answer.
-            StreamDenied: it gets none of its channels.
+            BrokerUnavailable: the broker is unreachable.
+            StreamDenied: all channels were denied.
         """
         stream = self.open()
         stream.on_ready = self._ready
@@ -55,9 +51,7 @@ class GatewaySubscription:
             await stream.joined()
         except TimeoutError:
             stream.abort()
-            raise BrokerUnavailable(
-                "the broker did not let the channels be joined in time"
-            ) from None
+            raise BrokerUnavailable("the broker did not confirm the subscription in time") from None
         except BaseException:
             stream.abort()
             raise
@@ -75,8 +69,9 @@ class GatewaySubscription:
         """Return the next event or control frame.
 
         Raises:
-            StopAsyncIteration: it was evicted, failed or left; the last frame says why.
-            ConcurrentConsumers: another task waits already.
+            StopAsyncIteration: the stream was closed. After an eviction or failure, the last frame
+                gives the reason.
+            ConcurrentConsumers: another task is already waiting.
         """
         stream = self._stream
         if stream is None:
@@ -86,7 +81,7 @@ class GatewaySubscription:
         while not self._taken:
             if stream.ended:
                 raise StopAsyncIteration
-            # One at a time: what has been taken is out of the backlog's caps.
+            # One at a time, because dequeued events escape the backlog limits.
             self._taken = stream.take(1)
             if not self._taken and stream.arm():
                 self._waiter = asyncio.get_running_loop().create_future()
@@ -105,12 +100,12 @@ class GatewaySubscription:
 
     @property
     def cursor(self) -> str | None:
-        """What resumes it behind the event that was returned last; ``None`` before the first."""
+        """The cursor after the last returned event; ``None`` before the first."""
         return self._cursor
 
     @property
     def stream(self) -> Subscription:
-        """The stream; the subscription has been entered."""
+        """The underlying stream, available once the subscription is entered."""
         if self._stream is None:
             raise RuntimeError("enter the subscription first: async with gateway.subscribe(...)")
         return self._stream

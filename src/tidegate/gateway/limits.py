@@ -1,4 +1,4 @@
-"""How many streams one user or address may have, and how many may begin in a second. Pure."""
+"""Stream limits per user and IP address, and the connection rate limit."""
 
 from __future__ import annotations
 
@@ -19,14 +19,12 @@ T = TypeVar("T")
 
 
 class StreamLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """What clients of a node may have; ``None``: as many as they like.
-
-    Clients on the machine itself have no limit.
+    """A node's stream limits. ``None`` disables a limit; loopback clients are exempt.
 
     Attributes:
-        per_user: streams of one user; approximate across the nodes of a cluster.
-        per_address: streams of one address, or of IPv6 of one /64; those of users count too.
-        per_second: streams that begin in a second, of all clients together.
+        per_user: concurrent streams per user; approximate across a cluster.
+        per_address: concurrent streams per IPv4 address or IPv6 /64, authenticated or not.
+        per_second: new streams per second from all clients.
 
     Raises:
         ValueError: a limit is below 1.
@@ -37,31 +35,22 @@ class StreamLimits(msgspec.Struct, frozen=True, kw_only=True):
     per_second: int | None = 2000
 
     def __post_init__(self) -> None:
-        """Refuse limits that would let nobody in."""
+        """Validate the limits."""
         for name in self.__struct_fields__:
             limit = getattr(self, name)
             if limit is not None and limit < 1:
-                raise ValueError(f"{name} is at least 1, or None for no limit, not {limit}")
+                raise ValueError(f"{name} must be at least 1, or None for no limit, not {limit}")
 
 
 class LimitReached(NamedTuple):
-    """Why a stream may not begin now.
-
-    Attributes:
-        kind: by name.
-        error: as a sentence.
-    """
+    """The error kind and message for a rejected stream."""
 
     kind: StreamErrorKind
     error: str
 
 
 class Rate:
-    """A token bucket: so many in a second, and at most one second's worth at once.
-
-    Args:
-        per_second: how many.
-    """
+    """A token bucket that holds one second's worth of tokens."""
 
     __slots__ = ("_at", "_left", "_per_second")
 
@@ -71,11 +60,7 @@ class Rate:
         self._at = float("-inf")
 
     def take(self, now: float) -> bool:
-        """Tell whether one more may be, and count it.
-
-        Args:
-            now: a time in seconds that only grows.
-        """
+        """Take a token if one is available at the monotonic time ``now``."""
         if now > self._at:
             filled = self._left + (now - self._at) * self._per_second
             self._left = min(float(self._per_second), filled)
@@ -86,16 +71,12 @@ class Rate:
         return True
 
     def give_back(self) -> None:
-        """Take back the last one: it has come to nothing."""
+        """Return an unused token."""
         self._left = min(float(self._per_second), self._left + 1.0)
 
 
 class Limits:
-    """Counts the streams of one node.
-
-    Args:
-        limits: what is allowed.
-    """
+    """Enforces `StreamLimits` on one node."""
 
     __slots__ = ("_addresses", "_limits", "_rate", "_users")
 
@@ -117,13 +98,10 @@ class Limits:
         now: float,
         full_in_cluster: Callable[[str], bool] | None = None,
     ) -> LimitReached | None:
-        """Count one stream more, or say why it may not be: then nothing was counted.
+        """Reserve capacity for a stream, or reserve nothing and return the limit reached.
 
-        Args:
-            user: whose; ``None``: nobody's in particular, it counts by its address alone.
-            address: where from.
-            now: a time in seconds that only grows.
-            full_in_cluster: returns whether a user is at the limit, counting all nodes.
+        Anonymous clients are limited per address. ``now`` is monotonic time. ``full_in_cluster``
+        returns whether a user is at the limit across all nodes.
         """
         if is_loopback(address):
             return None
@@ -134,19 +112,19 @@ class Limits:
         ):
             return LimitReached(
                 "stream_limit",
-                f"this user has {limits.per_user} streams already; close one, or come back later",
+                f"this user has {limits.per_user} streams already; close one or retry later",
             )
         site = counted_as(address)
         if _is_full(self._addresses, site, limits.per_address):
             return LimitReached(
                 "stream_limit",
-                f"there are {limits.per_address} streams from this address already; close one, "
-                "or come back later",
+                f"there are {limits.per_address} streams from this address already; close one or "
+                "retry later",
             )
         if self._rate is not None and not self._rate.take(now):
             return LimitReached(
                 "rate_limited",
-                "more clients come than this server lets in at once; come back later",
+                "the server's connection rate limit is exceeded; retry later",
             )
         if user is not None:
             self._users[user] = self._users.get(user, 0) + 1
@@ -154,13 +132,7 @@ class Limits:
         return None
 
     def release(self, user: str | None, address: str, *, began: bool) -> None:
-        """Count one less of those that `take` has counted.
-
-        Args:
-            user: as given then.
-            address: likewise.
-            began: there was a stream; else it does not count for the rate either.
-        """
+        """Release a reservation. If the stream never started, also refund its rate token."""
         if is_loopback(address):
             return
         if user is not None:

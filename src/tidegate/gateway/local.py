@@ -1,9 +1,8 @@
-"""One channel on this node: its ring, who listens to it, and the one task that reads its history.
+"""One channel on this node: its ring buffer, consumers and history reader.
 
-All events of a channel come in here and nowhere else. The chain is checked once, for all
-subscribers; what does not link is answered by the history. Everything is a call on the event
-loop, without a suspension point, but for the one task, which lives only while there is something
-to fetch and holds nothing meanwhile.
+All of a channel's events enter here. Continuity is checked once for all subscribers, and gaps are
+filled from history. Everything runs synchronously on the event loop, except the fetch tasks, which
+exist only while reads are pending and hold no locks.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ ANSWERS: Final = 32
 CALL_SECONDS: Final = 10.0
 _MAX_PAUSE: Final = 5.0
 NOWHERE: Final = "0000"
-"""The hash of an epoch that is nobody's."""
+"""A placeholder hash for an unknown epoch."""
 
 BURST: Final = 32
 
@@ -55,45 +54,38 @@ _COPIES: Final = 2
 
 
 class Phase(enum.Enum):
-    """Where a channel is in its life on this node."""
+    """The state of a channel's broker subscription."""
 
     SUBSCRIBING = "subscribing"
     READY = "ready"
     LEAVING = "leaving"
-    """Nobody listens any more, and the broker is being told."""
+    """No streams are left and the unsubscribe is in progress."""
 
 
 class ChannelHost(Protocol):
-    """What a channel needs of its node."""
+    """The node operations that a channel uses."""
 
     broker: Broker
     counts: NodeCounts
 
     def start_task(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
-        """Run something whose failure the node sees."""
+        """Run work in a task that the node owns."""
 
     def snapshot_of(self, channel: str) -> Awaitable[Snapshot | None]:
-        """Fetch a channel's state from wherever its namespace says."""
+        """Fetch a channel's snapshot from its configured source."""
 
     def vacated(self, channel: LocalChannel) -> None:
-        """The last one has left."""
+        """Note that a channel's last stream has left."""
 
 
 class LocalChannel:
     """One channel on this node.
 
-    Args:
-        name: the channel's.
-        options: its namespace's.
-        host: its node.
-        monotonic: a time in seconds that only grows.
-
     Attributes:
-        chain: the newest events; the head is where this node is.
-        phase: where it is in its life.
-        sharing: streams beyond its members, which are written what one of these takes.
-        verified: when its head was last known to be the broker's.
-        vacated_at: since when nobody holds it.
+        chain: the ring buffer of recent events. Its head is this node's position.
+        sharing: additional streams that share a consumer through a socket group.
+        verified: the monotonic time at which the head last matched the broker's.
+        vacated_at: the monotonic time at which the last stream left.
     """
 
     __slots__ = (
@@ -129,8 +121,7 @@ class LocalChannel:
         self.name = name
         self.options = options
         self.chain: Chain[EventFrame] = Chain(RING_EVENTS, RING_BYTES)
-        # One alone stands in a tuple: a dict takes four times as much, and most channels of a user
-        # have one stream.
+        # Most per-user channels have one stream, and a tuple is a quarter of a dict's size.
         self._members: dict[Member, None] | tuple[Member, ...] = ()
         self.phase = Phase.SUBSCRIBING
         self.sharing = 0
@@ -165,32 +156,32 @@ class LocalChannel:
 
     @property
     def stale(self) -> bool:
-        """Whether it is known to be behind, or may be in another epoch by now."""
+        """Whether the ring may have missed events or an epoch change."""
         return self._stale or bool(self._unlinked)
 
-    # -- places --------------------------------------------------------------------------
+    # -- positions -------------------------------------------------------------------------
 
     @property
     def epoch_hash(self) -> str:
-        """What stands for the current epoch in a cursor."""
+        """The hash of the current epoch, as used in cursors."""
         return self._prefix_of(self.chain.epoch)[HASH_LENGTH:]
 
     def place(self, position: str, epoch: str | None = None) -> Place:
-        """Return a place in the current epoch, or another one."""
+        """Build a position, by default in the current epoch."""
         if epoch is None:
             epoch = self.chain.epoch
         return Place(self._prefix_of(epoch), epoch, position)
 
     def head_place(self) -> Place:
-        """Return where the channel is."""
+        """Return the position of the ring's head."""
         return self.place(self.chain.head)
 
     def foreign_place(self, epoch_hash: str, position: str) -> Place:
-        """Return a place in an epoch that only its hash is known of."""
+        """Build a position in an epoch known only by its hash."""
         return Place(self._prefix[:HASH_LENGTH] + epoch_hash, "", position)
 
     def unknown_place(self) -> Place:
-        """Return a place that links to nothing: who comes back with it gets a resync."""
+        """Build a position that causes a resync when a client resumes from it."""
         return self.foreign_place(NOWHERE, "")
 
     def _prefix_of(self, epoch: str) -> str:
@@ -199,15 +190,15 @@ class LocalChannel:
             self._prefix_epoch = epoch
         return self._prefix
 
-    # -- who holds it --------------------------------------------------------------------
+    # -- consumers -------------------------------------------------------------------------
 
     @property
     def members(self) -> Collection[Member]:
-        """The streams that hold it; those that are `Member.live` are pushed to."""
+        """The channel's consumers. Events are pushed to those that are live."""
         return self._members
 
     def add(self, member: Member) -> None:
-        """Take note of a stream that stands somewhere already."""
+        """Register a consumer without resolving its start position."""
         if not self._members:
             self._members = (member,)
             return
@@ -226,23 +217,23 @@ class LocalChannel:
 
     @property
     def streams(self) -> int:
-        """How many streams hold it."""
+        """The number of subscribed streams."""
         return len(self.members) + self.sharing
 
     def join(self, member: Member) -> None:
-        """Take a stream in; it begins as soon as the channel is subscribed to."""
+        """Register a consumer and start it once the broker subscription is ready."""
         self.add(member)
         if self.phase is Phase.READY:
             member.begin()
 
     def leave(self, member: Member) -> None:
-        """Let a stream go."""
+        """Remove a consumer."""
         self.serve(member)
         if self._remove(member) and not self._members:
             self._host.vacated(self)
 
     def ready(self, head: Head) -> None:
-        """The broker is subscribed to, and this was the head: let those who wait begin."""
+        """Record the head of a confirmed broker subscription and start the waiting consumers."""
         self.phase = Phase.READY
         self.verified = self._monotonic()
         self.chain.reset(head)
@@ -254,22 +245,22 @@ class LocalChannel:
             member.begin()
 
     def failed(self, error: Exception) -> None:
-        """The broker could not be subscribed to: nobody who waits gets in."""
+        """Fail all streams that are waiting for the broker subscription."""
         for member in list(self.members):
             member.subscription.fail_join(error)
 
     def abandon(self) -> None:
-        """Forget everything: it is not subscribed to any more."""
+        """Release the buffers and cancel the tasks of an unsubscribed channel."""
         self._unlinked = ()
         self.trim(0)
         for task in (self._reader, self._snapshots):
             if task is not None:
                 task.cancel()
 
-    # -- events come in --------------------------------------------------------------------
+    # -- incoming events -------------------------------------------------------------------
 
     def on_publication(self, publication: Publication) -> None:
-        """Take in a message from the broker, whenever and however often it comes."""
+        """Handle a broker message, which may be late, duplicated or out of order."""
         if self.phase is Phase.READY:
             if self._take_in(publication):
                 if self._unlinked:
@@ -278,24 +269,24 @@ class LocalChannel:
         elif self.phase is Phase.LEAVING:
             return
         if len(self._unlinked) >= MAX_UNLINKED:
-            # The history knows them all.
+            # They can be read again from history.
             self._unlinked = ()
         self._unlinked = [*self._unlinked, publication]
         if self.phase is Phase.READY:
             self.refresh()
 
     def refresh(self) -> None:
-        """Compare with the history: something may have been missed."""
+        """Schedule a history read to check for missed events."""
         self._stale = True
         if self.phase is Phase.READY:
             self._work()
 
     def compare(self, sent: tuple[str, str], head: Head) -> None:
-        """Take note of the broker's head.
+        """Refresh if the broker's head shows a gap.
 
         Args:
-            sent: the epoch and the position that were held when it was asked for.
-            head: the answer.
+            sent: the local epoch and position when the head was requested.
+            head: the broker's response.
         """
         if self.phase is not Phase.READY:
             return
@@ -307,22 +298,21 @@ class LocalChannel:
             self.refresh()
 
     def expect_many(self) -> None:
-        """More events are about to come in at once than streams are pushed."""
+        """Prepare for a burst that is too large to push to streams."""
         if self.phase is Phase.READY:
             self._step_back()
 
     def _step_back(self) -> None:
-        """Let all who are live read by themselves what is about to come in at once.
+        """Switch all live consumers to pull mode.
 
-        A gap that heals, or a thousand events in one request, is no fault of theirs: pushed to,
-        they would be evicted for it.
+        Pushing a healed gap or a large batch would evict clients that are not slow.
         """
         place = self.head_place()
         for member in tuple(self.members):
             member.step_back(place)
 
     def _take_in(self, publication: Publication) -> bool:
-        """Offer an event to the chain and, if it is new, to all; tell whether it is dealt with."""
+        """Append and broadcast an event if it is new. Return false if it does not link."""
         frame = EventFrame(self.name, self._prefix_of(publication.epoch), publication)
         return self._take_frame(frame) is not Link.UNLINKED
 
@@ -331,7 +321,7 @@ class LocalChannel:
         link = self.chain.offer(frame)
         if link is Link.APPENDED:
             self.verified = self._monotonic()
-            # A snapshot: an eviction takes its stream out while this runs.
+            # Copy, because an eviction removes its consumer during the loop.
             for member in tuple(self.members):
                 if member.live:
                     member.subscription.offer(member, frame)
@@ -341,7 +331,7 @@ class LocalChannel:
         return link
 
     def _offer_unlinked(self) -> None:
-        """Try again what did not link; what still does not is for the history to answer."""
+        """Retry out-of-order events, and read history if some still do not link."""
         if len(self._unlinked) > BURST:
             self._step_back()
         moved = True
@@ -353,12 +343,9 @@ class LocalChannel:
             self.refresh()
 
     def _resync(self, reason: ResyncReason, head: Head, news: Sequence[Publication] = ()) -> None:
-        """The history cannot bridge a gap: all who are live go on at a place of it.
+        """Report an unrecoverable gap and restart live consumers at ``head``.
 
-        Args:
-            reason: why.
-            head: the place.
-            news: what follows it and nobody here has had.
+        ``new_events`` follow ``head`` and have not been delivered on this node.
         """
         last = self.chain.head
         self.chain.reset(head)
@@ -377,14 +364,14 @@ class LocalChannel:
 
     @property
     def counts(self) -> NodeCounts:
-        """Where its node counts what happens."""
+        """The node's counters."""
         return self._host.counts
 
-    # -- what members wait for ---------------------------------------------------------------
+    # -- pending reads ---------------------------------------------------------------------
 
     def wait(self, member: Member) -> None:
-        """A member needs something fetched."""
-        assert member.need is not None  # noqa: S101 - it says what
+        """Queue a consumer's pending read."""
+        assert member.need is not None  # noqa: S101 - set by the caller
         self._waiting.setdefault(member.need, {})[member] = None
         if member.need is Need.SNAPSHOT:
             if self._snapshots is None:
@@ -413,7 +400,7 @@ class LocalChannel:
             self._pages = None
 
     def serve(self, member: Member) -> None:
-        """A member has what it needed, or has gone."""
+        """Remove a consumer from the read queues."""
         for need, waiting in tuple(self._waiting.items()):
             waiting.pop(member, None)
             if not waiting:
@@ -446,7 +433,7 @@ class LocalChannel:
                     if failures == 1:
                         unknown = not isinstance(error, BrokerUnavailable | TimeoutError)
                         _log.warning(
-                            "channel %s: its history cannot be read: %r",
+                            "channel %s: cannot read history: %r",
                             self.name,
                             error,
                             exc_info=unknown,
@@ -476,7 +463,7 @@ class LocalChannel:
             self._wake_reader = None
 
     def _next_job(self) -> Callable[[], Awaitable[None]] | None:
-        """Choose what to read, in turns, so that no kind of reader starves another."""
+        """Choose the next kind of read round-robin, so that none starves."""
         if self.phase is not Phase.READY:
             return None
         waiting = self._waiting
@@ -491,10 +478,10 @@ class LocalChannel:
         ]
         return jobs[self._turn % len(jobs)] if jobs else None
 
-    # -- the three reads -----------------------------------------------------------------------
+    # -- history reads ---------------------------------------------------------------------
 
     async def _read_fresh(self) -> None:
-        """Bring the ring to the broker's head: heal what was missed, or say that it is gone."""
+        """Advance the ring to the broker's head, filling or reporting any gap."""
         chain = self.chain
         waiting = self._who_wait(Need.FRESH)
         answered, self._unlinked = self._unlinked, ()
@@ -517,11 +504,11 @@ class LocalChannel:
         if gap == "ring_evicted":
             self._resync(gap, page.head)
         elif gap is not None and gap != "uncertain":
-            # Another history than the one that the streams know: what it has is news to them.
+            # The history was replaced or rolled back, so its events are new to the streams.
             start, news = self._news(page, answered)
             self._resync(gap, Head(page.epoch, start), news)
         if gap == "uncertain" or (gap != "ring_evicted" and not page.complete):
-            # Only the last page answers what was received before it was asked for.
+            # Only the last page is certain to cover the messages received before the read.
             self._unlinked = [*answered, *self._unlinked]
             self._stale = True
             self._healing = gap is None and chain.head != after
@@ -539,12 +526,10 @@ class LocalChannel:
     def _looks_back(
         self, page: HistoryPage, after: str, messages: Sequence[Publication]
     ) -> str | None:
-        """Tell from where a page is needed that shows where another history begins.
+        """Return the position to reread from to find where a diverged history starts.
 
-        What is new in it may sort before ``after``, the head of then, where a clock went back.
-
-        Returns:
-            ``None`` if this page shows it, or is of the history that the node knows.
+        Its new events may sort before the old head ``after`` if a clock went back. Return ``None``
+        if the history has not diverged or this page shows the start.
         """
         chain = self.chain
         if page.epoch == chain.epoch and _start_of(page) >= after:
@@ -557,15 +542,15 @@ class LocalChannel:
     def _news(
         self, page: HistoryPage, messages: Sequence[Publication]
     ) -> tuple[str, Sequence[Publication]]:
-        """Return what a page of another history has that is not in the ring, and its ``prev``.
+        """Return the start position and the unseen events of a diverged history.
 
-        Before it stands what that history has dropped, or never kept, and messages have brought.
+        Received messages that lead up to the page are included, even if history lacks them.
         """
         chain = self.chain
         ours = page.epoch == chain.epoch
         news = [one for one in page.publications if not (ours and chain.holds(one.position))]
         start = news[0].prev if news else page.head.position
-        # Also what has come since the page was asked for: its head may be among that.
+        # Include messages received during the read; the page's head may be one of them.
         came = [*messages, *self._unlinked]
         held = {one.position: one for one in came if one.epoch == page.epoch}
         earlier: list[Publication] = []
@@ -575,11 +560,11 @@ class LocalChannel:
         return start, [*reversed(earlier), *news]
 
     def _extend(self, page: HistoryPage, after: str) -> ResyncReason | Literal["uncertain"] | None:
-        """Take in a page that was read behind ``after``, the head of then.
+        """Append a page that was read when the head was ``after``.
 
         Returns:
-            ``None`` if it links; why it does not; or that it proves nothing, since the ring has
-            moved on so far meanwhile that it cannot be compared any more.
+            ``None`` if it links, a resync reason if not, or ``"uncertain"`` if the ring has since
+            advanced too far to compare.
         """
         chain = self.chain
         if page.epoch != chain.epoch:
@@ -598,10 +583,10 @@ class LocalChannel:
         return None
 
     async def _read_page(self) -> None:
-        """Serve all who are behind with one page.
+        """Serve lagging consumers with one shared page.
 
-        From the oldest place among them; and every other time from the place of who has waited
-        longest, or those who come back one after the other would starve those who are further on.
+        Reads alternate between the oldest position and the longest-waiting consumer's. Otherwise a
+        steady flow of reconnects would starve consumers that are further ahead.
         """
         waiting = self._who_wait(Need.PAGE)
         beginners = self._who_wait(Need.BEGINNING)
@@ -610,11 +595,11 @@ class LocalChannel:
         if not beginners or (waiting and not self._oldest_first):
             beginners = []
             places = (member.asks_after() for member in waiting)
-            # Those of another epoch only need to hear of this one.
+            # Any page tells consumers in another epoch that it has changed.
             here = [position for epoch, position in places if epoch == self.chain.epoch]
             first = min(here, default=None) if self._oldest_first else next(iter(here), None)
             after = self.chain.head if first is None else first
-            # A page says nothing of the places before it.
+            # A page cannot serve positions before its start.
             waiting = [
                 member
                 for member in waiting
@@ -635,14 +620,14 @@ class LocalChannel:
             if member.need is Need.PAGE:
                 member.answer_page(page, frames)
             if number % ANSWERS == ANSWERS - 1:
-                # Each of them has something to write now. If thousands come back together, the
-                # loop would do nothing else for seconds.
+                # Each consumer now has data to write. Without yielding, thousands of reconnects
+                # would block the loop for seconds.
                 await asyncio.sleep(0)
 
     async def _read_tail(self) -> None:
-        """Serve all who want the newest events with one page, or with as many as it takes.
+        """Serve all tail requests together, reading backwards as far as needed.
 
-        Of what does not fit on the first page only the places are kept, to begin at.
+        Beyond the first page, only positions are kept, as starting points.
         """
         waiting = self._who_wait(Need.TAIL)
         count = max(member.count for member in waiting)
@@ -664,8 +649,8 @@ class LocalChannel:
                 member.answer_tail(page, frames, prevs)
 
     async def _pause(self, seconds: float) -> None:
-        """Wait until the last read is so long ago."""
-        # Again, since the timers of some event loops are early by a moment.
+        """Wait until ``seconds`` after the last read."""
+        # Loop, because some event loops fire timers slightly early.
         while (left := self._last_read + seconds - self._monotonic()) > 0:  # noqa: ASYNC110
             await asyncio.sleep(left)
 
@@ -680,11 +665,11 @@ class LocalChannel:
                     self.name, after=after or None, limit=limit, newest_first=newest_first
                 )
         finally:
-            # Not when it began: that may be long before the broker has to do with it.
+            # Measure from the end: the broker may process a read long after it was sent.
             self._last_read = self._monotonic()
 
     def _extend_by(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
-        """Take what a page has beyond the ring's head, if it does: it need not be sent again."""
+        """Append any events in the page that follow the ring's head."""
         if page.epoch == self.chain.epoch:
             beyond = [frame for frame in frames if frame.position > self.chain.head]
             if len(beyond) > BURST:
@@ -704,18 +689,18 @@ class LocalChannel:
     # -- snapshots -------------------------------------------------------------------------------
 
     async def _fetch_snapshots(self) -> None:
-        """Fetch the channel's state, once for all who wait and those who come meanwhile."""
+        """Fetch one snapshot for all waiting consumers, repeating until none are left."""
         try:
             while waiting := self._who_wait(Need.SNAPSHOT):
                 snapshot = None
                 try:
                     async with asyncio.timeout(CALL_SECONDS):
                         snapshot = await self._host.snapshot_of(self.name)
-                except Exception as error:  # noqa: BLE001 - a user's code, or the broker
-                    _log.warning("channel %s: its snapshot could not be had: %r", self.name, error)
+                except Exception as error:  # noqa: BLE001 - application code, or the broker
+                    _log.warning("channel %s: cannot fetch the snapshot: %r", self.name, error)
                 self._answer_snapshot(waiting, snapshot)
                 if snapshot is not None:
-                    # Who has come since is served too, if it is not older than where he is.
+                    # Also serve later arrivals, unless they are already past the snapshot.
                     later = [
                         (member, *member.asks_after()) for member in self._who_wait(Need.SNAPSHOT)
                     ]
@@ -735,10 +720,10 @@ class LocalChannel:
             try:
                 member.answer_snapshot(snapshot)
             except Exception:  # noqa: BLE001 - the others still wait
-                _log.exception("channel %s: a snapshot could not be told", self.name)
+                _log.exception("channel %s: cannot deliver the snapshot", self.name)
 
 
 def _start_of(page: HistoryPage) -> str:
-    """Return the place that a page follows, oldest first."""
+    """Return the position just before an oldest-first page."""
     publications = page.publications
     return publications[0].prev if publications else page.head.position

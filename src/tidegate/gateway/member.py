@@ -1,9 +1,9 @@
-"""One stream's hold on one channel: how it starts, catches up, goes live and starts over.
+"""One stream's state in one channel: start, catch-up, live delivery and resync.
 
-A member that is not live is pulled: the stream asks it for the next frame whenever its socket has
-room, and it reads the channel's ring, or a page of history that the channel has fetched. It holds
-no live events meanwhile, so however much it missed, its memory is one page. At the ring's head it
-goes live, check and join without a suspension point, and is pushed to from then on.
+While catching up, a consumer is in pull mode: the stream requests a frame whenever its socket has
+room, and the consumer reads the ring or a history page. It buffers no live events, so it holds one
+page however far behind it is. At the ring's head it switches to push mode, with no suspension
+between the check and the switch.
 """
 
 from __future__ import annotations
@@ -42,41 +42,41 @@ class Want(enum.Enum):
 
 
 class Need(enum.Enum):
-    """What a member waits for its channel to fetch."""
+    """The read that a consumer is waiting for."""
 
     FRESH = "fresh"
-    """That the ring is at the broker's head."""
+    """Advance the ring to the broker's head."""
 
     PAGE = "page"
-    """What follows its place."""
+    """The events after the consumer's position."""
 
     BEGINNING = "beginning"
     """The oldest events."""
 
     TAIL = "tail"
-    """The newest ones, `Member.count` of them."""
+    """The newest `ChannelConsumer.count` events."""
 
     SNAPSHOT = "snapshot"
-    """The channel's state."""
+    """The channel's snapshot."""
 
 
 class Member:
-    """One stream's hold on one channel. Belongs to the event loop; nothing here waits.
+    """One stream's state in one channel. Bound to the event loop; never suspends.
 
     Args:
         subscription: the stream.
         channel: the channel.
-        index: which slot of the stream's cursor is the channel's.
-        want: where to start.
-        count: how many events of the tail.
-        candidates: what a cursor says of the channel: hashes of epochs, and positions.
+        index: the channel's slot in the stream's cursor.
+        start_mode: where to start.
+        count: the tail length.
+        candidates: the cursor's pairs of epoch hash and position for this channel.
 
     Attributes:
-        queued: its entries in the stream's backlog; ``last_entry`` is the last of them.
-        place: where the stream is in the channel: behind what was taken last.
-        start: where it started, until that was told.
-        recovered: a resumed stream goes on from its place without a gap.
-        live: it is pushed to.
+        queued: the number of its entries in the backlog; ``last_entry`` is the newest.
+        place: the position after the last dequeued frame.
+        start: the start position, until ``stream_open`` is sent.
+        recovered: the stream resumed without a gap.
+        live: it is in push mode.
         catching_up: it has consumed events since its last read, so the next is not delayed.
     """
 
@@ -147,7 +147,7 @@ class Member:
         self._reason: ResyncReason | None = None
         self._replayed = 0
         self._tells_complete = want is not Want.LIVE
-        # A snapshot that is told if history links to it, and how to go on if not.
+        # A snapshot to send if history links to it, and the state to restore if not.
         self._snapshot: Snapshot | None = None
         self._fallback: tuple[Place, Sequence[EventFrame], int] | None = None
 
@@ -160,11 +160,11 @@ class Member:
 
     @property
     def linked(self) -> bool:
-        """Whether what it gets never skips an event on purpose."""
+        """Whether every event is delivered, with no filtering or conflation."""
         return self.channel.options.linked and not self.subscription.tags
 
     def twin(self, subscription: Subscription) -> Member:
-        """Return a member of another stream that is where this one is, live if this one is."""
+        """Copy this consumer's position and mode for another stream."""
         twin = Member(subscription, self.channel, self.index, Want.LIVE)
         twin.place, twin.start, twin.recovered = self.place, self.start, self.recovered
         twin._seen = self._seen
@@ -175,13 +175,13 @@ class Member:
         return twin
 
     def quietly(self) -> None:
-        """Do not tell the end of the replay: for a stream that goes on with another one's."""
+        """Omit ``replay_complete``, for a stream that continues another one."""
         self._tells_complete = False
 
-    # -- the start -----------------------------------------------------------------------
+    # -- starting --------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """The channel is subscribed to: find out where to start."""
+        """Resolve the start position once the broker subscription is ready."""
         channel = self.channel
         want = self._want
         if want is Want.LIVE:
@@ -196,12 +196,12 @@ class Member:
     def _resume(self) -> None:
         channel = self.channel
         if channel.stale:
-            # Not to be judged by a channel that does not know where it is itself.
+            # A stale ring cannot validate a cursor.
             self._ask(Need.FRESH)
             return
         ours = next((p for e, p in self._candidates if e == channel.epoch_hash), None)
         if ours is None and not self._fresh:
-            # Perhaps it is this node that has not heard of the new epoch yet.
+            # This node may not have seen the new epoch yet.
             self._ask(Need.FRESH)
             return
         if ours is None:
@@ -223,7 +223,7 @@ class Member:
         elif chain.holds(ours) or ours < chain.base:
             self._ask(Need.PAGE)
         else:
-            # Perhaps this node is behind: never judge before it is at the head.
+            # This node may be behind, so catch up before rejecting the position.
             self._ask(Need.FRESH)
 
     def _start_at(self, place: Place, *, recovered: bool) -> None:
@@ -234,37 +234,38 @@ class Member:
         self._decide()
 
     def _start_in_ring(self, place: Place) -> None:
-        """Go on from a place that the ring holds: the broker need not be asked."""
+        """Resume from the ring without reading from the broker."""
         self.channel.counts.ring_reads += 1
         self._start_at(place, recovered=True)
 
     def _lost(self, reason: ResyncReason, place: Place) -> None:
-        """What the client holds means nothing here: it gets a resync, then all there is."""
-        # A client that is cut behind `stream_open` must come back with the same, and get it again.
+        """Handle an unusable position: send a resync, then all retained events."""
+        # Keep the unusable position, so a client that disconnects right after `stream_open` still
+        # gets the resync when it reconnects.
         self.start = self.place = place
         self._seen = place
         self._decide(reason)
         self._start_over(reason)
 
     def _decide(self, lost: ResyncReason | None = None) -> None:
-        """It is known where to start, and, where that is not the client's place, why."""
+        """Mark the start position as resolved. ``lost`` is the resync reason, if any."""
         if not self._decided:
             self._decided = True
             if self._tells_complete and (self._want is Want.RESUME or self._want is Want.INVALID):
                 self.subscription.resumed(lost)
             self.subscription.decided()
 
-    # -- being pulled --------------------------------------------------------------------
+    # -- pull mode -------------------------------------------------------------------------
 
     def pull(self) -> Entry | None:
-        """Return the next frame of a start or a replay; ``None`` when it is live or must wait."""
+        """Return the next catch-up frame, or ``None`` if live or waiting for a read."""
         while not self._controls and self.pullable:
             frame = self._next()
             if frame is None:
                 continue
             if self.subscription.wants(frame):
                 self._replayed += 1
-                # Until it has been live once; later it is the stream that has fallen behind.
+                # Only the initial catch-up is a replay; later ones are delivery lag.
                 kind = MissedEntry if self._tells_complete else Entry
                 return kind(self, frame, frame.place)
             self.subscription.move(self, frame.place)
@@ -275,7 +276,7 @@ class Member:
         return first
 
     def _next(self) -> EventFrame | None:
-        """Return the next event of the page or the ring; without one, see what is to be done."""
+        """Return the next event from the page or ring; otherwise go live or request a read."""
         seen = self._seen
         assert seen is not None  # noqa: S101 - decided
         if self._page_next < len(self._page):
@@ -294,7 +295,7 @@ class Member:
         ours = seen.epoch == chain.epoch
         behind = ours and seen.position < chain.base
         if behind and len(chain) and self._conflates and self.subscription.tags is None:
-            # What has left the ring is older than what it has.
+            # Events that left the ring are superseded by those in it.
             seen = self.channel.place(chain.base)
         if ours and chain.holds(seen.position):
             following = chain.next_after(seen.position)
@@ -305,7 +306,7 @@ class Member:
                     following = self._newest(following)
                 self._seen = following.place
             return following
-        # A ring that has moved on, or one that is behind: then it is brought to its head first.
+        # Either the ring is behind and needs a refresh, or it has moved past this consumer.
         if not behind:
             self._ask(Need.FRESH)
         elif self.channel.options.recovery == "all" and (
@@ -318,11 +319,11 @@ class Member:
 
     @property
     def _conflates(self) -> bool:
-        """Whether the newest event stands for all before it: not for those that were missed."""
+        """Whether to skip to the newest event. The initial replay is never conflated."""
         return not self._tells_complete and self.channel.options.slow == "conflate"
 
     def _newest(self, frame: EventFrame) -> EventFrame:
-        """Return the newest event of the ring that the stream wants; without one, the newest."""
+        """Return the ring's newest event that passes the filter, or else its newest event."""
         chain, wants = self.channel.chain, self.subscription.wants
         later = chain.next_after(frame.position)
         while later is not None:
@@ -332,7 +333,7 @@ class Member:
         return frame
 
     def _ask_for_more(self) -> None:
-        """Ask for what follows its place, or of a `latest` channel for the newest alone."""
+        """Request the next page, or only the newest event with ``recovery="latest"``."""
         if self.channel.options.recovery == "latest" and self._snapshot is None:
             self.count = 1
             self._ask(Need.TAIL)
@@ -353,11 +354,11 @@ class Member:
             self._tell(Entry(self, frame, self._seen))
 
     def _tell(self, entry: Entry) -> None:
-        # No deque: there are seldom any, and an empty one takes as much as all else of a member.
+        # Control frames are rare, and an empty deque would double a consumer's size.
         self._controls = [*self._controls, entry]
 
     def step_back(self, head: Place) -> None:
-        """Read by itself what comes behind ``head``: more than its stream could be pushed."""
+        """Pull the events after ``head``, because pushing them would overflow the backlog."""
         if self.live:
             self.catching_up = True
             self._leave_live(head)
@@ -368,7 +369,7 @@ class Member:
         self.live = False
         self._seen = seen
 
-    # -- what the channel has fetched ------------------------------------------------------
+    # -- read results ----------------------------------------------------------------------
 
     def _ask(self, need: Need) -> None:
         self.need = need
@@ -380,7 +381,7 @@ class Member:
         self.channel.serve(self)
 
     def answer_fresh(self) -> None:
-        """The ring has been at the head since this was asked for."""
+        """Continue after the ring has reached the broker's head."""
         chain, seen = self.channel.chain, self._seen
         self._served()
         self._fresh = True
@@ -402,14 +403,14 @@ class Member:
         self.subscription.wake()
 
     def asks_after(self) -> tuple[str, str]:
-        """Return the epoch and the position behind which it needs a page."""
-        assert self._seen is not None  # noqa: S101 - asked for by one that has a place
+        """Return the epoch and position after which to read."""
+        assert self._seen is not None  # noqa: S101 - set before requesting a page
         return self._seen.epoch, self._seen.position
 
     def answer_page(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
-        """A page was read since this was asked for; it may not reach to the place."""
+        """Handle a page read after the request. Keep waiting if it ends too early."""
         seen = self._seen
-        assert seen is not None  # noqa: S101 - asked for by one that has a place
+        assert seen is not None  # noqa: S101 - set before requesting a page
         found = find(page, seen.position) if page.epoch == seen.epoch else "epoch_reset"
         if found is None:
             return
@@ -417,7 +418,7 @@ class Member:
         if isinstance(found, int):
             self._linked(frames, found)
         elif self._fallback is not None:
-            # The snapshot does not link to what there is: it is not told.
+            # Discard the snapshot, because history does not link to it.
             self._seen, page_before, next_before = self._fallback
             self._set_page(page_before, next_before)
             self._fallback = self._snapshot = None
@@ -441,7 +442,7 @@ class Member:
         self._set_page(frames, index)
 
     def answer_beginning(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
-        """The oldest page was read."""
+        """Start or resync from the oldest page."""
         self._served()
         prev = frames[0].prev if frames else page.head.position
         start = self.channel.place(prev, page.epoch)
@@ -456,16 +457,16 @@ class Member:
     def answer_tail(
         self, page: HistoryPage, frames: Sequence[EventFrame], prevs: Sequence[str]
     ) -> None:
-        """The newest events were read, `count` of them or as many as there are.
+        """Start from the newest `count` events, or as many as exist.
 
         Args:
-            page: the newest.
+            page: the newest page.
             frames: its events, oldest first.
-            prevs: the ``prev`` of each event that was read, from the newest backwards.
+            prevs: the ``prev`` of each event read, newest first.
         """
         self._served()
         wanted = min(self.count, len(prevs))
-        # Of more than a page only the place to begin at is known.
+        # For a tail longer than one page, only the start position is known.
         frames = frames[len(frames) - wanted :] if wanted <= len(frames) else ()
         prev = prevs[wanted - 1] if wanted else page.head.position
         start = self.channel.place(prev, page.epoch)
@@ -494,10 +495,10 @@ class Member:
             self._resync("ring_evicted", start, frames, 0)
 
     def _set_page(self, frames: Sequence[EventFrame], index: int) -> None:
-        """Hold a page to be given from ``index`` on, if the stream has room for one more.
+        """Hold a page to read from ``index``, or park until the stream's page budget has room.
 
-        If not, it waits for its turn and asks again: a client that reads a hundred channels
-        slowly would cost a hundred pages.
+        A parked consumer requests the page again. Without the budget, a slow client with a hundred
+        channels would hold a hundred pages.
         """
         self.subscription.release_page(self._page_bytes)
         size = sum(frame.size for frame in frames)
@@ -508,10 +509,10 @@ class Member:
             self._parked = True
 
     def unpark(self) -> None:
-        """Its stream has room for a page again."""
+        """Resume now that the stream has room for a page."""
         self._parked = False
 
-    # -- starting over ---------------------------------------------------------------------
+    # -- resync ----------------------------------------------------------------------------
 
     def _start_over(self, reason: ResyncReason) -> None:
         self._reason = reason
@@ -520,7 +521,7 @@ class Member:
     def _resync(
         self, reason: ResyncReason, start: Place, page: Sequence[EventFrame], index: int
     ) -> None:
-        """Tell that events are gone; then the snapshot if there is one, and the survivors."""
+        """Send a resync frame, then the snapshot, if any, and the retained events."""
         assert self._seen is not None  # noqa: S101 - decided
         frame = state_resync_required(
             self.subscription.now_ms(),
@@ -540,7 +541,7 @@ class Member:
     def resync_live(
         self, reason: ResyncReason, last: str, head: Place, earliest: str | None
     ) -> None:
-        """History cannot bridge a gap: go on at the channel's new head, behind what waits."""
+        """Queue a resync frame and continue from the channel's new head."""
         frame = state_resync_required(
             self.subscription.now_ms(),
             channel=self.channel.name,
@@ -558,7 +559,7 @@ class Member:
         self.subscription.wake()
 
     def frames_dropped(self, place: Place) -> Entry:
-        """Say, now that it is taken, that events up to ``place`` were dropped."""
+        """Build the resync frame for a dequeued gap marker that ends at ``place``."""
         assert self.place is not None  # noqa: S101 - live
         chain = self.channel.chain
         is_here = place.epoch == chain.epoch and chain.holds(place.position)
@@ -580,10 +581,9 @@ class Member:
         return Entry(self, frame, place)
 
     def answer_snapshot(self, snapshot: Snapshot | None) -> None:
-        """The channel's state was fetched, or there is none.
+        """Send the fetched snapshot only if the following events link to it.
 
-        It is told only if what follows links to it: it ends the client's waiting for a state,
-        and an event between it and the next one would be missed in silence.
+        The client treats a snapshot as the end of its resync, so a gap after it would go unnoticed.
         """
         self._served()
         seen, chain = self._seen, self.channel.chain
@@ -616,10 +616,10 @@ class Member:
         place = self.channel.place(snapshot.position, snapshot.epoch)
         self._tell(Entry(self, frame, place))
 
-    # -- the end ---------------------------------------------------------------------------
+    # -- closing ---------------------------------------------------------------------------
 
     def end(self) -> None:
-        """The stream is over: leave the channel."""
+        """Release the buffers and leave the channel."""
         self.need = None
         self._controls = ()
         self._set_page((), 0)

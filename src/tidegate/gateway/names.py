@@ -1,4 +1,4 @@
-"""The names of channels, and the namespaces that they belong to. Pure."""
+"""Channel name validation and namespace prefixes."""
 
 from __future__ import annotations
 
@@ -21,11 +21,7 @@ def is_channel_name(name: object) -> bool:
 
 
 def checked_name(name: object) -> str:
-    """Return ``name`` if it is one.
-
-    Raises:
-        InvalidChannelName: it is none.
-    """
+    """Return a valid channel name, or raise `InvalidChannelName`."""
     if not isinstance(name, str) or not is_channel_name(name):
         raise InvalidChannelName(name)
     return name

@@ -1,4 +1,4 @@
-"""Namespaces: the options that all channels with one prefix share. Pure."""
+"""Namespaces and retention policies, shared by the configuration and the gateway."""
 
 from __future__ import annotations
 
@@ -19,15 +19,18 @@ if TYPE_CHECKING:
 __all__ = ["Namespace", "Namespaces", "Recovery", "SlowPolicy", "SnapshotProvider"]
 
 Recovery = Literal["all", "latest"]
-"""What a returning client gets: all that it missed, or the newest event only."""
+"""Whether a reconnecting client receives all missed events or only the newest."""
 
 SlowPolicy = Literal["evict", "conflate", "drop_oldest"]
-"""What is done for a subscriber that does not keep up."""
+"""How to handle a subscriber whose backlog is full."""
 
 SnapshotProvider = Callable[[str], Awaitable[Any] | Any]
-"""Computes a channel's full state. It gets the channel's name and returns ``None`` for none, or
-``(state, position)``, or the state alone: then it takes account of all events that were published
-before the call. A state that is itself a tuple, or ``None``, is given as ``(state,)``."""
+"""Computes a channel's full state from its name.
+
+It returns ``None`` for no snapshot, ``(state, position)``, or just the state, which must then
+reflect all events published before the call. Wrap a state that is a tuple or ``None`` as
+``(state,)``.
+"""
 
 _NAME = re.compile(r"[A-Za-z0-9._~@|+=-]{1,200}", re.ASCII)
 _MAX_HISTORY: Final = 10_000_000
@@ -35,27 +38,26 @@ _MAX_HISTORY: Final = 10_000_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Namespace:
-    """The options of the channels whose name begins with ``<name>:``.
+    """Options for the channels whose names start with ``<name>:``.
 
     Attributes:
-        name: the prefix; ``default`` is that of names without ``:``.
-        history_size: events kept; 0 for none, live only. With ``recovery="latest"`` it is 1.
-        history_ttl: seconds after the last publish when they are dropped.
-        idempotency_ttl: seconds that an idempotency key is remembered; ``None``: as long as
-            ``history_ttl``.
-        recovery: what a returning client gets.
-        slow: what is done for a slow subscriber.
+        name: the prefix; ``default`` applies to names without ``:``.
+        history_size: events to retain; 0 for live only. At most 1 with ``recovery="latest"``.
+        history_ttl: seconds after the last publish until the history is dropped.
+        idempotency_ttl: seconds to retain an idempotency key; ``history_ttl`` by default.
+        recovery: which missed events a reconnecting client receives.
+        slow: how to handle a slow subscriber.
         max_subscribers: per channel and node; ``None`` for no limit.
-        anonymous: who has no credentials may read, where others need some.
+        anonymous: allow reading without credentials.
         publish_from_client: users who may read a channel may publish to it.
-        snapshot: ``None``, ``"stored"``, the URL of a webhook, or a `SnapshotProvider`.
+        snapshot: ``None``, ``"stored"``, a webhook URL or a `SnapshotProvider`.
         snapshot_ttl: minimum seconds that an unused channel keeps its stored snapshot and version.
         presence: track which users are subscribed to each channel.
         join_leave: announce users who join or leave. Implies ``presence``.
 
     Raises:
         TypeError: an option has the wrong type.
-        ValueError: an option is out of its range.
+        ValueError: an option is out of range.
     """
 
     name: str = DEFAULT_NAMESPACE
@@ -73,17 +75,19 @@ class Namespace:
     join_leave: bool = False
 
     def __post_init__(self) -> None:
-        """Refuse what makes no sense."""
+        """Validate the options."""
         if not isinstance(self.name, str):
-            raise TypeError(f"a namespace's name is a string, not {type(self.name).__name__}")
+            raise TypeError(f"a namespace's name must be a string, not {type(self.name).__name__}")
         if _NAME.fullmatch(self.name) is None:
             raise ValueError(
-                "a namespace's name is 1 to 200 of A-Z a-z 0-9 . _ ~ @ | + = -, "
-                f"not {self.name[:80]!a}"
+                "a namespace's name must be 1 to 200 of A-Z a-z 0-9 . _ ~ @ | + = -, not "
+                f"{self.name[:80]!a}"
             )
         checked_integer("history_size", self.history_size, 0)
         if self.history_size > _MAX_HISTORY:
-            raise ValueError(f"history_size is at most {_MAX_HISTORY}, not {self.history_size}")
+            raise ValueError(
+                f"history_size must be at most {_MAX_HISTORY}, not {self.history_size}"
+            )
         _check_seconds("history_ttl", self.history_ttl)
         _check_seconds("snapshot_ttl", self.snapshot_ttl)
         if self.idempotency_ttl is not None:
@@ -94,7 +98,7 @@ class Namespace:
             checked_integer("max_subscribers", self.max_subscribers, 1)
         for name in ("anonymous", "publish_from_client", "presence", "join_leave"):
             if not isinstance(getattr(self, name), bool):
-                raise TypeError(f"{name} is true or false")
+                raise TypeError(f"{name} must be true or false")
         if self.join_leave and not self.linked:
             raise ValueError(
                 'join_leave needs recovery="all" and a slow policy other than "conflate", because '
@@ -104,7 +108,7 @@ class Namespace:
 
     @property
     def policy(self) -> HistoryPolicy:
-        """What a broker is told of it."""
+        """The retention policy passed to the broker."""
         return HistoryPolicy(
             size=min(self.history_size, 1) if self.recovery == "latest" else self.history_size,
             ttl=self.history_ttl,
@@ -116,30 +120,28 @@ class Namespace:
 
     @property
     def linked(self) -> bool:
-        """Whether its streams never skip an event on purpose."""
+        """Whether streams receive every event rather than only the latest."""
         return self.recovery == "all" and self.slow != "conflate"
 
     def _check_snapshot(self) -> None:
         if self.snapshot is None or callable(self.snapshot):
             return
         if not isinstance(self.snapshot, str):
-            raise TypeError("snapshot is 'stored', a URL, a callable or None")
+            raise TypeError("snapshot must be 'stored', a URL, a callable or None")
         if self.snapshot != "stored" and not self.snapshot.startswith(("http://", "https://")):
-            raise ValueError(f"snapshot is 'stored' or an http URL, not {self.snapshot[:80]!a}")
+            raise ValueError(
+                f"snapshot must be 'stored' or an http URL, not {self.snapshot[:80]!a}"
+            )
 
 
 class Namespaces:
-    """All namespaces of a gateway.
+    """A gateway's namespaces.
 
-    When none is configured, every name is served with the defaults; else an unknown namespace
-    is refused.
-
-    Args:
-        namespaces: the configured ones.
-        open_to_all: serve unknown ones with the defaults all the same, as ``--dev`` does.
+    Unknown namespaces get the default options if none are configured or ``open_to_all`` is set, as
+    with ``--dev``. Otherwise they are rejected.
 
     Raises:
-        TypeError: one is no `Namespace`, but a mere name perhaps.
+        TypeError: an item is not a `Namespace`.
         ValueError: two have the same name.
     """
 
@@ -162,7 +164,7 @@ class Namespaces:
 
     @property
     def any_anonymous(self) -> bool:
-        """Whether some channels can be read by everybody."""
+        """Whether any namespace allows anonymous reads."""
         return any(one.anonymous for one in self)
 
     def of(self, channel: str) -> Namespace:
@@ -178,17 +180,13 @@ class Namespaces:
         return found
 
     def unknown(self, channels: Iterable[str]) -> list[str]:
-        """Return those of some channels whose namespace is not configured, but others are."""
+        """Return the channels for which `of` would raise."""
         if self._fallback is not None:
             return []
         return [name for name in channels if namespace_of(name) not in self._configured]
 
     def policy_of(self, channel: str) -> HistoryPolicy:
-        """Return what a broker is told of a channel, made once.
-
-        Raises:
-            UnknownNamespace: as `of` does.
-        """
+        """Return a channel's cached retention policy, or raise `UnknownNamespace`."""
         name = namespace_of(channel)
         policy = self._policies.get(name)
         if policy is not None:
@@ -200,17 +198,17 @@ class Namespaces:
 
 def _checked(namespace: object) -> Namespace:
     if not isinstance(namespace, Namespace):
-        raise TypeError(f"a namespace is a Namespace(name=...), not {str(namespace)[:80]!a}")
+        raise TypeError(f"a namespace must be a Namespace(name=...), not {str(namespace)[:80]!a}")
     return namespace
 
 
 def _check_seconds(name: str, value: object) -> None:
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"{name} is a number of seconds, not {type(value).__name__}")
+        raise TypeError(f"{name} must be a number of seconds, not {type(value).__name__}")
     if not 0 < value < math.inf:
         raise ValueError(f"{name} must be positive, not {value}")
 
 
 def _check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
     if value not in choices:
-        raise ValueError(f"{name} is one of {', '.join(choices)}, not {str(value)[:80]!a}")
+        raise ValueError(f"{name} must be one of {', '.join(choices)}, not {str(value)[:80]!a}")

@@ -1,4 +1,4 @@
-"""A node: who listens to which channel here, and what the broker is told of it."""
+"""A node connects local subscriptions to the broker and monitors its health."""
 
 from __future__ import annotations
 
@@ -44,29 +44,25 @@ _log = logging.getLogger("tidegate.gateway")
 
 _TICK: Final = 1.0
 _MOVED_TICK: Final = 0.25
-"""Each waking of an idle process costs half a millisecond of CPU: no more than needed."""
+"""Ticks are infrequent because waking an idle process costs 0.5 ms of CPU."""
 
 _CHECK_AFTER: Final = (6.0, 9.0)
 _PROBE_SECONDS: Final = 5.0
 
 
 class Node:
-    """One gateway node: a hub of channels over one broker, the broker's `BrokerSink`.
+    """One gateway node and its broker's `BrokerSink`. Bound to one event loop.
 
-    Start it before anything else and stop it at the end; it does not stop the broker. All of
-    it belongs to one event loop.
+    Call `start` before use and `stop` afterwards.
 
     Args:
-        broker: started by the node, with itself as its sink.
-        namespaces: the channels' options.
-        name: of the node; by default a random one.
-        unsubscribe_delay: seconds that a channel without streams is kept, at the least.
-        clock: the time in seconds since 1970.
-        monotonic: a time in seconds that only grows.
-        rng: draws from [0, 1), to spread checks.
-
-    Attributes:
-        counts: what has happened since it was made; see `statistics`.
+        broker: the node starts it, but the caller must stop it.
+        namespaces: channel options.
+        name: random by default.
+        unsubscribe_delay: minimum seconds to keep a channel that has no streams.
+        clock: returns Unix time.
+        monotonic: returns monotonic time in seconds.
+        rng: returns a random number in [0, 1), for jitter.
     """
 
     def __init__(
@@ -108,7 +104,7 @@ class Node:
         self._stopped = False
         self.counts = NodeCounts(clock)
 
-    # -- life ------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Start the broker and housekeeping. A stopped node can start again, on any event loop.
@@ -128,7 +124,7 @@ class Node:
         self._housekeeper = self.start_task(self._keep_house, "housekeeper")
 
     async def stop(self) -> None:
-        """End all streams, without a word, and all tasks. Idempotent."""
+        """Abort all streams without a closing frame and cancel all tasks. Idempotent."""
         self._stopped = True
         for stream in list(self._streams):
             stream.abort()
@@ -140,7 +136,7 @@ class Node:
 
     @property
     def available(self) -> bool:
-        """Whether the broker can be reached, as far as is known."""
+        """Whether the broker was reachable at last contact."""
         return self._available
 
     @property
@@ -160,14 +156,14 @@ class Node:
             return None
 
     def start_task(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
-        """Run something in a task that the node ends with itself; a failure is logged."""
+        """Run work in a task that `stop` cancels. Failures are logged."""
 
         async def run() -> None:
             try:
-                # Whoever starts it has yet to note that it runs, where tasks start eagerly.
+                # With eager tasks, let the caller record the task before it runs.
                 await asyncio.sleep(0)
                 await work()
-            except Exception:  # noqa: BLE001 - the task's owner is this node, and it says so
+            except Exception:  # noqa: BLE001 - logged by the owning node
                 _log.exception("node %s: the %s failed", self.name, name)
 
         task = asyncio.get_running_loop().create_task(run(), name=name)
@@ -176,17 +172,16 @@ class Node:
         return task
 
     def now_ms(self) -> int:
-        """Return the time to stamp, in ms since 1970."""
+        """Return Unix time in milliseconds."""
         return int(self._clock() * 1000)
 
     def patience_ms(self) -> int:
-        """Draw how long a client is to wait before it comes back to a broker that is away."""
+        """Return a jittered reconnect delay for clients while the broker is unavailable."""
         return round(10_000 + 20_000 * self._rng())
 
     def statistics(self) -> NodeStatistics:
-        """Return the counters at this moment; may be called from any thread."""
-        # Of the iterator: `list` would ask the hub for its length meanwhile, and another thread
-        # could have its turn.
+        """Return the current counters. Thread-safe."""
+        # Without iter(), list() calls Hub.__len__, which allows a thread switch mid-copy.
         channels = list(iter(self._hub))
         return self.counts.statistics(
             streams=len(self._streams) + self._sharing,
@@ -195,22 +190,18 @@ class Node:
         )
 
     def backlogs(self) -> list[tuple[int, int, int]]:
-        """Return what waits for streams at this moment; may be called from any thread.
-
-        Returns:
-            Frames, their bytes, and for how many streams that is so.
-        """
+        """Return queued frames, queued bytes and stream count per subscription. Thread-safe."""
         return [
             (stream.backlog.live_count, stream.backlog.live_bytes, stream.weight)
             for stream in list(self._streams)
         ]
 
     def channels(self) -> list[LocalChannel]:
-        """Return the channels that are subscribed to here."""
+        """Return the channels with a confirmed broker subscription."""
         return [channel for channel in self._hub if channel.phase is Phase.READY]
 
     def held(self, names: Iterable[str]) -> list[LocalChannel] | None:
-        """Return channels if all of them are subscribed to here, and take one stream more."""
+        """Return the channels if all are subscribed and below their subscriber limits."""
         found: list[LocalChannel] = []
         for name in names:
             channel = self._hub.get(name)
@@ -225,14 +216,11 @@ class Node:
     # -- streams ---------------------------------------------------------------------------
 
     def new_stream_id(self) -> str:
-        """Return a name for a stream that nobody has."""
+        """Generate a random stream id."""
         return os.urandom(7).hex()
 
     def subscribe(self, request: StreamRequest) -> Subscription:
-        """Make a stream. It joins its channels by itself; see `Subscription.joined`.
-
-        Args:
-            request: its channels have been checked.
+        """Create a stream from a validated request; await `Subscription.joined` for its start.
 
         Raises:
             RuntimeError: the node has been stopped.
@@ -265,7 +253,7 @@ class Node:
         return stream
 
     def _admitted(self, name: str, stream: Subscription) -> LocalChannel | None:
-        """Return a channel, or note why the stream does not get it."""
+        """Return the channel, or record on the stream why it is denied."""
         try:
             channel = self._hub.channel(name)
         except UnknownNamespace:
@@ -298,15 +286,15 @@ class Node:
         return Member(stream, channel, index, want, count=request.tail or 0), False
 
     def add(self, stream: Subscription) -> None:
-        """Take note of a stream that has joined its channels by itself."""
+        """Register a forked stream that has already joined its channels."""
         self._streams[stream] = None
 
     def resume(
         self, stream: Subscription, names: Iterable[str], cursor: str, *, caps: tuple[int, int]
     ) -> Subscription:
-        """Make a stream that goes on from another one's cursor without a word about it.
+        """Continue a shared stream from a cursor, without opening or replay frames.
 
-        No limit forbids it: it takes the place of one that has shared ``stream``.
+        Limits do not apply, because the client was already counted as sharing ``stream``.
         """
         request = StreamRequest(
             channels=tuple(names),
@@ -331,26 +319,26 @@ class Node:
         return twin
 
     def share(self, streams: int) -> None:
-        """Count streams that come to share another one, or leave it."""
+        """Adjust the number of streams that share a subscription."""
         self._sharing += streams
 
     def forget(self, stream: Subscription) -> None:
-        """A stream has ended."""
+        """Remove a closed stream."""
         self._streams.pop(stream, None)
         self._joining.pop(stream, None)
         self._moved.pop(stream, None)
 
     def moved(self, stream: Subscription) -> None:
-        """A stream's cursor has moved without a frame that says so."""
+        """Schedule a cursor frame for a stream that skipped events."""
         self._moved[stream] = None
         self._has_moved.set()
 
-    # -- what the broker says ------------------------------------------------------------------
+    # -- broker notifications --------------------------------------------------------------
 
     def expecting(self, requests: Sequence[PublishRequest]) -> Callable[[], None] | None:
-        """Return what prepares streams for events that are published together, if they need it.
+        """Return a callback that prepares streams for a large batch, if they need it.
 
-        To be called before each part of them: who has read one is pushed to again.
+        Call it before each chunk, because consumers return to push mode once they catch up.
         """
         if len(requests) <= BURST:
             return None
@@ -370,24 +358,24 @@ class Node:
                 local.expect_many()
 
     def on_publication(self, channel: str, publication: Publication) -> None:
-        """An event of a subscribed channel; see `BrokerSink`."""
+        """Pass an event to its channel; see `BrokerSink`."""
         local = None if self._stopped else self._hub.get(channel)
         if local is not None:
             local.on_publication(publication)
 
     def on_reset(self, channel: str, head: Head) -> None:
-        """A channel has begun a new epoch. A hint: only the history's word makes a resync."""
-        # Of a stopped node nobody ends what would be begun now.
+        """Check history after an epoch change. The notification alone never causes a resync."""
+        # A task started after stop() would never be cancelled.
         local = None if self._stopped else self._hub.get(channel)
         if local is not None and head.epoch != local.chain.epoch:
             local.refresh()
 
     def on_disconnected(self) -> None:
-        """Messages are missed from here on."""
+        """Mark the broker as unavailable."""
         self._available = False
 
     def on_reconnected(self) -> None:
-        """Messages come again: every channel's head is compared."""
+        """Mark the broker as available and check every channel for missed events."""
         self._answers()
         if not self._stopped:
             self.start_task(partial(self._check, self.channels()), "check")
@@ -396,7 +384,7 @@ class Node:
 
     async def _keep_house(self) -> None:
         while True:
-            # A cursor that has moved is told soon; all else has time.
+            # Only cursor updates need the shorter tick.
             with suppress(TimeoutError):
                 async with asyncio.timeout(_TICK):
                     await self._has_moved.wait()
@@ -404,8 +392,8 @@ class Node:
             self._has_moved.clear()
             try:
                 self._tick()
-            except Exception:  # noqa: BLE001 - the next round may go well
-                _log.exception("node %s: its housekeeping failed", self.name)
+            except Exception:  # noqa: BLE001 - retried on the next tick
+                _log.exception("node %s: housekeeping failed", self.name)
 
     def _tick(self) -> None:
         self._hub.give_up_vacated()
@@ -418,14 +406,14 @@ class Node:
         self._check_idle()
 
     def _give_up_joining(self) -> None:
-        """End the streams whose start the broker does not let be known."""
+        """Fail streams whose start positions were not resolved in time."""
         now = self._monotonic()
         for stream, deadline in list(self._joining.items()):
             if not stream.undecided:
                 del self._joining[stream]
             elif now >= deadline:
                 del self._joining[stream]
-                stream.fail_join(BrokerUnavailable("the broker did not answer in time"))
+                stream.fail_join(BrokerUnavailable("the broker did not respond in time"))
 
     def _check_idle(self) -> None:
         if self._checking:
@@ -440,7 +428,7 @@ class Node:
                 and now - channel.verified >= low + (high - low) * self._rng()
             ):
                 due.append(channel)
-        # One that does not answer is not asked each time.
+        # Probe an unavailable broker at most once per second.
         asked = now - self._probed
         if (due and (self._available or asked >= 1)) or asked >= _PROBE_SECONDS:
             self._probed = now
@@ -454,23 +442,22 @@ class Node:
             self._checking = False
 
     async def _check(self, due: list[LocalChannel]) -> None:
-        """Compare channels with the broker's heads; without any, see whether it answers."""
+        """Compare channels with the broker's heads. An empty list is a health check."""
         for start in range(0, max(len(due), 1), BATCH):
             batch = due[start : start + BATCH]
             sent = {one.name: (one.chain.epoch, one.chain.head) for one in batch}
             try:
                 async with asyncio.timeout(CALL_SECONDS):
                     heads = await self.broker.heads(sent)
-            except Exception as error:  # noqa: BLE001 - whatever it is, the broker does not answer
+            except Exception as error:  # noqa: BLE001 - any error means the broker is unavailable
                 if self._available:
-                    _log.warning("node %s: the broker does not answer: %r", self.name, error)
+                    _log.warning("node %s: the broker is unavailable: %r", self.name, error)
                 self._available = False
                 return
             self._answers()
             self._compare(batch, sent, heads)
 
     def _answers(self) -> None:
-        """The broker can be reached."""
         if not self._available:
             self._available = True
             self.counts.reconnects += 1
@@ -486,35 +473,31 @@ class Node:
             if head is not None and self._hub.get(channel.name) is channel:
                 channel.compare(sent[channel.name], head)
 
-    # -- what channels need ----------------------------------------------------------------------
+    # -- ChannelHost -----------------------------------------------------------------------
 
     def vacated(self, channel: LocalChannel) -> None:
-        """Nobody holds a channel any more."""
+        """Note that a channel's last stream has left."""
         self._hub.vacated(channel)
 
     async def snapshot_of(self, channel: str) -> Snapshot | None:
-        """Fetch a channel's state from where its namespace says."""
+        """Fetch a channel's snapshot from its configured source."""
         return await fetch_snapshot(self.broker, self.namespaces.of(channel), channel)
 
 
 def _carried(
     denied: Iterable[str], members: Iterable[Member], cursor: ParsedCursor | None
 ) -> list[Slot]:
-    """Return what a cursor says of the channels that the stream does not get.
+    """Return the cursor slots of denied channels, to carry along in the stream's cursor.
 
-    Without it, who gets them when he comes back would start there as on a new stream.
-
-    Args:
-        denied: their names.
-        members: of the channels that it gets.
-        cursor: what the client brought; ``None``: a damaged one.
+    Without them, a client that regains access would silently skip events. ``cursor`` is ``None`` if
+    the client's cursor was invalid.
     """
     taken = {name_hash(member.channel.name) for member in members}
     slots: list[Slot] = []
     for name in denied:
         hashed = name_hash(name)
         if hashed in taken:
-            # Two names of one hash; the slot is the other's, or may be.
+            # Hash collision: the slot may belong to the other channel.
             continue
         taken.add(hashed)
         found = [(NOWHERE, "")] if cursor is None else cursor.find(name)

@@ -1,4 +1,4 @@
-"""Who is connected to this node: every open stream, whose it is, and how to end it."""
+"""The registry of a node's open streams, used for limits, presence and disconnects."""
 
 from __future__ import annotations
 
@@ -27,25 +27,22 @@ __all__ = ["OpenStream", "OpenStreams"]
 _log = logging.getLogger("tidegate.gateway")
 
 _FAREWELL_SECONDS: Final = 0.5
-"""How long a stream may take to write its last frame; all of it is over within a second."""
+"""The time allowed for a closing frame, so that a disconnect finishes within a second."""
 
 _SLICE: Final = 0.002
 _GONE: Final = "your credentials have been revoked"
 
 
 class OpenStream:
-    """One stream's place on its node, from before it begins until it has ended.
-
-    There is one for each stream, for as long as that lasts: it is small, and holds nothing of the
-    request.
+    """A stream's registry entry. It lives as long as the stream, so it omits the request.
 
     Attributes:
-        user: whose it is; ``None``: nobody's in particular.
-        token_id: what names the credentials that opened it.
-        address: where from.
-        channels: what it was asked for; a session as ``session/ID``.
-        since: when it began, in seconds since 1970.
-        stream: what writes it; ``None`` before it begins and when it has ended.
+        user: ``None`` if anonymous.
+        token_id: identifies the credentials that opened the stream.
+        address: the client's IP address.
+        channels: the subscribed names; ``session/ID`` for a session.
+        since: the start in Unix time.
+        stream: the writer; ``None`` unless the stream is open.
     """
 
     __slots__ = ("_streams", "address", "channels", "since", "stream", "token_id", "user")
@@ -82,34 +79,24 @@ class OpenStream:
 
 
 class _Leaving:
-    """Streams that have been told to end.
-
-    Attributes:
-        streams: those that have not.
-        over: set when there are none.
-    """
+    """Tracks ``streams`` that are closing, and sets ``over`` when none remain."""
 
     def __init__(self, streams: Iterable[OpenStream]) -> None:
         self.streams = set(streams)
         self.over = asyncio.Event()
 
     def discard(self, stream: OpenStream) -> None:
-        """A stream has ended."""
+        """Remove a closed stream."""
         self.streams.discard(stream)
         if not self.streams:
             self.over.set()
 
 
 class OpenStreams:
-    """The streams of one node, counted against its limits. All of it belongs to one event loop.
+    """Tracks and limits one node's streams. Bound to one event loop.
 
-    Args:
-        limits: how many there may be.
-        revocations: whose streams may not begin, nor go on.
-        retry_ms: what those who are disconnected are told to wait, ± 20 %.
-        clock: the time in seconds since 1970.
-        now: a time in seconds that only grows.
-        rng: draws from [0, 1), for jitter.
+    Disconnected clients receive a reconnect delay of ``retry_ms`` ± 20 %. ``clock`` returns Unix
+    time and ``now`` monotonic time.
 
     Attributes:
         on_change: called with a stream and ``True`` when it opens, ``False`` when it closes.
@@ -143,14 +130,14 @@ class OpenStreams:
     def __len__(self) -> int:
         return len(self._streams)
 
-    # -- for the streams ---------------------------------------------------------------------
+    # -- stream lifecycle ------------------------------------------------------------------
 
     def admit(self, stream: OpenStream) -> None:
-        """Count a stream that is about to begin.
+        """Reserve capacity for a new stream.
 
         Raises:
-            OpeningDenied: its client has been revoked.
-            OpeningRefused: a limit is reached. Nobody is cut to make room.
+            OpeningDenied: the credentials are revoked.
+            OpeningRefused: a limit is reached. Existing streams are never closed to make room.
         """
         if self._is_revoked(stream):
             raise OpeningDenied(403, REVOKED, _GONE)
@@ -161,17 +148,17 @@ class OpenStreams:
             raise OpeningRefused(reached.kind, reached.error)
 
     def add(self, stream: OpenStream) -> None:
-        """Take note of a stream that has begun."""
+        """Register a stream that has started."""
         stream.since = self._clock()
         self._streams[stream.id] = stream
         if self.on_change is not None:
             self.on_change(stream, True)
         if self._is_revoked(stream):
-            # While it waited for its channels. Not at once: it is not ready for its end yet.
+            # Revoked while joining. Defer the close until the stream is fully set up.
             asyncio.get_running_loop().call_soon(self._dismiss, stream)
 
     def discard(self, stream: OpenStream) -> None:
-        """Forget a stream that has ended, or has come to nothing."""
+        """Release a stream that has closed or failed to open."""
         began = stream.stream is not None
         if began:
             self._streams.pop(stream.id, None)
@@ -181,20 +168,16 @@ class OpenStreams:
                 leaving.discard(stream)
         self._limits.release(stream.user, stream.address, began=began)
 
-    # -- for who looks after them ------------------------------------------------------------
+    # -- administration --------------------------------------------------------------------
 
     def get(self, stream_id: str) -> OpenStream | None:
-        """Return the open stream of an id."""
+        """Look up an open stream by id."""
         return self._streams.get(stream_id)
 
     def page(self, *, after: str = "", limit: int = 100) -> list[OpenStream]:
-        """Return a part of the open streams, in the order of their ids.
+        """Return up to ``limit`` streams with ids after ``after``, sorted by id.
 
-        Who goes on behind the last id of a page sees each stream that is open all the while, once.
-
-        Args:
-            after: only streams whose id sorts behind this.
-            limit: the most streams.
+        A stream that stays open throughout pagination appears exactly once.
         """
         found = heapq.nsmallest(limit, (name for name in self._streams if name > after))
         return [self._streams[name] for name in found]
@@ -204,28 +187,25 @@ class OpenStreams:
         return [one for one in self._streams.values() if one.user == user]
 
     def of_token(self, token_id: str) -> list[OpenStream]:
-        """Return the open streams that were opened with some credentials."""
+        """Return the streams opened with a token."""
         return [one for one in self._streams.values() if one.token_id == token_id]
 
     async def disconnect(self, streams: Iterable[OpenStream]) -> int:
-        """End streams whose clients may come back: they go on at their cursors.
+        """Close streams and return how many were open. Their clients may resume.
 
-        Returns when they have ended, within a second. Cancelled, it cuts what has not.
-
-        Returns:
-            How many were open.
+        Completes within a second. If cancelled, it aborts the remaining streams.
         """
         return await self._end(streams, self._come_back)
 
     async def dismiss(self, streams: Iterable[OpenStream]) -> int:
-        """End streams of clients that have been revoked; else as `disconnect`."""
+        """Like `disconnect`, but notify the clients that their credentials are revoked."""
         return await self._end(streams, self._revoked)
 
     async def _end(self, streams: Iterable[OpenStream], last: Callable[[], bytes]) -> int:
         found = [one for one in streams if one.stream is not None]
         if not found:
             return 0
-        _log.info("streams to be ended by hand: %d", len(found))
+        _log.info("disconnecting %d streams", len(found))
         loop = asyncio.get_running_loop()
         until = loop.time() + _SLICE
         leaving = _Leaving(found)
@@ -236,12 +216,12 @@ class OpenStreams:
                     if one.stream is not None:
                         one.stream.farewell(last(), _FAREWELL_SECONDS)
                     if loop.time() >= until:
-                        # Thousands of farewells are not to hold up all else.
+                        # Closing thousands of streams must not block the loop.
                         await asyncio.sleep(0)
                         until = loop.time() + _SLICE
                 await leaving.over.wait()
         except TimeoutError:
-            _log.debug("streams that did not end in time: %d", len(leaving.streams))
+            _log.debug("aborting %d streams that did not close in time", len(leaving.streams))
         finally:
             self._leaving.remove(leaving)
             for one in leaving.streams:

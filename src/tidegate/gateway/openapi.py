@@ -1,4 +1,4 @@
-"""The OpenAPI 3.1 document of a gateway's routes. Pure."""
+"""The OpenAPI 3.1 document of a gateway's routes."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ _NAME: Final = {"type": "string", "pattern": _NAME_PATTERN}
 _NAMES: Final = {"type": "array", "minItems": 1, "items": _NAME}
 _TEXT: Final = {"type": "string", "minLength": 1}
 
-# What is checked behind the decoding, where each problem has a code of its own.
+# Constraints that are checked after decoding, so that each has its own error code.
 _CONSTRAINTS: Final[dict[str, dict[str, dict[str, Any]]]] = {
     "PublishBody": {
         "type": {
@@ -113,41 +113,37 @@ _CONSTRAINTS: Final[dict[str, dict[str, dict[str, Any]]]] = {
 }
 
 _ERRORS: Final = {
-    400: "What was sent is not what the route takes; the code says what of it.",
-    401: "Credentials are needed, or those given do not count.",
-    403: "The client may not have it.",
-    404: "There is no such thing.",
-    405: "The path does not take this method.",
-    408: "The body did not come in time.",
-    409: "It does not fit what is stored.",
+    400: "The request is invalid; the code identifies the problem.",
+    401: "The credentials are missing or invalid.",
+    403: "Permission denied.",
+    404: "The resource does not exist.",
+    405: "The method is not allowed.",
+    408: "Reading the request body timed out.",
+    409: "The request conflicts with the stored state.",
     413: "The body is too large.",
-    429: "A limit is reached; come back after Retry-After seconds.",
-    500: "The server failed.",
-    503: "The server drains, or its broker is away; come back after Retry-After seconds.",
+    429: "A limit is reached. Retry after Retry-After seconds.",
+    500: "Internal server error.",
+    503: "The server is draining or a backend is unavailable. Retry after Retry-After seconds.",
 }
 
 _DENIALS: Final = (401, 403, 503)
-"""What any route may say that asks who calls it."""
+"""Statuses that any authenticated route can return."""
 
 _EVENT_STREAM: Final = (
-    "An event stream. Each frame's id is the stream's cursor: a client that comes back sends it "
-    "as Last-Event-ID. The data of an event is a WireEvent."
+    "An event stream. Each frame's id is the stream's cursor, which a reconnecting client sends "
+    "as Last-Event-ID. An event's data is a WireEvent."
 )
 
 
 def document(*, server: str = "/") -> dict[str, Any]:
-    """Return the document, made anew.
-
-    Args:
-        server: the path below which the routes are.
-    """
+    """Build the document for routes mounted at the path ``server``."""
     components = _components()
     return {
         "openapi": "3.1.0",
         "info": {
             "title": "Tidegate",
             "version": _version(),
-            "description": "Channels: publish to them, stream them, read their histories.",
+            "description": "Publish to channels, stream their events and read their history.",
         },
         "servers": [{"url": server}],
         "paths": _paths(),
@@ -182,12 +178,12 @@ def _constrained(known: Mapping[str, Any], schema: Mapping[str, Any]) -> dict[st
     constrained = copy.deepcopy(dict(schema))
     if "default" not in known:
         return constrained
-    # What may be left out may also be null, which says the same.
+    # For optional fields, null is the same as absent.
     return {"anyOf": [constrained, {"type": "null"}], "default": None}
 
 
 def _given(*names: str) -> dict[str, Any]:
-    """Return a schema of bodies that have all these fields, and no null there."""
+    """Return a schema that requires these fields to be present and not null."""
     return {
         "required": list(names),
         "properties": {name: {"not": {"type": "null"}} for name in names},
@@ -211,19 +207,23 @@ def _paths() -> dict[str, Any]:
                         explode=True,
                     ),
                     _parameter(
-                        "lastEventId", "The cursor, where no header can be set.", {"type": "string"}
+                        "lastEventId",
+                        "The cursor, for clients that cannot set headers.",
+                        {"type": "string"},
                     ),
                     _parameter("Last-Event-ID", "The cursor.", {"type": "string"}, where="header"),
                     _parameter(
                         "tail",
-                        "Begin with so many events, in channels that the cursor does not name.",
+                        "Start channels that are not in the cursor with this many recent events.",
                         {"type": "integer", "minimum": 0, "maximum": HISTORY_LIMIT},
                     ),
-                    _parameter("ticket", "Instead of other credentials.", {"type": "string"}),
-                    _parameter("from", "Begin with the oldest event.", {"enum": ["beginning"]}),
+                    _parameter("ticket", "A ticket from POST /v1/tickets.", {"type": "string"}),
+                    _parameter(
+                        "from", "Start with the oldest retained event.", {"enum": ["beginning"]}
+                    ),
                     _parameter(
                         "tags",
-                        "Only events with these tags: key:value, several with commas between.",
+                        "Filter events by tags, given as comma-separated key:value pairs.",
                         _TAGS_OF_QUERY,
                     ),
                 ],
@@ -231,7 +231,7 @@ def _paths() -> dict[str, Any]:
             ),
             "post": _operation(
                 "streamOfBody",
-                "Open a stream of channels, described by a body.",
+                "Open a stream with its parameters in the request body.",
                 _stream_answer(),
                 body=_ref("StreamBody"),
                 parameters=[
@@ -265,7 +265,7 @@ def _paths() -> dict[str, Any]:
             "parameters": [_channel()],
             "get": _operation(
                 "channel",
-                "Tell where a channel is.",
+                "Get a channel's head and subscriber count.",
                 _json_answer("The channel.", "ChannelState"),
                 errors=(400, 503),
             ),
@@ -274,17 +274,17 @@ def _paths() -> dict[str, Any]:
             "parameters": [_channel()],
             "get": _operation(
                 "history",
-                "Read a part of a channel's history, oldest first.",
+                "Read a page of a channel's history, oldest first.",
                 _json_answer("The events.", "HistoryAnswer"),
                 parameters=[
                     _parameter(
                         "after",
-                        "Only events behind this position.",
+                        "Return events after this position.",
                         {"type": "string", "pattern": _POSITION_PATTERN},
                     ),
                     _parameter(
                         "limit",
-                        "The most events.",
+                        "The page size.",
                         _LIMIT,
                     ),
                 ],
@@ -292,7 +292,7 @@ def _paths() -> dict[str, Any]:
             ),
             "delete": _operation(
                 "removeHistory",
-                "Drop a channel's events and snapshot; a new epoch begins.",
+                "Delete a channel's events and snapshot, and start a new epoch.",
                 _json_answer("The empty head of the new epoch.", "RemovedAnswer"),
                 errors=(400, 503),
             ),
@@ -301,14 +301,14 @@ def _paths() -> dict[str, Any]:
             "parameters": [_channel()],
             "get": _operation(
                 "snapshot",
-                "Read a channel's full state, and the cursor with which a stream goes on from it.",
+                "Get a channel's snapshot and the cursor to resume from.",
                 _json_answer("The state.", "SnapshotAnswer"),
                 errors=(400, 404, 500, 503),
             ),
             "put": _operation(
                 "putSnapshot",
                 "Store a channel's full state at a position, by default its head.",
-                _json_answer("Where it stands.", "StoredAnswer"),
+                _json_answer("The snapshot's position and cursor.", "StoredAnswer"),
                 body=_ref("SnapshotBody"),
                 errors=(400, 408, 409, 413, 503),
             ),
@@ -332,7 +332,7 @@ def _paths() -> dict[str, Any]:
         "/v1/tickets": {
             "post": _operation(
                 "ticket",
-                "Get a ticket for an EventSource, which can send no credentials.",
+                "Get a ticket for an EventSource, which cannot set headers.",
                 _json_answer("The ticket.", "TicketAnswer"),
                 body=_ref("TicketBody"),
                 errors=(400, 408, 413),
@@ -353,7 +353,7 @@ def _paths() -> dict[str, Any]:
 
 
 def _admin_paths() -> dict[str, Any]:
-    ended = _json_answer("How many streams were ended.", "DisconnectedAnswer")
+    ended = _json_answer("The number of streams closed.", "DisconnectedAnswer")
     return {
         "/v1/nodes": {
             "get": _operation(
@@ -366,8 +366,8 @@ def _admin_paths() -> dict[str, Any]:
                 "List the open streams of all nodes, in the order of their ids.",
                 _json_answer("The streams.", "StreamList"),
                 parameters=[
-                    _parameter("after", "Only streams behind this id.", {"type": "string"}),
-                    _parameter("limit", "The most streams.", _LIMIT),
+                    _parameter("after", "Return streams after this id.", {"type": "string"}),
+                    _parameter("limit", "The page size.", _LIMIT),
                 ],
                 errors=(400, 403),
             )
@@ -376,16 +376,16 @@ def _admin_paths() -> dict[str, Any]:
             "parameters": [_parameter("stream", "A stream's id.", _TEXT, where="path")],
             "post": _operation(
                 "disconnectStream",
-                "End a stream; its client may come back, and resumes.",
+                "Close a stream. Its client may reconnect and resume.",
                 ended,
                 errors=(400, 403, 404),
             ),
         },
         "/v1/users/{user}/disconnect": {
-            "parameters": [_parameter("user", "Who.", _TEXT, where="path")],
+            "parameters": [_parameter("user", "The user id.", _TEXT, where="path")],
             "post": _operation(
                 "disconnectUser",
-                "End the streams of a user, who may come back and resume.",
+                "Close a user's streams. The clients may reconnect and resume.",
                 ended,
                 errors=(400, 403),
             ),
@@ -393,7 +393,7 @@ def _admin_paths() -> dict[str, Any]:
         "/v1/tokens/revoke": {
             "post": _operation(
                 "revoke",
-                "Let a token, or all that a user has, count no more, and end their streams.",
+                "Revoke a token or a user, and close their streams.",
                 ended,
                 body=_ref("RevokeBody"),
                 errors=(400, 403, 408, 413),
@@ -402,7 +402,7 @@ def _admin_paths() -> dict[str, Any]:
         "/v1/events/streams": {
             "get": _operation(
                 "eventStreams",
-                "List the streams that domain events are kept in, with who reads them.",
+                "List the event bus's durable streams and their consumer groups.",
                 _json_answer("The streams.", "EventStreamList"),
             )
         },
@@ -447,8 +447,10 @@ def _stream_answer() -> dict[str, Any]:
         "headers": {
             "Tidegate-Stream-Id": {"schema": {"type": "string"}},
             "Last-Event-ID": {
-                "description": "The request's cursor if all of it is honoured, else the cursor "
-                "at which the stream starts; left out where that was not known in time.",
+                "description": (
+                    "The request's cursor if all channels resume from it, otherwise the stream's "
+                    "start cursor. Omitted if the start was not resolved in time."
+                ),
                 "schema": {"type": "string"},
             },
         },

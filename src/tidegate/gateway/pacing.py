@@ -9,18 +9,17 @@ from typing import Final
 __all__ = ["TURN_BYTES", "TURN_EVENTS", "Pacer"]
 
 TURN_EVENTS: Final = 64
-"""How many events are published between two turns of the event loop."""
+"""The maximum number of events published per event loop iteration."""
 
 TURN_BYTES: Final = 512 * 1024
-"""And how many bytes of them; the first is let through in any case."""
+"""The byte limit per iteration. The first chunk is always admitted."""
 
 
 class Pacer:
-    """Gives the event loop's readers their turn between events, in the order of the calls.
+    """Makes publishers yield to local readers, preserving call order. Bound to one event loop.
 
-    A broker in this process may store and deliver without ever suspending its caller. Whoever
-    publishes in a loop, or gathers a thousand publishes, would then overflow the backlog of
-    every stream, however fast its client reads. Belongs to one event loop.
+    An in-process broker may never suspend its caller. Without pacing, a publish loop or a large
+    ``gather`` would overflow every backlog, however fast the clients read.
     """
 
     def __init__(self) -> None:
@@ -31,13 +30,8 @@ class Pacer:
         self._pending = 0
 
     async def admit(self, events: int, size: int) -> None:
-        """Wait until it is the caller's turn; it suspends only when there was too much.
-
-        Args:
-            events: how many are to be published.
-            size: their bytes.
-        """
-        # Those who were let in and have not run yet go first as well.
+        """Reserve ``events`` and ``size`` bytes, suspending only if this iteration is full."""
+        # Do not overtake callers that were admitted but have not resumed yet.
         if not self._pending and self._fits(events, size):
             self._events += events
             self._bytes += size
@@ -74,5 +68,5 @@ class Pacer:
                 turn.set_result(None)
             self._waiting.popleft()
         if self._events:
-            # Behind those who were just let in: what they publish counts in their turn.
+            # Runs after the callers just admitted, so their events count in this iteration.
             self._schedule()

@@ -1,4 +1,7 @@
-"""What clients of channels may send and what they get, checked whole before anything happens."""
+"""Request and response bodies of the channel routes.
+
+A request is fully validated before it has any effect. The parsers raise `BadInput`.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,7 @@ __all__ = [
 MAX_ITEMS: Final = 1000
 MAX_TICKET_SECONDS: Final = 86400
 MAX_PUBLISH_BYTES: Final = 16 * 1024 * 1024
-"""How many events one request may publish, each channel of an item counted."""
+"""Like `MAX_ITEMS`, a per-request limit that counts an event once per target channel."""
 
 _DEFAULT_PAGE: Final = 100
 _NUMBER = re.compile(r"[0-9]{1,16}", re.ASCII)
@@ -70,7 +73,7 @@ _NUMBER = re.compile(r"[0-9]{1,16}", re.ASCII)
 
 
 class StreamBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
-    """The body of ``POST /v1/stream``: what ``GET`` has in its query, by the same names too."""
+    """The body of ``POST /v1/stream``, with the same fields as the ``GET`` query."""
 
     channel: str | list[str] | None = None
     channels: list[str] | None = None
@@ -81,7 +84,7 @@ class StreamBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
 
     @property
     def names(self) -> list[str]:
-        """The channels as they are given, by whichever name."""
+        """The names from ``channel`` or ``channels``."""
         if isinstance(self.channel, str):
             return [self.channel]
         return self.channel or self.channels or []
@@ -101,15 +104,15 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
 
     @property
     def targets(self) -> list[str]:
-        """The channels that it goes to, each once."""
+        """The distinct target channels."""
         names = [self.channel] if self.channel is not None else self.channels or []
         return list(dict.fromkeys(names))
 
     def publishable(self) -> Publishable:
-        """Return it as the event that it is, of its first channel."""
+        """Convert to a `Publishable` for the first target channel."""
         version = self.version
         if isinstance(version, float) and version.is_integer():
-            # An integer all the same, as JSON Schema counts. Others are refused as they are.
+            # JSON Schema treats 1.0 as an integer. Other floats are rejected when encoding.
             version = int(version)
         return Publishable(
             channel=self.targets[0],
@@ -130,24 +133,24 @@ class SnapshotBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class TicketBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of ``POST /v1/tickets``: what the ticket is for, and for how many seconds."""
+    """The body of ``POST /v1/tickets``: the channels and a lifetime in seconds."""
 
     channels: list[str]
     ttl: int | float = 3600
 
 
-# -- answers -------------------------------------------------------------------------------
+# -- responses -----------------------------------------------------------------------------
 
 
 class ErrorAnswer(msgspec.Struct):
-    """What every error is: a sentence for people, a code for programs."""
+    """An error with a human-readable message and a machine-readable code."""
 
     error: str
     code: str
 
 
 class PublishOutcome(msgspec.Struct, kw_only=True):
-    """What became of an event: where it is stored, or why it is not known to be."""
+    """An event's stored position, or the error if storing it was not confirmed."""
 
     channel: str
     id: str | UnsetType = UNSET
@@ -165,7 +168,7 @@ class PublishAnswer(msgspec.Struct):
 
 
 class ChannelState(msgspec.Struct):
-    """Where a channel is, and how many streams subscribe to it."""
+    """A channel's head and subscriber count."""
 
     channel: str
     epoch: str
@@ -181,7 +184,7 @@ class ChannelList(msgspec.Struct, omit_defaults=True):
 
 
 class WireEvent(msgspec.Struct, omit_defaults=True):
-    """An event as it stands in histories and streams."""
+    """An event's envelope in histories and streams."""
 
     id: str
     v: int
@@ -196,7 +199,7 @@ class WireEvent(msgspec.Struct, omit_defaults=True):
 
 
 class HistoryAnswer(msgspec.Struct):
-    """A part of a channel's history, oldest first."""
+    """A page of a channel's history, oldest first."""
 
     events: list[WireEvent]
     epoch: str
@@ -205,7 +208,7 @@ class HistoryAnswer(msgspec.Struct):
 
 
 class StoredAnswer(msgspec.Struct):
-    """Where a snapshot stands that was stored."""
+    """The position and cursor of a stored snapshot."""
 
     position: str
     epoch: str
@@ -213,7 +216,7 @@ class StoredAnswer(msgspec.Struct):
 
 
 class SnapshotAnswer(msgspec.Struct):
-    """A channel's full state, and the cursor with which a stream goes on from it."""
+    """A channel's full state and the cursor to resume from."""
 
     state: Any
     position: str
@@ -230,7 +233,7 @@ class RemovedAnswer(msgspec.Struct):
 
 
 class TicketAnswer(msgspec.Struct):
-    """A ticket, for ``?ticket=``, and until when it lets clients in, in seconds since 1970."""
+    """A value for ``?ticket=`` and its expiry in Unix time."""
 
     ticket: str
     expires: int
@@ -248,20 +251,11 @@ _ticket = msgspec.json.Decoder(TicketBody)
 def parse_stream_query(
     query: QueryParams, cursor: str | None, *, max_channels: int
 ) -> StreamRequest:
-    """Read what ``GET /v1/stream`` asks for; parameters of other names are ignored.
-
-    Args:
-        query: the request's.
-        cursor: as the request gives it.
-        max_channels: how many there may be.
-
-    Raises:
-        BadInput: its code says what is wrong.
-    """
+    """Parse the query of ``GET /v1/stream``, ignoring unknown parameters."""
     tail = one_of(query, "tail")
     start = one_of(query, "from")
     if start not in {None, "beginning"}:
-        raise BadInput("invalid_from", "from can only be beginning")
+        raise BadInput("invalid_from", "from must be 'beginning'")
     return _request(
         query.getlist("channel"),
         cursor,
@@ -273,14 +267,10 @@ def parse_stream_query(
 
 
 def parse_stream_body(body: bytes, cursor: str | None, *, max_channels: int) -> StreamRequest:
-    """Read what ``POST /v1/stream`` asks for; a cursor in the header goes before the body's.
-
-    Raises:
-        BadInput: its code says what is wrong.
-    """
+    """Parse the body of ``POST /v1/stream``. A header ``cursor`` overrides the body's."""
     asked = decoded(_stream, body)
     if (asked.channel is None) == (asked.channels is None):
-        raise BadInput("invalid_body", "a stream has either channel or channels")
+        raise BadInput("invalid_body", "give either channel or channels")
     if asked.tail is not None and not 0 <= asked.tail <= HISTORY_LIMIT:
         raise _out_of_range("tail", 0, HISTORY_LIMIT)
     return _request(
@@ -294,34 +284,26 @@ def parse_stream_body(body: bytes, cursor: str | None, *, max_channels: int) -> 
 
 
 def parse_publish(body: bytes) -> list[PublishBody]:
-    """Read one event or an array of them; what is in them is checked when it is encoded.
-
-    Raises:
-        BadInput: its code says what is wrong.
-    """
+    """Parse an event or an array of events. Their content is validated when encoding."""
     given = decoded(_publish, body)
     items = given if isinstance(given, list) else [given]
     check_depth(items)
     count = 0
     for item in items:
         if (item.channel is None) == (item.channels is None):
-            raise BadInput("invalid_body", "an event has either channel or channels")
+            raise BadInput("invalid_body", "an event needs either channel or channels")
         if not item.targets:
-            raise BadInput("channel_required", "channels names no channel")
+            raise BadInput("channel_required", "channels must not be empty")
         count += len(item.targets)
     if count > MAX_ITEMS:
         raise BadInput(
-            "too_many_events", f"one request publishes at most {MAX_ITEMS} events, not {count}"
+            "too_many_events", f"one request can publish at most {MAX_ITEMS} events, not {count}"
         )
     return items
 
 
 def parse_snapshot(body: bytes) -> SnapshotBody:
-    """Read a snapshot.
-
-    Raises:
-        BadInput: its code says what is wrong.
-    """
+    """Parse a snapshot upload."""
     snapshot = decoded(_snapshot, body)
     check_depth(snapshot.state)
     if snapshot.position is not None:
@@ -330,24 +312,16 @@ def parse_snapshot(body: bytes) -> SnapshotBody:
 
 
 def parse_ticket(body: bytes, *, max_channels: int) -> TicketBody:
-    """Read what a ticket is asked for: channels, and sessions as ``session/ID``.
-
-    Raises:
-        BadInput: its code says what is wrong.
-    """
+    """Parse a ticket request for channels or ``session/ID`` names."""
     asked = decoded(_ticket, body)
     if not 1 <= asked.ttl <= MAX_TICKET_SECONDS:
-        raise BadInput("invalid_ttl", f"ttl is 1 to {MAX_TICKET_SECONDS} seconds")
+        raise BadInput("invalid_ttl", f"ttl must be 1 to {MAX_TICKET_SECONDS} seconds")
     asked.channels = _names(asked.channels, max_channels, also=SESSION)
     return asked
 
 
 def parse_history_query(query: QueryParams) -> tuple[str | None, int]:
-    """Read which page of a history is asked for: after which position, and how many events.
-
-    Raises:
-        BadInput: its code says what is wrong.
-    """
+    """Return a history page's ``after`` and ``limit``."""
     after = one_of(query, "after") or None
     if after is not None:
         _check_position(after)
@@ -367,21 +341,13 @@ def parse_presence_query(query: QueryParams) -> tuple[str, int]:
 
 
 def page_limit(query: QueryParams) -> int:
-    """Read how much of something is asked for at once.
-
-    Raises:
-        BadInput: ``invalid_limit``.
-    """
+    """Return the ``limit`` parameter or the default page size."""
     limit = one_of(query, "limit")
     return _DEFAULT_PAGE if limit is None else _number("limit", limit, 1, HISTORY_LIMIT)
 
 
 def one_of(query: QueryParams, name: str) -> str | None:
-    """Read a parameter that may be given once.
-
-    Raises:
-        BadInput: it is given more than once.
-    """
+    """Return a query parameter that must not be repeated."""
     values = query.getlist(name)
     if len(values) > 1:
         raise BadInput(f"invalid_{name}", f"{name} is given more than once")
@@ -392,7 +358,7 @@ def one_of(query: QueryParams, name: str) -> str | None:
 
 
 def outcome(result: PublishResult | PublishError) -> PublishOutcome:
-    """Return what a publisher is told of one event."""
+    """Convert a broker's result to its HTTP representation."""
     if isinstance(result, PublishError):
         return PublishOutcome(channel=result.channel, error=result.error, code=result.code)
     return PublishOutcome(
@@ -409,7 +375,7 @@ def channel_cursor(channel: str, epoch: str, position: str) -> str:
     return CursorWriter([make_slot(name_hash(channel), epoch_hash(epoch), position)]).text()
 
 
-# -- parts ---------------------------------------------------------------------------------
+# -- helpers -------------------------------------------------------------------------------
 
 
 def _request(
@@ -423,20 +389,20 @@ def _request(
 ) -> StreamRequest:
     names = tuple(_names(channels, max_channels))
     if tail is not None and from_beginning:
-        raise BadInput("invalid_from", "a stream begins with tail or from, not both")
+        raise BadInput("invalid_from", "give either tail or from, not both")
     return StreamRequest(
         channels=names, cursor=cursor, tail=tail, from_beginning=from_beginning, tags=tags
     )
 
 
 def _names(channels: Iterable[str], max_channels: int, *, also: str = "") -> list[str]:
-    # A channel named twice counts once.
     names = list(dict.fromkeys(channels))
     if not names:
-        raise BadInput("channel_required", "name at least one channel")
+        raise BadInput("channel_required", "at least one channel is required")
     if len(names) > max_channels:
         raise BadInput(
-            "too_many_channels", f"a stream has at most {max_channels} channels, not {len(names)}"
+            "too_many_channels",
+            f"a stream can have at most {max_channels} channels, not {len(names)}",
         )
     for name in names:
         try:
@@ -447,19 +413,19 @@ def _names(channels: Iterable[str], max_channels: int, *, also: str = "") -> lis
 
 
 def _number(name: str, text: str, low: int, high: int) -> int:
-    # [0-9] and few of them: other scripts have digits too, and long ones take time.
+    # int() accepts non-ASCII digits and is slow on long input.
     if _NUMBER.fullmatch(text) is None or not low <= int(text) <= high:
         raise _out_of_range(name, low, high)
     return int(text)
 
 
 def _out_of_range(name: str, low: int, high: int) -> BadInput:
-    return BadInput(f"invalid_{name}", f"{name} is a decimal number from {low} to {high}")
+    return BadInput(f"invalid_{name}", f"{name} must be an integer from {low} to {high}")
 
 
 def _check_position(text: str) -> None:
     if not is_position(text):
-        raise BadInput("invalid_position", f"{shown(text)} is no position")
+        raise BadInput("invalid_position", f"{shown(text)} is not a valid position")
 
 
 def _tags_of(values: Sequence[str]) -> dict[str, str] | None:
@@ -468,14 +434,14 @@ def _tags_of(values: Sequence[str]) -> dict[str, str] | None:
     for pair in (pair for value in values for pair in value.split(",")):
         key, colon, value = pair.partition(":")
         if not colon:
-            raise BadInput("invalid_tags", f"tags are given as key:value, not {shown(pair)}")
+            raise BadInput("invalid_tags", f"tags must have the form key:value, not {shown(pair)}")
         if tags.setdefault(key, value) != value:
             raise BadInput("invalid_tags", f"the tag {shown(key)} has two values")
     return _sound_tags(tags) if tags else None
 
 
 def _given_tags(tags: Mapping[str, str] | str | list[str] | None) -> dict[str, str] | None:
-    """Read the tags of a body: by name, or as a query has them."""
+    """Parse a body's tags, given as an object or in query syntax."""
     if isinstance(tags, str):
         return _tags_of([tags])
     if isinstance(tags, list):

@@ -1,4 +1,4 @@
-"""Publishing: an event is checked and encoded once, then handed to the broker."""
+"""Validate, encode and pace events on their way to the broker."""
 
 from __future__ import annotations
 
@@ -32,19 +32,20 @@ _SPARE_LEVELS: Final = 64
 
 
 class Publishable(msgspec.Struct, frozen=True, kw_only=True):
-    """An event to be published.
+    """An event to publish.
 
     Attributes:
-        channel: the channel's name.
-        type: what happened.
-        data: anything that JSON can express, dataclasses, msgspec structs and pydantic models
-            included.
-        idempotency_key: a second publish of the same key in the same channel returns the first
-            one's result; 1 to 256 visible ASCII characters.
-        version: the event is suppressed unless it is above the channel's last one; 0 to 2^53-1.
-        tags: what streams may filter by: up to 16, each key and value 1 to 128 visible
-            characters, without ``,``, and without ``:`` in keys.
-        meta: the publisher's own metadata.
+        channel: the channel name.
+        type: the event type.
+        data: any JSON-serializable value, including dataclasses, msgspec structs and pydantic
+            models.
+        idempotency_key: 1 to 256 visible ASCII characters. Repeating a key on a channel returns the
+            original result.
+        version: 0 to 2^53-1. The event is suppressed unless this exceeds the channel's last
+            version.
+        tags: up to 16 pairs that streams can filter by. Keys and values are 1 to 128 visible
+            characters without ``,``; keys also exclude ``:``.
+        meta: application metadata.
     """
 
     channel: str
@@ -58,14 +59,14 @@ class Publishable(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Published:
-    """What became of an event: it is stored. A dataclass, which web frameworks know to return.
+    """The result of a publish. A dataclass, so that web frameworks can serialize it.
 
     Attributes:
-        channel: the channel's name.
-        id: its position; of a duplicate the first one's, of a suppressed one the head.
-        epoch: the life of the channel's history that the position belongs to.
-        duplicate: its idempotency key was known: nothing was published now.
-        suppressed: its version was not above the last one: nothing was published.
+        channel: the channel name.
+        id: the event's position; the original's if duplicate, the head if suppressed.
+        epoch: the history generation that the position belongs to.
+        duplicate: nothing was published because the idempotency key was already used.
+        suppressed: nothing was published because the version was not newer.
     """
 
     channel: str
@@ -83,18 +84,11 @@ def encode_event(
     max_event_bytes: int,
     channels: Sequence[str] | None = None,
 ) -> list[PublishRequest]:
-    """Check an event and encode it, once for all channels that it goes to.
-
-    Args:
-        event: what to publish.
-        namespaces: what to keep of which channel.
-        now_ms: the time to stamp, in ms since 1970.
-        max_event_bytes: how large data and metadata may be, encoded.
-        channels: where it goes in place of ``event.channel``.
+    """Validate an event and encode it once for all ``channels`` (``event.channel`` by default).
 
     Raises:
-        InvalidChannelName: a channel's name is none.
-        InvalidEvent: its code says what of it is wrong.
+        InvalidChannelName: a channel name is invalid.
+        InvalidEvent: a field is invalid, or data and metadata exceed ``max_event_bytes``.
         UnknownNamespace: a channel's namespace is not configured.
     """
     names = [str.__str__(checked_name(name)) for name in channels or (event.channel,)]
@@ -107,8 +101,8 @@ def encode_event(
     if len(payload) > max_event_bytes:
         raise InvalidEvent(
             "event_too_large",
-            f"data and metadata of an event are at most {max_event_bytes} bytes as JSON, "
-            f"not {len(payload)}",
+            f"an event's data and metadata must be at most {max_event_bytes} bytes as JSON, not "
+            f"{len(payload)}",
         )
     return [
         PublishRequest(
@@ -131,15 +125,9 @@ async def publish_all(
     pacer: Pacer | None = None,
     prepare: Callable[[], None] | None = None,
 ) -> list[PublishResult | PublishError]:
-    """Publish any number of events, in order; one result for each.
+    """Publish in paced chunks and return one result per request, in order.
 
-    Cancelled, some may have been published.
-
-    Args:
-        broker: where.
-        requests: what.
-        pacer: what gives readers in this process their turn; by default one for this call.
-        prepare: called before each of the parts that the broker gets them in.
+    ``prepare`` is called before each chunk. A cancelled call may have published some events.
     """
     pacer = Pacer() if pacer is None else pacer
     results: list[PublishResult | PublishError] = []
@@ -158,11 +146,7 @@ async def publish_all(
 
 
 def published(result: PublishResult | PublishError) -> Published:
-    """Return what a broker's result says to the publisher.
-
-    Raises:
-        BrokerUnavailable: it is not known to be stored.
-    """
+    """Convert a broker's result, raising `BrokerUnavailable` for an error."""
     if isinstance(result, PublishError):
         raise BrokerUnavailable(result.error)
     return Published(
@@ -175,23 +159,19 @@ def published(result: PublishResult | PublishError) -> Published:
 
 
 def checked_tags(tags: Mapping[str, str]) -> dict[str, str]:
-    """Copy tags that are sound.
-
-    Raises:
-        InvalidEvent: ``invalid_tags``.
-    """
+    """Validate and copy tags, or raise `InvalidEvent` with code ``invalid_tags``."""
     try:
         pairs = dict(tags)
     except (TypeError, ValueError):
-        raise _bad_tags(f"tags are a mapping, not {type(tags).__name__}") from None
+        raise _bad_tags(f"tags must be a mapping, not {type(tags).__name__}") from None
     if len(pairs) > _MAX_TAGS:
-        raise _bad_tags(f"an event has at most {_MAX_TAGS} tags, not {len(pairs)}")
+        raise _bad_tags(f"an event can have at most {_MAX_TAGS} tags, not {len(pairs)}")
     checked: dict[str, str] = {}
     for key, value in pairs.items():
         if not _is_tag(key) or ":" in key:
-            raise _bad_tags("a tag's key is 1 to 128 visible characters without ':' and ','")
+            raise _bad_tags("a tag's key must be 1 to 128 visible characters without ':' or ','")
         if not _is_tag(value):
-            raise _bad_tags("a tag's value is 1 to 128 visible characters without ','")
+            raise _bad_tags("a tag's value must be 1 to 128 visible characters without ','")
         checked[str.__str__(key)] = str.__str__(value)
     return checked
 
@@ -207,9 +187,9 @@ def _bad_tags(problem: str) -> InvalidEvent:
 def _checked_type(given: object) -> str:
     if not isinstance(given, str):
         raise InvalidEvent(
-            "invalid_event_type", f"an event type is a string, not {type(given).__name__}"
+            "invalid_event_type", f"an event type must be a string, not {type(given).__name__}"
         )
-    # Whatever a subclass makes of itself: it goes into the bytes of streams.
+    # Bypass a subclass's __str__, because this value is written to streams verbatim.
     name = str.__str__(given)
     problem = event_type_problem(name)
     if problem is not None:
@@ -222,10 +202,10 @@ def _checked_version(version: object) -> int | None:
         return None
     if isinstance(version, bool) or not isinstance(version, int):
         raise InvalidEvent(
-            "invalid_version", f"a version is an integer, not {type(version).__name__}"
+            "invalid_version", f"version must be an integer, not {type(version).__name__}"
         )
     if not 0 <= version <= _MAX_VERSION:
-        raise InvalidEvent("invalid_version", f"a version is from 0 to {_MAX_VERSION}")
+        raise InvalidEvent("invalid_version", f"version must be from 0 to {_MAX_VERSION}")
     return int(version)
 
 
@@ -235,7 +215,7 @@ def _checked_key(key: object) -> str | None:
     if not isinstance(key, str) or _KEY.fullmatch(key) is None:
         raise InvalidEvent(
             "invalid_idempotency_key",
-            "an idempotency key is 1 to 256 visible ASCII characters",
+            "an idempotency key must be 1 to 256 visible ASCII characters",
         )
     return str.__str__(key)
 
@@ -244,7 +224,7 @@ def _payload(
     event: Publishable, tags: Mapping[str, str] | None, version: int | None, now_ms: int
 ) -> bytes:
     if event.meta is not None and not isinstance(event.meta, dict):
-        raise InvalidEvent("invalid_meta", f"meta is a dict, not {type(event.meta).__name__}")
+        raise InvalidEvent("invalid_meta", f"meta must be a dict, not {type(event.meta).__name__}")
     body: dict[str, object] = {"data": event.data, "_meta": stamped_meta(event.meta, now_ms)}
     if tags is not None:
         body["tags"] = tags
@@ -253,14 +233,13 @@ def _payload(
     try:
         payload = encode_json(body)
         if payload.count(b"[") + payload.count(b"{") > _PLAIN_LEVELS:
-            # What can just be encoded here might not be decoded where it is consumed, which
-            # stops at the interpreter's recursion limit as well.
+            # Leave headroom below the recursion limit, so that consumers can decode the event.
             msgspec.json.decode(b"[" * _SPARE_LEVELS + payload + b"]" * _SPARE_LEVELS)
     except RecursionError:
         raise InvalidEvent("invalid_data", "the event is nested too deeply") from None
     except ValueError as error:
         raise InvalidEvent("invalid_data", f"the event is not JSON: {error}") from error
     if b"\n" in payload or b"\r" in payload:
-        # A line of a stream would end there.
+        # A line break would end the SSE data line.
         raise InvalidEvent("invalid_data", "raw JSON must not contain line breaks")
     return payload

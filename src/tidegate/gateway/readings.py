@@ -1,4 +1,4 @@
-"""What a gateway's metrics say, read from what it counts anyway."""
+"""Metric samples derived from the node's counters."""
 
 from __future__ import annotations
 
@@ -17,12 +17,7 @@ __all__ = ["GatewayReadings"]
 
 
 class GatewayReadings:
-    """The readings of one gateway; see `tidegate.metrics.Readings`.
-
-    Args:
-        node: the gateway's.
-        drain: what ends its streams.
-    """
+    """A gateway's metric source; see `tidegate.metrics.Readings`."""
 
     def __init__(self, node: Node, drain: Drain) -> None:
         self._node = node
@@ -31,7 +26,7 @@ class GatewayReadings:
         self._bytes = Histogram(BACKLOG_BYTES)
 
     def __call__(self) -> Mapping[str, Reading]:
-        """Read all; every stream's backlog is looked at now, and never between two scrapes."""
+        """Collect all samples. Backlogs are sampled only at scrape time."""
         for frames, size, streams in self._node.backlogs():
             self._frames.observe(frames, streams)
             self._bytes.observe(size, streams)

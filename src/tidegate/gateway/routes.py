@@ -1,4 +1,4 @@
-"""The HTTP face of a gateway."""
+"""The gateway's HTTP routes."""
 
 from __future__ import annotations
 
@@ -79,13 +79,13 @@ _log = logging.getLogger("tidegate.gateway")
 
 _SNAPSHOT_SECONDS: Final = 30.0
 _TICKET_BYTES: Final = 32 * 1024
-"""Of a body that asks for a ticket; one for more names would not fit into a URL beside them."""
+"""The body limit for ticket requests. A larger ticket would not fit in a URL with its channels."""
 
 
 class _Route(Route):
-    """A route whose channel may have a slash in its name, so that it is refused as a name.
+    """Matches channel names with an encoded slash, so that they get a validation error.
 
-    Servers decode ``%2F`` before a path is routed: only the raw one tells it from a longer path.
+    Servers decode ``%2F`` before routing, so only the raw path distinguishes it from a separator.
     """
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
@@ -98,18 +98,7 @@ class _Route(Route):
 
 
 class GatewayRoutes:
-    """The routes of a `Gateway`, as a list and as an ASGI app.
-
-    Args:
-        gateway: whose.
-        access: says who may use them.
-        max_body_bytes: how large a request's body may be.
-        max_event_bytes: the size limit of one event.
-        max_channels: how many channels a stream may have.
-        stream_options: for every `EventStream`.
-        lifespan: entered where the app is served by itself, not mounted.
-        rng: draws from [0, 1), for jitter.
-    """
+    """The gateway's ``routes``. ``stream_options`` are passed to every `EventStream`."""
 
     def __init__(
         self,
@@ -130,7 +119,7 @@ class GatewayRoutes:
         self._max_publish_bytes = max(MAX_PUBLISH_BYTES, max_event_bytes, 2 * max_body_bytes)
         self._max_channels = max_channels
         self._stream_options = stream_options
-        # The clients of a page ask for the same; reading it takes 15 µs.
+        # Clients of one page send the same query, and parsing it takes 15 µs.
         self._read = lru_cache(maxsize=1024)(self._read_query)
         self._rng = rng
         one = "/v1/channels/{channel:path}"
@@ -160,7 +149,7 @@ class GatewayRoutes:
         await self._app(scope, receive, send)
 
     def _answered(self, endpoint: Endpoint) -> Endpoint:
-        """Turn what an endpoint raises on purpose into an answer."""
+        """Wrap an endpoint to convert expected exceptions to error responses."""
 
         async def answer(request: Request) -> Response:
             try:
@@ -191,7 +180,7 @@ class GatewayRoutes:
             except BodyError as error:
                 return body_error_answer(error, rng=self._rng)
             except ClientDisconnect:
-                # Nobody is there to read it.
+                # The client is gone and will not see this response.
                 return Response(status_code=400)
 
         return answer
@@ -214,17 +203,13 @@ class GatewayRoutes:
         return await self._door.grant(request, channels)
 
     async def _check(self, request: Request, right: Right, *names: str) -> Grant:
-        """See that a request may do something with some channels, and return its grant."""
+        """Require a permission on all named channels and return the grant."""
         grant = await self._granted(request, names)
         self._door.check(grant, right, names)
         return grant
 
     def _check_early(self, request: Request) -> None:
-        """Refuse who bears nothing that counts before his body is read, where that is known.
-
-        Raises:
-            AccessDenied: his credentials do not count, or he needs some.
-        """
+        """Reject missing or invalid credentials before reading the body, when possible."""
         try:
             self._access.grant_now(request.scope, None)
         except NoCredentials:
@@ -257,10 +242,10 @@ class GatewayRoutes:
 
     def _asked(self, request: Request) -> StreamRequest:
         raw: bytes = request.scope["query_string"]
-        # Not of long ones, which are seldom the same.
+        # Long queries rarely repeat, so they bypass the cache.
         asked = (self._read if len(raw) <= SHORT_QUERY else self._read.__wrapped__)(raw)
         header = raw_header(request.scope, b"last-event-id")
-        # An empty one is none.
+        # An empty header is treated as absent.
         return (
             msgspec.structs.replace(asked, cursor=given_cursor(header, None)) if header else asked
         )
@@ -286,7 +271,7 @@ class GatewayRoutes:
             self._gateway.namespaces.unknown(asked.channels), "unknown_namespace"
         )
         if len(unknown) == len(asked.channels):
-            # Not left to the opening of the stream: HEAD is to get the same status.
+            # Checked before opening the stream, so that HEAD gets the same status.
             raise denial(StreamDenied({**(asked.denied or {}), **unknown}))
         if request.method == "HEAD" and not self._gateway.drain.draining:
             refusal = self._refusal_of(asked, unknown)
@@ -299,14 +284,12 @@ class GatewayRoutes:
         )
 
     def _refusal_of(self, asked: StreamRequest, denied: dict[str, str]) -> OpeningRefused | None:
-        """Tell why ``GET`` would be refused for now, as far as this node knows by itself.
+        """Predict from local state whether ``GET`` would be temporarily refused, for ``HEAD``.
 
-        Args:
-            asked: the stream.
-            denied: the channels that it does not get, and why; more are added.
+        Channels at their subscriber limit are added to ``denied``.
 
         Raises:
-            OpeningDenied: it gets none of its channels.
+            OpeningDenied: all channels are denied.
         """
         node = self._gateway.node
         here = {channel.name: channel for channel in node.channels()}
@@ -320,10 +303,10 @@ class GatewayRoutes:
             if isinstance(answer, OpeningDenied):
                 raise answer
             return answer
-        # Live events of channels that are here already begin without the broker.
+        # A live stream of already subscribed channels needs no broker call.
         asks = asked.tail is not None or asked.from_beginning or any(n not in here for n in wanted)
         if asks and not node.available:
-            return OpeningRefused("broker_unavailable", "the broker is away")
+            return OpeningRefused("broker_unavailable", "the broker is unavailable")
         return None
 
     def _refuse(self, request: Request, refusal: OpeningRefused) -> Response:
@@ -340,7 +323,7 @@ class GatewayRoutes:
     # -- publishing ------------------------------------------------------------------------
 
     async def _publish(self, request: Request) -> Response:
-        # Before the body is read, wherever that is possible.
+        # Authenticate before reading the body, when possible.
         grant = self._access.grant_now(request.scope, None)
         items = parse_publish(await self._body(request))
         names = list(dict.fromkeys(name for item in items for name in item.targets))
@@ -367,7 +350,7 @@ class GatewayRoutes:
             # An event for many channels is stored once for each of them.
             raise BadInput(
                 "event_too_large",
-                f"one request publishes at most {self._max_publish_bytes} bytes over all its "
+                f"one request can publish at most {self._max_publish_bytes} bytes over all its "
                 f"channels, not {size}",
             )
         results = await self._publish_granted(grant, names, requests)
@@ -381,13 +364,13 @@ class GatewayRoutes:
     async def _publish_granted(
         self, grant: Grant, names: Sequence[str], requests: list[PublishRequest]
     ) -> list[PublishResult | PublishError]:
-        """Publish what may be; one result for each, in order."""
+        """Publish the permitted requests and return one result per request, in order."""
         denied = self._door.denied(grant, "publish", names)
         if not denied:
             return await self._gateway.publish_encoded(requests)
         allowed = [one for one in requests if one.channel not in denied]
         results = iter(await self._gateway.publish_encoded(allowed) if allowed else ())
-        error = "the credentials do not allow to publish to this channel"
+        error = "no permission to publish to this channel"
         return [
             PublishError(channel=one.channel, code="access_denied", error=error)
             if one.channel in denied
@@ -398,12 +381,7 @@ class GatewayRoutes:
     # -- channels --------------------------------------------------------------------------
 
     async def _readable(self, request: Request, *, whole: bool = False) -> str:
-        """Return the channel that a request names, and may read.
-
-        Args:
-            request: whose path has the name.
-            whole: it is to get what is of all events.
-        """
+        """Authorize reading the path's channel. ``unfiltered`` rejects tag-restricted grants."""
         name = checked_name(request.path_params["channel"])
         grant = await self._check(request, "subscribe", name)
         if whole:
@@ -411,15 +389,15 @@ class GatewayRoutes:
         return self._served(name)
 
     async def _owned(self, request: Request) -> str:
-        """Return the channel that a request names, and may change, whatever clients may add."""
+        """Authorize modifying the path's channel. ``publish_from_client`` is not sufficient."""
         name = checked_name(request.path_params["channel"])
         if not (await self._granted(request, (name,))).allows("publish", name):
-            error = f"the credentials do not allow to publish to {name}"
+            error = f"no permission to publish to {name}"
             raise AccessDenied(403, "access_denied", error)
         return self._served(name)
 
     def _served(self, name: str) -> str:
-        # After the rights: who has none does not find out which namespaces there are.
+        # After authorization, so that unauthorized clients cannot probe for namespaces.
         self._gateway.namespaces.of(name)
         return name
 
@@ -472,12 +450,12 @@ class GatewayRoutes:
         except BrokerUnavailable:
             raise
         except TimeoutError:
-            _log.warning("the snapshot of channel %s did not come in time", name)
-            error = "the channel's state could not be had in time; try again"
+            _log.warning("channel %s: fetching the snapshot timed out", name)
+            error = "fetching the snapshot timed out; retry later"
             return error_answer(503, "snapshot_timeout", error, retry_after(self._rng))
-        except Exception:  # noqa: BLE001 - the provider is a user's code
-            _log.exception("the snapshot of channel %s could not be had", name)
-            error = "the channel's state could not be computed"
+        except Exception:  # noqa: BLE001 - the provider is application code
+            _log.exception("channel %s: cannot fetch the snapshot", name)
+            error = "the snapshot provider failed; see the server's log"
             return error_answer(500, "snapshot_failed", error)
         if snapshot is None:
             return error_answer(404, "snapshot_not_found", f"the channel {name} has no snapshot")

@@ -1,4 +1,4 @@
-"""Where a channel's full state comes from: the broker, a callable of the user's, or a webhook."""
+"""Fetch snapshots from the broker, an application callback or a webhook."""
 
 from __future__ import annotations
 
@@ -28,15 +28,14 @@ _MAX_BYTES: Final = 16 * 1024 * 1024
 
 
 async def fetch_snapshot(broker: Broker, options: Namespace, channel: str) -> Snapshot | None:
-    """Fetch a channel's state from where its namespace says; ``None`` if there is none.
+    """Fetch a channel's snapshot, if any, from the source its namespace configures.
 
-    A computed state without a position takes account of everything that was published before
-    it was asked for: the head of that moment is its position.
+    A computed state without a position gets the head from just before the provider was called.
 
     Raises:
-        BrokerUnavailable: the broker does not answer.
+        BrokerUnavailable: the broker is unreachable.
         MissingExtra: a webhook needs httpx.
-        Exception: what the callable raised.
+        Exception: the provider failed.
     """
     source = options.snapshot
     if source is None:
@@ -59,7 +58,7 @@ async def fetch_snapshot(broker: Broker, options: Namespace, channel: str) -> Sn
 
 
 async def _awaited(computed: Awaitable[Any]) -> Any:
-    """Await what a provider returned; what it was cancelled by is its own failure, not ours."""
+    """Await a provider's result, treating a cancellation inside it as a provider failure."""
     try:
         return await computed
     except asyncio.CancelledError:
@@ -70,18 +69,13 @@ async def _awaited(computed: Awaitable[Any]) -> Any:
 
 
 async def _placed(broker: Broker, channel: str, snapshot: Snapshot) -> Snapshot:
-    """Check the position that a provider gives: a place of this channel, not ahead of its head.
-
-    Raises:
-        TypeError: it is no text.
-        ValueError: it is no position, or none that the channel has reached.
-    """
+    """Raise `TypeError` or `ValueError` if the position is malformed or ahead of the head."""
     position = snapshot.position
     if not isinstance(position, str):
-        raise TypeError(f"a snapshot's position is a text, not {type(position).__name__}")
+        raise TypeError(f"a snapshot's position must be a string, not {type(position).__name__}")
     if position and not is_position(position):
-        raise ValueError(f"a snapshot's position is that of an event, not {position[:40]!r}")
-    # Asked again: an event may have been published while the state was made.
+        raise ValueError(f"a snapshot's position must be an event id, not {position[:40]!r}")
+    # Reread the head: events may have been published while the state was computed.
     head = (await broker.heads([channel]))[channel]
     if head.epoch == snapshot.epoch and position > head.position:
         raise ValueError("a snapshot's position is ahead of the channel's newest event")
@@ -89,16 +83,14 @@ async def _placed(broker: Broker, channel: str, snapshot: Snapshot) -> Snapshot:
 
 
 def on_one_line(state: bytes) -> bytes:
-    """Return JSON without line breaks: a line of a stream would end there.
-
-    Only raw JSON that somebody else has written can have any, between its tokens.
+    """Remove line breaks from raw JSON, because they would end the SSE data line.
 
     Raises:
-        ValueError: it is no JSON; what has no line breaks is not looked at.
+        ValueError: the JSON is malformed. Input without line breaks is not validated.
     """
     if b"\n" not in state and b"\r" not in state:
         return state
-    # Not decoded: numbers stay as they were written.
+    # Reformat without decoding, to preserve numbers exactly.
     return msgspec.json.format(state, indent=-1)
 
 
@@ -107,7 +99,7 @@ def _computed(computed: Any, head: Head) -> Snapshot:
     if isinstance(computed, tuple):
         if len(computed) not in {1, 2}:
             raise TypeError(
-                "a snapshot provider returns None, the state, (state,) or (state, position), "
+                "a snapshot provider must return None, the state, (state,) or (state, position), "
                 f"not a tuple of {len(computed)}"
             )
         state, position = (*computed, head.position)[:2]
@@ -120,7 +112,7 @@ class _Answer(msgspec.Struct):
 
 
 async def _from_webhook(url: str, channel: str, head: Head) -> Snapshot | None:
-    """POST ``{"channel", "epoch", "position"}`` to ``url``; it answers 200 and a state, or 204."""
+    """POST the channel and its head to ``url``, which returns 200 with a state, or 204."""
     question = {"channel": channel, "epoch": head.epoch, "position": head.position}
     async with aclosing(Fetcher(url, seconds=_WEBHOOK_SECONDS, max_bytes=_MAX_BYTES)) as fetcher:
         status, body = await fetcher.ask("POST", question, statuses=range(200, 300))
@@ -128,7 +120,7 @@ async def _from_webhook(url: str, channel: str, head: Head) -> Snapshot | None:
         return None
     answer = msgspec.json.decode(repair_json(body), type=_Answer)
     return Snapshot(
-        # Encoded again: what stands on one line of a stream must have no line breaks.
+        # Re-encode to remove line breaks.
         state=msgspec.json.encode(msgspec.json.decode(answer.state)),
         position=head.position if answer.position is None else answer.position,
         epoch=head.epoch,

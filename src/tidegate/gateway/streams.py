@@ -1,4 +1,4 @@
-"""Streams of channels over HTTP: how a client is let in, and what its socket is fed with."""
+"""Open gateway subscriptions for `EventStream`."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class GatewayFeed:
 
     @property
     def done(self) -> bool:
-        """Nothing waits, and nothing more will come."""
+        """Whether the stream is closed and its backlog is empty."""
         return self._subscription.ended
 
     @property
@@ -68,25 +68,25 @@ class GatewayFeed:
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes of live events that wait."""
+        """The size of the queued live events."""
         return self._subscription.backlog.live_bytes
 
     def chunk(self) -> bytes:
-        """Return the next batch of whole frames; empty when nothing waits."""
+        """Return the next batch of complete frames; empty if none are available."""
         return self._chunk(_CHUNK_BYTES)
 
     def rest(self) -> bytes:
-        """Return what waits at this moment; of a long replay a part, the cursor tells which."""
+        """Return the final batch. A long replay is truncated and can resume from its cursor."""
         return self._chunk(_REST_BYTES)
 
     def _chunk(self, max_bytes: int) -> bytes:
         batch = self._subscription.take_frames(None, max_bytes)
-        # Who writes it is the server: it counts as soon as that has it.
+        # Frames count as delivered once they are handed to the ASGI server.
         self._subscription.counts.written(batch, 1)
         return b"".join([frame for frame, _ in batch])
 
     def frames(self) -> list[tuple[bytes, object]]:
-        """See `WireFeed.frames`; a frame is known by the entry that it was."""
+        """See `WireFeed.frames`. Each frame's handle is its backlog entry."""
         return list(self._subscription.take_frames(_BATCH_FRAMES, _BATCH_BYTES))
 
     def put_back(self, unsent: Sequence[object]) -> None:
@@ -107,7 +107,7 @@ class GatewayFeed:
         return self._subscription.idle
 
     def share_key(self) -> Hashable | None:
-        """See `WireFeed.share_key`: the same channels in one order, tags, caps, carried slots."""
+        """See `WireFeed.share_key`. Channels, their order, tags, limits and carried slots match."""
         stream = self._subscription
         if not stream.idle:
             return None
@@ -152,14 +152,13 @@ class GatewayFeed:
 
 
 class StreamSubscription(GatewaySubscription):
-    """A subscription that is consumed in this process, or given to an `EventStream`.
+    """A subscription to iterate in-process or pass to an `EventStream`.
 
     Args:
-        node: where.
-        request: to what. A cursor that the client of an `EventStream` brings goes before the
-            one in it.
-        drain: what ends the streams that are made of it.
-        knows_cursor: the request has the cursor of the client, if that brings one.
+        node: the node to subscribe on.
+        request: the channels and options. An HTTP client's cursor overrides its cursor.
+        drain: closes its streams at shutdown.
+        knows_cursor: ``request`` already contains the HTTP client's cursor, if any.
 
     Attributes:
         place: if set, channels that the node denies are removed from it, and so from presence.
@@ -182,18 +181,18 @@ class StreamSubscription(GatewaySubscription):
 
     @property
     def drain(self) -> Drain | None:
-        """What ends its streams when the process is to stop."""
+        """The drain that closes its streams at shutdown."""
         return self._drain
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
-        """Make a stream for a client; see `tidegate.stream.WireSource`.
+        """Open a stream for a client; see `tidegate.stream.WireSource`.
 
-        It returns when every channel has been joined, after 1 s at the latest: the client of a
-        broker that is slow has its response, and hears of the rest in the stream.
+        Waits at most 1 s for the channels. With a slower broker, the response starts anyway and the
+        outcome is reported in the stream.
 
         Raises:
-            OpeningDenied: the client gets none of its channels.
-            OpeningRefused: the broker is away, or all channels have enough subscribers.
+            OpeningDenied: all channels are denied.
+            OpeningRefused: the broker is unavailable, or all channels are full.
         """
         request = self._request_of(cursor, max_queued)
         stream = self._node.subscribe(request)
@@ -203,9 +202,9 @@ class StreamSubscription(GatewaySubscription):
             headers = _start_of(stream, request)
         except TimeoutError:
             if not self._node.available:
-                # Nothing but heartbeats would follow, and a client that waits for its turn.
+                # Refuse, or the client would receive only heartbeats.
                 stream.abort()
-                raise OpeningRefused("broker_unavailable", "the broker is away") from None
+                raise OpeningRefused("broker_unavailable", "the broker is unavailable") from None
             # Its stream_open follows when it has joined, or a stream_error.
         except BrokerUnavailable as error:
             stream.abort()
@@ -219,7 +218,7 @@ class StreamSubscription(GatewaySubscription):
         return self._finish_opening(stream, headers)
 
     def open_wire_now(self, cursor: str | None, *, max_queued: int | None) -> Opened | None:
-        """Make a stream if all its channels are here and it is known at once where it starts."""
+        """Open a stream without waiting, or return ``None`` if that requires the broker."""
         request = self._request_of(cursor, max_queued)
         channels = self._node.held(request.channels)
         if channels is None:
@@ -230,7 +229,7 @@ class StreamSubscription(GatewaySubscription):
             return opened
         stream = self._node.subscribe(request)
         if stream.undecided or stream.refused:
-            # It is asked again by `open_wire`, which waits.
+            # The caller falls back to `open_wire`.
             stream.abort()
             return None
         headers = _start_of(stream, request)
@@ -242,10 +241,7 @@ class StreamSubscription(GatewaySubscription):
         return Opened(feed=GatewayFeed(stream), stream_id=stream.stream_id, headers=headers)
 
     def _joined(self, channels: Sequence[LocalChannel], request: StreamRequest) -> Opened | None:
-        """Let a new stream be written to with those that want the same and have all there is.
-
-        It needs no subscription of its own: where theirs stands is where it starts.
-        """
+        """Join a caught-up socket group with the same options and share its subscription."""
         key = _share_key(channels, request.tags, (request.max_queued, request.max_queued_bytes))
         group = engine_of_loop().group_of(key, chunked=True)
         if group is None or not isinstance(group.feed, GatewayFeed):
@@ -266,7 +262,7 @@ class StreamSubscription(GatewaySubscription):
 
 @lru_cache(maxsize=64)
 def _caps_of(frames: int, size: int) -> tuple[int, int]:
-    """Return both in a tuple, which is the same one for all who have the same."""
+    """Intern a pair of limits, so that streams share one tuple."""
     return frames, size
 
 
@@ -280,20 +276,17 @@ def _share_key(
 
 
 def _start_of(stream: Subscription, request: StreamRequest) -> Mapping[str, str]:
-    """Return what the head says of where a stream that has joined starts."""
+    """Return the response header that reports a joined stream's start cursor."""
     start = request.cursor if stream.honoured else None
     return {"last-event-id": start or stream.start_cursor}
 
 
 def denial(denied: StreamDenied) -> OpeningDenied | OpeningRefused:
-    """Return how a client is told that it gets none of its channels.
-
-    Where all channels have the same reason, that is what it is told.
-    """
+    """Build the error for a stream with no channels left, using their common reason if any."""
     codes = set(denied.denied.values())
     if codes == {"subscriber_limit"}:
         return OpeningRefused(
-            "subscriber_limit", "the channels have as many subscribers as they may have"
+            "subscriber_limit", "the channels have reached their subscriber limit; retry later"
         )
     if codes == {"unknown_namespace"}:
         return OpeningDenied(

@@ -1,4 +1,4 @@
-"""One stream of several channels: its members, its backlog and its cursor."""
+"""A multi-channel stream: its consumers, backlog, cursor and slow-client eviction."""
 
 from __future__ import annotations
 
@@ -44,22 +44,22 @@ _JOIN_SECONDS: Final = 15.0
 _PAGES_BYTES: Final = 4 * 1024 * 1024
 _NOTHING: Final[dict[str, str]] = {}
 _NOBODY: Final[dict[Member, None]] = {}
-"""Shared by all that have none, and never written to: an empty dict of its own takes 64 bytes."""
+"""Read-only placeholders that save 64 bytes per empty dict."""
 _LAST_WORDS: Final = frozenset({SLOW_CLIENT_WARNING, CLIENT_EVICTED})
 
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a stream is asked to be.
+    """The parameters of a stream.
 
     Attributes:
-        channels: names, checked and each but once.
-        cursor: what an earlier stream gave; ``None`` for a new one.
-        tail: for channels that the cursor says nothing of: begin with so many events.
-        from_beginning: likewise: begin with the oldest event.
-        tags: only events that have all of these.
-        max_queued: live frames that may wait for it.
-        max_queued_bytes: their bytes.
-        denied: channels that were asked for too and that it does not get, and why, by code.
+        channels: validated, distinct names.
+        cursor: the cursor to resume from, if any.
+        tail: start channels that are not in the cursor with this many recent events.
+        from_beginning: start those channels with the oldest retained event.
+        tags: deliver only events that have all these tags.
+        max_queued: the backlog limit in live events.
+        max_queued_bytes: the backlog limit in bytes.
+        denied: error codes of the requested channels that were denied.
     """
 
     channels: tuple[str, ...]
@@ -73,14 +73,14 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SubscriptionStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """Counters of one stream at one moment.
+    """A stream's current counters.
 
     Attributes:
-        queued_frames: live frames that wait for it.
-        queued_bytes: their bytes.
-        delivered: events taken.
-        warned: warnings given.
-        evicted: it was cut because it was too slow.
+        queued_frames: live events in the backlog.
+        queued_bytes: their size.
+        delivered: events dequeued.
+        warned: slow-client warnings issued.
+        evicted: the stream was closed for being too slow.
     """
 
     queued_frames: int
@@ -91,20 +91,18 @@ class SubscriptionStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Subscription:
-    """One stream, as its channels and its wire know it. Made by `Node.subscribe`.
+    """One stream's subscription, created by `Node.subscribe`. Implements `WireFeed`.
 
-    The wire takes frames when its socket has room and is told (`on_ready`) when there are some
-    again. Everything belongs to the node's event loop; only `joined` waits.
+    The writer takes frames while its socket has room, then waits for `on_ready`. Bound to the
+    node's event loop; only `joined` suspends.
 
     Attributes:
-        stream_id: its name.
-        tags: what an event must have to be wanted.
-        denied: the channels that it does not get, and why, by code.
-        carried: what the cursor says of them, which stands in this stream's own: who gets them
-            when he comes back has missed nothing in silence.
-        on_ready: called when an armed wire has something to take, and at the end. It must be
-            cheap and must neither raise nor call back.
-        evicted: it was too slow; its last frame says so.
+        tags: the event filter.
+        denied: error codes of the denied channels.
+        carried: their cursor slots, preserved so that regaining access causes no silent gap.
+        on_ready: called when frames are available after `arm`, and on close. It must be cheap and
+            must not raise or re-enter the subscription.
+        evicted: the stream was too slow, as its last frame reports.
     """
 
     __slots__ = (
@@ -175,15 +173,15 @@ class Subscription:
     # -- joining ---------------------------------------------------------------------------
 
     def deny(self, channel: str, code: str) -> None:
-        """Note that it does not get a channel, and why."""
+        """Record a denied channel and its error code."""
         self.denied = {**self.denied, channel: code}
 
     def begin(self, members: Sequence[Member], *, honoured: bool) -> None:
-        """Take the members that it is made of; each joins by itself. For the node.
+        """Attach the consumers before they join their channels.
 
         Args:
-            members: one for each channel that is not denied.
-            honoured: the cursor speaks of all of them, and of nothing else.
+            members: one per allowed channel.
+            honoured: the cursor covers exactly these channels.
         """
         self._members = tuple(members)
         self._request_honoured = honoured
@@ -193,11 +191,11 @@ class Subscription:
             self._fail_join(StreamDenied(dict(self.denied)))
 
     def resumed(self, lost: ResyncReason | None) -> None:
-        """One member of a returning stream goes on, or has lost events. For the member."""
+        """Record one consumer's resume outcome for the metrics."""
         self._resumes += (lost or "",)
 
     def decided(self) -> None:
-        """One member knows where it starts. For the member."""
+        """Note that one consumer has resolved its start position."""
         self._undecided -= 1
         if self._undecided == 0 and not self._is_decided:
             starts = [member.start for member in self._members]
@@ -205,14 +203,14 @@ class Subscription:
             self._cursor = CursorWriter([*slots, *self.carried])
             self._text = None
             if self._resumes:
-                # Not one by one: a stream that cannot begin at once is made a second time.
+                # Count only now: a stream that cannot open synchronously is created a second time.
                 self._node.counts.resumes.update(self._resumes)
                 self._resumes = ()
             self._decide()
             self.wake()
 
     def fail_join(self, error: Exception) -> None:
-        """The broker does not let it in. For the channel."""
+        """Fail the stream because the broker could not start one of its channels."""
         if not self._is_decided:
             self._fail_join(error)
         self.fail("broker_unavailable", str(error), self._node.patience_ms())
@@ -222,15 +220,12 @@ class Subscription:
         self._decide()
 
     async def joined(self, seconds: float = _JOIN_SECONDS) -> None:
-        """Wait until it is known where each channel starts. May be cancelled and repeated.
-
-        Args:
-            seconds: how long.
+        """Wait until every channel's start is resolved. Safe to cancel and repeat.
 
         Raises:
-            BrokerUnavailable: the broker does not answer.
-            StreamDenied: it gets none of its channels.
-            TimeoutError: not within ``seconds``.
+            BrokerUnavailable: the broker is unreachable.
+            StreamDenied: all channels were denied.
+            TimeoutError: ``seconds`` elapsed.
         """
         if not self._is_decided:
             async with asyncio.timeout(seconds):
@@ -245,41 +240,41 @@ class Subscription:
             self._undecided_for = None
 
     def _decision(self) -> asyncio.Future[None]:
-        # Made for who waits: most streams begin at once.
+        # Created on demand, because most streams start immediately.
         if self._undecided_for is None:
             self._undecided_for = asyncio.get_running_loop().create_future()
         return self._undecided_for
 
     @property
     def undecided(self) -> bool:
-        """Whether it still waits for a channel."""
+        """Whether a channel's start is still unresolved."""
         return not self._is_decided
 
     @property
     def refused(self) -> bool:
-        """Whether it did not get in; `joined` says why."""
+        """Whether joining failed; `joined` raises the cause."""
         return self._error is not None
 
     @property
     def honoured(self) -> bool:
-        """Whether all of the request's cursor is: it goes on from there without a gap."""
+        """Whether every channel resumes from the request's cursor without a gap."""
         return self._request_honoured and all(member.recovered for member in self._members)
 
     @property
     def start_cursor(self) -> str:
-        """The cursor at which it starts; known when it has joined."""
+        """The cursor, or ``""`` until the stream has joined."""
         return self.cursor if self._placed else ""
 
     @property
     def cursor(self) -> str:
-        """What resumes it behind the frame that was taken last."""
+        """The cursor after the last dequeued frame."""
         if self._text is None:
             self._text = self._writer().text()
         return self._text
 
     @property
     def _placed(self) -> bool:
-        """Whether it is known where it stands."""
+        """Whether the stream joined successfully."""
         return self._is_decided and self._error is None
 
     def _writer(self) -> CursorWriter:
@@ -289,18 +284,18 @@ class Subscription:
             self._cursor = CursorWriter([*slots, *self.carried])
         return self._cursor
 
-    # -- what the members say ----------------------------------------------------------------
+    # -- called by consumers ---------------------------------------------------------------
 
     def now_ms(self) -> int:
-        """Return the time to stamp, in ms since 1970."""
+        """Return Unix time in milliseconds."""
         return self._node.now_ms()
 
     def wants(self, frame: EventFrame) -> bool:
-        """Tell whether the stream's filter lets an event through."""
+        """Return whether an event passes the tag filter."""
         return self.tags is None or frame.matches(self.tags)
 
     def offer(self, member: Member, frame: EventFrame) -> None:
-        """Take a live event of a channel in; never waits, never raises."""
+        """Queue a live event, applying the slow-client policy. Never blocks or raises."""
         if self.tags is not None and not frame.matches(self.tags):
             self.move(member, frame.place)
             return
@@ -344,7 +339,7 @@ class Subscription:
         return self._sharing > 0 or not getattr(self.on_ready, "full", True)
 
     def move(self, member: Member, place: Place) -> None:
-        """Pass over an event of a channel: the cursor moves all the same, in order."""
+        """Advance the cursor past a filtered event, after any frames already queued."""
         last = member.last_entry
         if last is not None:
             last.place = place
@@ -355,15 +350,13 @@ class Subscription:
             self._node.moved(self)
 
     def pulls(self, member: Member) -> None:
-        """A member has to be pulled again."""
+        """Register a consumer that has switched to pull mode."""
         self._pulling = {**self._pulling, member: None}
 
     def claim_page(self, member: Member, size: int) -> bool:
-        """Let a member hold a page of history, or note that it waits for room.
+        """Reserve ``size`` bytes for a history page, or park the consumer and return false.
 
-        Args:
-            member: which.
-            size: the page's bytes; one that is alone may have any.
+        A stream's only page is always allowed.
         """
         if size and self._page_bytes and self._page_bytes + size > _PAGES_BYTES:
             if self._parked is None:
@@ -374,7 +367,7 @@ class Subscription:
         return True
 
     def release_page(self, size: int) -> None:
-        """A page is done with: who has waited longest for room may ask for one."""
+        """Release a page's bytes and wake the consumer that has been parked longest."""
         self._page_bytes -= size
         if size and self._parked:
             member = next(iter(self._parked))
@@ -383,10 +376,10 @@ class Subscription:
             self.wake()
 
     def tell_cursor(self) -> bool:
-        """Say where the cursor is, if events were skipped and nothing else has said so.
+        """Queue a cursor frame if skipped events have not been reported yet.
 
         Returns:
-            Whether that is done; if not, something waits that may yet say it.
+            False to retry later, because a pending frame may carry the cursor anyway.
         """
         if not self._moved:
             return True
@@ -402,15 +395,10 @@ class Subscription:
             self._cursor.replace(member.index, place.slot)
             self._text = None
 
-    # -- the wire ------------------------------------------------------------------------------
+    # -- reading ---------------------------------------------------------------------------
 
     def take(self, max_frames: int = 64, max_bytes: int = 65536) -> list[GatewayEvent]:
-        """Take at once what there is, as events, in order; empty when there is nothing.
-
-        Args:
-            max_frames: the most frames to take.
-            max_bytes: no further one is taken once those taken have as many bytes.
-        """
+        """Dequeue available frames as events, until either limit is reached."""
         taken: list[GatewayEvent] = []
         size = 0
         while len(taken) < max_frames and size < max_bytes:
@@ -418,7 +406,7 @@ class Subscription:
             if entry is None:
                 break
             frame = entry.frame
-            assert frame is not None  # noqa: S101 - `_next` has seen to it
+            assert frame is not None  # noqa: S101 - guaranteed by `_next`
             cursor = self.start_cursor
             if isinstance(frame, EventFrame):
                 self._node.counts.deliveries.events += 1
@@ -429,22 +417,13 @@ class Subscription:
         return taken
 
     def take_bytes(self, max_bytes: int = 65536) -> bytes:
-        """Take at once what there is, as SSE frames with their ``id:`` lines, in order.
-
-        Args:
-            max_bytes: no further frame is taken once those taken have as many bytes.
-        """
+        """Dequeue available frames as SSE bytes, until ``max_bytes`` is reached."""
         return b"".join([frame for frame, _ in self.take_frames(None, max_bytes)])
 
     def take_frames(
         self, max_frames: int | None = 64, max_bytes: int = 65536
     ) -> list[tuple[bytes, Entry]]:
-        """Take at once what there is, each SSE frame with the entry that it was.
-
-        Args:
-            max_frames: the most frames to take.
-            max_bytes: no further frame is taken once those taken have as many bytes.
-        """
+        """Dequeue available SSE frames with their entries, until either limit is reached."""
         taken: list[tuple[bytes, Entry]] = []
         size = 0
         while size < max_bytes and (max_frames is None or len(taken) < max_frames):
@@ -452,7 +431,7 @@ class Subscription:
             if entry is None:
                 break
             frame = entry.frame
-            assert frame is not None  # noqa: S101 - `_next` has seen to it
+            assert frame is not None  # noqa: S101 - guaranteed by `_next`
             body = frame.sse
             if isinstance(frame, EventFrame) or frame.moves_cursor:
                 body = b"id: %b\n%b" % (self.cursor.encode("ascii"), body)
@@ -461,14 +440,10 @@ class Subscription:
         return taken
 
     def put_back(self, entries: Sequence[Entry]) -> None:
-        """Let wait again what was taken last and could not be written.
-
-        Args:
-            entries: the last ones of what `take_frames` returned last, in their order.
-        """
+        """Requeue the unwritten suffix of the last `take_frames` batch, in order."""
         for member, entry in {one.member: one for one in entries}.items():
             if member is not None and member.place is not None:
-                # Events behind it may have been passed over: that is told with it.
+                # Keep the progress past events that were filtered out since.
                 entry.place = member.place
         for entry in reversed(entries):
             if entry.member is not None and entry.before is not None:
@@ -489,13 +464,13 @@ class Subscription:
         member = entry.member
         if entry.frame is None:
             assert member is not None  # noqa: S101 - only channels drop events
-            assert entry.place is not None  # noqa: S101 - up to somewhere
+            assert entry.place is not None  # noqa: S101 - gap markers have a position
             entry = member.frames_dropped(entry.place)
         if member is not None and entry.place is not None:
             entry.before = member.place
             self._place(member, entry.place)
         frame = entry.frame
-        assert frame is not None  # noqa: S101 - said above
+        assert frame is not None  # noqa: S101 - set above
         if isinstance(frame, EventFrame):
             self._delivered += 1
             self._moved = False
@@ -509,7 +484,7 @@ class Subscription:
             for member in self._members
         }
         for member in self._members:
-            # It is told, and goes with the first event.
+            # No longer needed, so the position can be freed after the first event.
             member.start = None
         return stream_open(
             self.now_ms(),
@@ -520,8 +495,8 @@ class Subscription:
         )
 
     def _next_entry(self) -> Entry | None:
-        # In turns, so that neither a long replay nor a busy channel starves the other; but what
-        # waits goes first before it costs the stream its life.
+        # Alternate so that replays and live channels cannot starve each other, but drain the
+        # backlog first when it risks an eviction.
         backlog = self.backlog
         self._pull_first = not self._pull_first and backlog.low and not backlog.returned
         if self._pull_first:
@@ -532,15 +507,15 @@ class Subscription:
         if not self._pulling or self.backlog.closed:
             return None
         for member in list(self._pulling):
-            # What waits in the backlog comes before what is yet to be read.
+            # A channel's queued frames precede those it has yet to pull.
             if member.queued:
                 continue
             entry = member.pull()
             if member.live and not member.pullable:
-                # A dict keeps its room when it is emptied.
+                # Rebuild, because a dict does not shrink on deletion.
                 self._pulling = {one: None for one in self._pulling if one is not member} or _NOBODY
             elif entry is not None and len(self._pulling) > 1:
-                # To the back, so that all channels have their turn.
+                # Round-robin between channels.
                 del self._pulling[member]
                 self._pulling[member] = None
             if entry is not None:
@@ -548,15 +523,15 @@ class Subscription:
         return None
 
     def arm(self) -> bool:
-        """Say that the wire waits: the next event is handed over uncounted.
+        """Mark the writer as waiting, which exempts the next event from the backlog limits.
 
         Returns:
-            False if there is something to take already, or nothing more will come.
+            False if frames are already available or the stream is closed.
         """
         if self.backlog.closed or len(self.backlog) or self._available():
             return False
         self.backlog.waiting = True
-        # Written anew behind the next event anyway: what waits for hours is to be small.
+        # Keep idle streams small. The next event rebuilds the cursor anyway.
         self._text = None
         if len(self._members) == 1:
             self._cursor = None
@@ -568,27 +543,27 @@ class Subscription:
         return bool(self._pulling) and any(member.pullable for member in self._pulling)
 
     def disarm(self) -> None:
-        """Say that the wire does not wait any more."""
+        """Mark the writer as no longer waiting."""
         self.backlog.waiting = False
 
     def wake(self) -> None:
-        """Tell the wire that there may be something to take."""
+        """Notify the writer that frames may be available."""
         self.backlog.waiting = False
         if self.on_ready is not None:
             self.on_ready()
 
     @property
     def ended(self) -> bool:
-        """Nothing waits, and nothing more will come."""
+        """Whether the stream is closed and its backlog is empty."""
         return self.backlog.closed and not len(self.backlog)
 
     @property
     def aborted(self) -> bool:
-        """It was ended by its own side."""
+        """Whether `abort` was called."""
         return self._aborted
 
     def statistics(self) -> SubscriptionStatistics:
-        """Return the counters at this moment."""
+        """Return the current counters."""
         return SubscriptionStatistics(
             queued_frames=self.backlog.live_count,
             queued_bytes=self.backlog.live_bytes,
@@ -599,14 +574,14 @@ class Subscription:
 
     @property
     def counts(self) -> NodeCounts:
-        """Where its node counts what happens."""
+        """The node's counters."""
         return self._node.counts
 
-    # -- many streams with the same frames -----------------------------------------------------
+    # -- sharing between streams -----------------------------------------------------------
 
     @property
     def idle(self) -> bool:
-        """It is live in all its channels, has had all there is, and nothing is to be told."""
+        """Whether all channels are live and no frames or cursor updates are pending."""
         backlog = self.backlog
         return (
             self._opened
@@ -616,11 +591,10 @@ class Subscription:
         )
 
     def welcome(self) -> tuple[str, bytes, str]:
-        """Begin a stream that is to be written what this one takes, which is `idle`.
+        """Open a stream that shares this `idle` subscription.
 
         Returns:
-            The new stream's id, its ``stream_open`` as an SSE frame, and the cursor at which
-            it starts.
+            The new stream's id, its ``stream_open`` SSE frame and its start cursor.
         """
         cursor = self.cursor
         if self._welcome is None or self._welcome[0] != cursor:
@@ -628,7 +602,7 @@ class Subscription:
                 member.channel.name: _start(member, member.place, recovered=False)
                 for member in self._members
             }
-            # Kept: after a restart thousands start at the same place.
+            # Cached, because thousands of streams start at the same cursor after a restart.
             self._welcome = cursor, StreamOpening(self._node.name, channels)
         stream_id = self._node.new_stream_id()
         frame = self._welcome[1].sse(self.now_ms(), stream_id)
@@ -636,16 +610,16 @@ class Subscription:
 
     @property
     def weight(self) -> int:
-        """How many streams are written what it takes."""
+        """The number of streams that share this subscription."""
         return 1 + self._sharing
 
     @property
     def channels(self) -> tuple[LocalChannel, ...]:
-        """The channels that it holds, in the order of its cursor."""
+        """The subscribed channels, in cursor order."""
         return tuple([member.channel for member in self._members])
 
     def share(self, streams: int) -> None:
-        """Count streams that come to be written what this one takes, or leave."""
+        """Adjust the number of streams that share this subscription by a signed amount."""
         if self._members:
             self._sharing += streams
             self._node.share(streams)
@@ -653,18 +627,17 @@ class Subscription:
                 member.channel.sharing += streams
 
     def fork(self, unsent: Sequence[Entry], caps: tuple[int, int]) -> Subscription:
-        """Return a stream that goes on from where this one stands, whatever limits say.
+        """Create an independent subscription at this position, ignoring subscriber limits.
 
         Args:
-            unsent: what this one has taken last and the new one has yet to get.
-            caps: the frames that may wait for it, and their bytes.
+            unsent: the last dequeued entries, which the new stream has yet to receive.
         """
         cursor = self._writer().copy()
         for entry in reversed(unsent):
             if entry.member is not None and entry.before is not None:
                 cursor.replace(entry.member.index, entry.before.slot)
         if self._pulling:
-            # It is reading history: a stream that is slower than this one does that by itself.
+            # During catch-up, the slower stream reads history for itself.
             names = [member.channel.name for member in self._members]
             return self._node.resume(self, names, cursor.text(), caps=caps)
         request = StreamRequest(
@@ -676,7 +649,7 @@ class Subscription:
         return twin
 
     def _take_over(self, other: Subscription, cursor: CursorWriter, waiting: list[Entry]) -> None:
-        """Stand where ``other`` stands, but for what waits."""
+        """Copy the state of ``other``, rewound to before ``waiting``, and queue those entries."""
         self._opened = True
         self._decide()
         self._cursor = cursor
@@ -704,7 +677,7 @@ class Subscription:
             self.backlog.close()
 
     def last_words(self) -> list[bytes]:
-        """Drop what waits, and return what of it speaks of a client that was too slow."""
+        """Discard the backlog and return only its warning and eviction frames."""
         words: list[bytes] = []
         dropped: EventFrame | None = None
         while (entry := self.backlog.pop()) is not None:
@@ -713,12 +686,12 @@ class Subscription:
                 dropped = dropped or frame
             elif isinstance(frame, ControlFrame) and frame.type in _LAST_WORDS:
                 if frame.type == CLIENT_EVICTED and dropped is not None:
-                    # What was to come before it does not: that is where the client's gap begins.
+                    # The client's gap now starts at the first discarded event.
                     frame = client_evicted(self.now_ms(), **frame.data | _first_dropped(dropped))
                 words.append(frame.sse)
         return words
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- eviction and closing --------------------------------------------------------------
 
     def _warn(self, threshold: Threshold, frame: EventFrame) -> None:
         backlog = self.backlog
@@ -737,7 +710,7 @@ class Subscription:
         backlog.force(Entry(None, warning, None))
 
     def evict(self, reason: EvictionReason) -> None:
-        """Cut the stream for a reason that only its wire knows. Without effect on an ended one."""
+        """Evict the stream for a reason detected by its writer, unless it is already closed."""
         if not self.backlog.closed:
             self._evict(reason, None)
 
@@ -760,20 +733,14 @@ class Subscription:
         self._close(client_evicted(self.now_ms(), **data))
 
     def fail(self, kind: StreamErrorKind, error: str, retry_ms: int | None = None) -> None:
-        """End the stream: what waits goes out, and then a ``stream_error``.
-
-        Args:
-            kind: why, by name.
-            error: why, as a sentence.
-            retry_ms: when the client is to come back.
-        """
+        """Close with a ``stream_error`` after the queued frames, and an optional retry delay."""
         if not self.backlog.closed:
             frame = stream_error(self.now_ms(), kind=kind, error=error, retry_ms=retry_ms)
             self._close(frame)
 
     def _close(self, last: ControlFrame) -> None:
         if self._placed:
-            # It is made of the members, who leave before what waits is taken.
+            # Build the cursor now: the consumers leave before the backlog is drained.
             self._writer()
         self.backlog.force(Entry(None, last, None))
         self._leave()
@@ -781,12 +748,12 @@ class Subscription:
         self.wake()
 
     def abort(self) -> None:
-        """Drop what waits and end now. Idempotent."""
+        """Discard the backlog and close immediately. Idempotent."""
         self._aborted = True
         self._leave()
         self.backlog.abort()
         if not self._is_decided:
-            self._fail_join(BrokerUnavailable("the stream was ended before it had begun"))
+            self._fail_join(BrokerUnavailable("the stream was closed before it started"))
         self.wake()
 
     def _leave(self) -> None:

@@ -1,4 +1,4 @@
-"""Who may do what: grants, and what they are made of."""
+"""Authentication and authorization."""
 
 from __future__ import annotations
 

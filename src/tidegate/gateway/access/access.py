@@ -1,4 +1,4 @@
-"""`Access`: whatever a request bears, and the grant that it stands for."""
+"""Authenticate a request and resolve its credentials to a grant."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ __all__ = [
 _log = logging.getLogger("tidegate.gateway")
 
 COOKIE: Final = "tidegate_token"
-"""The cookie that may bear a token, unless another one is configured."""
+"""The default name of the JWT cookie."""
 
 Authorize = Callable[[Request, Sequence[str]], Awaitable[Grant | None]]
-"""Says what a request may do that names some channels; ``None``: who sent it is not known."""
+"""Returns the grant for a request and its channels, or ``None`` if it is unauthenticated."""
 
 MayCall = Callable[[str, str], bool]
-"""Tells whether pages of an origin may use the cookies of a host."""
+"""Returns whether pages from an origin may use a host's cookies."""
 
 _SECONDS: Final = 10.0
 _READING: Final = frozenset({"GET", "HEAD"})
@@ -53,33 +53,34 @@ _EVERYTHING: Final = Grant.everything()
 
 
 class NoCredentials(AccessDenied):
-    """The request bears nothing that says who sent it."""
+    """The request has no credentials."""
 
     def __init__(self) -> None:
         super().__init__(
             401,
             "unauthorized",
-            "this needs credentials: Authorization: Bearer TOKEN, or for an EventSource a ticket",
+            "this request needs credentials. Send Authorization: Bearer TOKEN, or a ticket for "
+            "an EventSource.",
         )
 
 
 class Access:
-    """Says what each request may do. An async context manager, of one event loop.
+    """Resolves requests to grants. An async context manager bound to one event loop.
 
-    The first of these that a request has something for decides: the ``Authorization`` header, by
-    API keys and tokens; a ticket, where something is read; the cookie; ``authorize``; the webhook.
-    Credentials that are not valid are refused, also where nobody needs any.
+    The first applicable source decides: the ``Authorization`` header (API key or JWT), a ticket
+    (reads only), the cookie, ``authorize``, the webhook. Invalid credentials are rejected even
+    where none are required.
 
     Args:
-        tickets: makes and reads tickets.
-        tokens: verifies JSON Web Tokens.
-        api_keys: the keys of back ends.
-        authorize: a callable that is asked about each request.
-        webhook: likewise, over HTTP.
-        everyone: who bears nothing may do everything.
-        cookie: the name of the one that may bear a token.
-        may_call: whether a page of another origin may use that; by default only the host's own.
-        clock: the time in seconds since 1970.
+        tickets: issues and verifies tickets.
+        tokens: verifies JWTs.
+        api_keys: backend API keys.
+        authorize: the application's authorization callback.
+        webhook: the authorization webhook.
+        everyone: give requests without credentials full access.
+        cookie: the name of the JWT cookie.
+        may_call: which origins may use cookies; same-origin only by default.
+        clock: returns Unix time.
 
     Attributes:
         revocations: the revoked tokens and users.
@@ -123,14 +124,14 @@ class Access:
                 await part.aclose()
 
     def grant_now(self, scope: Scope, channels: Sequence[str] | None = ()) -> Grant | None:
-        """Return what a request may do; ``None``: that is not known without waiting.
+        """Return the request's grant, or ``None`` if resolving it requires I/O.
 
         Args:
-            scope: the request's. What stands there as `GRANT` goes before all else.
-            channels: what it names; sessions as ``session/ID``. ``None``: that is not known yet.
+            scope: the ASGI scope. A grant stored under `GRANT` takes precedence.
+            channels: the requested names (``session/ID`` for a session); ``None`` if not yet known.
 
         Raises:
-            AccessDenied: its credentials do not count, or `NoCredentials`.
+            AccessDenied: the credentials are invalid or missing (`NoCredentials`).
         """
         grant: Grant | None = scope.get(GRANT)
         if grant is None:
@@ -138,10 +139,10 @@ class Access:
         return None if grant is None else self._given(scope, grant)
 
     async def grant(self, request: Request, channels: Sequence[str] = ()) -> Grant:
-        """Return what a request may do; bounded in time.
+        """Return the request's grant. Every external call has a timeout.
 
         Raises:
-            AccessDenied: as `grant_now` does, or it cannot be found out for now.
+            AccessDenied: as `grant_now`, or authorization is temporarily unavailable.
         """
         scope = request.scope
         grant = self.grant_now(scope, channels)
@@ -152,14 +153,13 @@ class Access:
             return self._given(scope, await self._tokens.grant(token))
         if self._authorize is not None:
             return self._given(scope, await _asked(self._authorize, request, channels))
-        assert self._webhook is not None  # noqa: S101 - nothing else has to wait
+        assert self._webhook is not None  # noqa: S101 - the only remaining async source
         return self._given(scope, await self._webhook.grant(scope, channels))
 
     def make_ticket(self, grant: Grant, channels: Sequence[str], ttl: float) -> tuple[str, int]:
-        """Make a ticket for channels that a grant may read.
+        """Return a ticket and its expiry time, which is capped at the grant's.
 
-        Returns:
-            The ticket, and when it ends: after ``ttl`` seconds, and never after the grant.
+        The caller must have checked that the grant can read the channels.
         """
         ends = self._clock() + ttl
         ends = int(ends if grant.expires is None else min(ends, grant.expires))
@@ -174,7 +174,7 @@ class Access:
             if self._tokens is not None:
                 return self._tokens.grant_now(bearer)
             if self._knows_bearers:
-                raise AccessDenied(401, "unauthorized", "that is no key of this server")
+                raise AccessDenied(401, "unauthorized", "the API key is not valid")
         ticket = ticket_of(scope)
         if ticket is not None and is_reading(scope):
             return self.tickets.grant_of(ticket, self._clock())
@@ -183,7 +183,7 @@ class Access:
             self._check_origin(scope)
             return self._tokens.grant_now(cookie)
         if self._authorize is not None or self._webhook is not None:
-            # Either may go by a cookie, and only they know which.
+            # Either may authenticate with a cookie whose name we do not know.
             if scope["method"] not in _READING and header_of(scope, b"cookie") is not None:
                 self._check_origin(scope)
             if self._webhook is None or self._authorize is not None:
@@ -202,7 +202,7 @@ class Access:
         raise NoCredentials
 
     def _given(self, scope: Scope, grant: Grant) -> Grant:
-        """Return a grant that counts, also when the body of its request has come."""
+        """Check expiry and revocation now, and again after the request body is read."""
         self._check(grant)
         if scope["method"] not in _READING:
             scope[RECHECK] = partial(self._check, grant)
@@ -215,38 +215,40 @@ class Access:
             raise AccessDenied(403, "revoked", "the credentials were revoked")
 
     def _check_origin(self, scope: Scope) -> None:
-        """Browsers send cookies along with what any page asks for."""
+        """Prevent CSRF: browsers attach cookies to requests from any page."""
         origin = header_of(scope, b"origin")
         if origin is not None and not self._may_call(origin, header_of(scope, b"host") or ""):
             raise AccessDenied(
-                403, "origin_not_allowed", "a page of another origin may not use cookies here"
+                403,
+                "origin_not_allowed",
+                "cookies are not accepted from another origin unless it is in allow_origins",
             )
 
 
 async def _asked(authorize: Authorize, request: Request, channels: Sequence[str]) -> Grant:
-    """Ask a callable of the user's. What goes wrong there lets nobody in."""
+    """Call the application's ``authorize``, failing closed on any error."""
     try:
         async with asyncio.timeout(_SECONDS):
             grant: object = await authorize(request, channels)
     except AccessDenied:
         raise
-    except Exception:  # noqa: BLE001 - a user's code
+    except Exception:  # noqa: BLE001 - application code
         _log.exception("authorize failed")
         raise AccessDenied(503, "access_unavailable", NOT_KNOWN) from None
     if grant is None:
         raise NoCredentials
     if not isinstance(grant, Grant):
-        _log.error("authorize returned neither a Grant nor None, but %s", type(grant).__name__)
+        _log.error("authorize must return a Grant or None, not %s", type(grant).__name__)
         raise AccessDenied(503, "access_unavailable", NOT_KNOWN)
     return grant
 
 
 def is_reading(scope: Scope) -> bool:
-    """Tell whether a ticket is of use: it opens streams, and neither changes nor buys anything."""
+    """Return whether the request only reads, and so may use a ticket."""
     return scope["method"] in _READING or scope["path"].endswith("/v1/stream")
 
 
 def is_own_origin(origin: str, host: str) -> bool:
-    """Tell whether a page of an origin came from a host."""
-    # Browsers write both alike, a default port in neither.
+    """Return whether an ``Origin`` header matches a ``Host`` header."""
+    # Browsers format both alike and omit default ports.
     return origin.partition("://")[2] == host

@@ -1,4 +1,4 @@
-"""The keys of back ends, which may everything. Pure."""
+"""Backend API keys with full access."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ if TYPE_CHECKING:
 __all__ = ["HASHED", "ApiKeys"]
 
 HASHED: Final = "sha256:"
-"""What the hash of a key begins with, where that stands in the place of the key."""
+"""The prefix of a key that is configured as its hash."""
 
 
 class ApiKeys:
-    """Compares what clients present with the keys, in constant time.
+    """Verifies API keys in constant time.
 
     Args:
-        keys: each as it is, or as `HASHED` and the 64 hexadecimal digits of its SHA-256.
+        keys: each in plain text, or as `HASHED` followed by its SHA-256 in hex.
     """
 
     def __init__(self, keys: Iterable[str]) -> None:
         self._known = [
-            # Named by what tells nothing of the key, so that it can be revoked.
+            # The id makes the key revocable without revealing it.
             (digest, Grant.everything(token_id=f"key-{hashlib.sha256(digest).hexdigest()[:12]}"))
             for digest in map(_digest_of, keys)
         ]
 
     def grant_of(self, text: str) -> Grant | None:
-        """Return what a client may do that presents ``text``; ``None``: it is no key."""
+        """Return the key's grant, or ``None`` if the key is unknown."""
         if not self._known:
             return None
         given = hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()
         found = None
-        # All of them, each time: how long it takes says nothing about which one it is.
+        # No early exit, so timing does not reveal which key matched.
         for digest, grant in self._known:
             if hmac.compare_digest(digest, given):
                 found = grant

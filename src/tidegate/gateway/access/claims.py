@@ -1,4 +1,4 @@
-"""What a token or a webhook claims about a client, and the grant that this makes. Pure."""
+"""What a token or a webhook claims about a client, and the grant that this makes."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 __all__ = ["CLAIM", "grant_of_claims"]
 
 CLAIM: Final = "tidegate"
-"""The claim with the rights: ``{"subscribe": […], "publish": […], "presence": […], …}``."""
+"""The permissions claim: ``{"subscribe": […], "publish": […], "presence": […], …}``."""
 
 _Pattern = Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
 _Patterns = Annotated[tuple[_Pattern, ...], msgspec.Meta(max_length=1000)]
 
 
 class _Rights(msgspec.Struct, forbid_unknown_fields=True):
-    """A field that is not known might take something away: it is refused."""
+    """Unknown fields are rejected because they might be meant as restrictions."""
 
     subscribe: _Patterns = ()
     publish: _Patterns = ()
@@ -43,33 +43,33 @@ class _Claims(msgspec.Struct):
 def grant_of_claims(
     claims: Mapping[str, Any], *, now: float, leeway: float = 0.0, token_id: str | None = None
 ) -> Grant:
-    """Make a grant of claims whose origin has been verified.
+    """Build a grant from the verified claims of a JWT or webhook.
 
     Args:
-        claims: ``sub``, ``jti``, ``exp`` and ``nbf`` as JSON Web Tokens have them, and `CLAIM`.
-        now: the time in seconds since 1970.
-        leeway: seconds by which other clocks may be wrong. The grant ends so much later, too:
-            who comes back with what has ended his stream is not let in again.
-        token_id: what names them if they have no ``jti``.
+        claims: the standard ``sub``, ``jti``, ``exp`` and ``nbf``, and `CLAIM`.
+        now: Unix time.
+        leeway: tolerated clock skew in seconds. It also extends the grant, so a client whose stream
+            expired cannot reconnect with the same token.
+        token_id: used if there is no ``jti``.
 
     Raises:
-        AccessDenied: they have expired, do not count yet, or are not what they should be.
+        AccessDenied: the claims are expired, not yet valid or malformed.
     """
     try:
         given = msgspec.convert(claims, _Claims)
     except msgspec.ValidationError as error:
-        raise AccessDenied(401, "unauthorized", f"the claims do not fit: {error}") from None
+        raise AccessDenied(401, "unauthorized", f"invalid claims: {error}") from None
     try:
         msgspec.json.encode(given)
     except UnicodeEncodeError:
-        # JSON can say half a character; no answer and no log could.
-        raise AccessDenied(401, "unauthorized", "the claims do not fit: no valid text") from None
+        # JSON allows lone surrogates, which responses and logs cannot encode.
+        raise AccessDenied(401, "unauthorized", "invalid claims: malformed Unicode") from None
     expires = None if given.exp is None else given.exp + leeway
-    # So that what is no number has expired as well.
+    # Negated so that NaN is treated as expired.
     if expires is not None and not expires > now:
         raise AccessDenied(401, "token_expired", "the credentials have expired; get new ones")
     if given.nbf is not None and not given.nbf - leeway <= now:
-        raise AccessDenied(401, "unauthorized", "the credentials do not count yet")
+        raise AccessDenied(401, "unauthorized", "the credentials are not valid yet")
     rights = given.tidegate
     return Grant(
         user=id_to_text(given.sub) or None,

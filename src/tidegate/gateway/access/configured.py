@@ -1,4 +1,4 @@
-"""`Access` made of a configuration."""
+"""Build `Access` from the configuration."""
 
 from __future__ import annotations
 
@@ -34,20 +34,14 @@ def access_of(
     may_call: MayCall | None = None,
     clock: Callable[[], float] = time.time,
 ) -> Access:
-    """Make the access that is configured.
+    """Build `Access` from the ``[access]`` section.
 
-    Args:
-        config: the section ``[access]``.
-        authorize: see `Access`.
-        everyone: who bears nothing may do everything; ``None``: if nothing says who may do what.
-        secret: what tickets are signed with if the configuration has nothing for that, such as the
-            server's token.
-        may_call: see `Access`.
-        clock: the time in seconds since 1970.
+    ``everyone`` defaults to true if no authentication is configured. ``secret``, such as the server
+    token, signs tickets if the section has no suitable key. See `Access` for the other arguments.
 
     Raises:
-        ConfigError: a key is none.
-        MissingExtra: PyJWT is not installed, or httpx, which is needed to ask other servers.
+        ConfigError: a key is invalid.
+        MissingExtra: PyJWT, or httpx for a webhook or JWKS URL, is not installed.
     """
     if everyone is None:
         everyone = authorize is None and not config.is_set
@@ -116,7 +110,7 @@ def _tokens_of(
 def _ticket_key(
     config: AccessConfig, key: str | None, secret: str | None, *, everyone: bool
 ) -> bytes | None:
-    """Find what tickets are signed with: the same after a restart, wherever that can be."""
+    """Choose the ticket signing key, preferring one that survives restarts."""
     if config.ticket_key is not None:
         if looks_like_path(config.ticket_key) or looks_like_url(config.ticket_key):
             raise ConfigError(
@@ -124,12 +118,12 @@ def _ticket_key(
                 'or to "env:NAME".'
             )
         return config.ticket_key.encode()
-    # A public key is no secret.
+    # A public key cannot serve as a secret.
     if key is not None and ("-----BEGIN " not in key or "PRIVATE KEY-----" in key):
         return key.encode()
     if secret is not None:
         return secret.encode()
     if everyone and not config.is_set:
-        # Whoever forges one may do all that it allows without it.
+        # A forged ticket gains nothing when access is unrestricted.
         return b"everyone"
     return None

@@ -1,4 +1,4 @@
-"""Where a request bears what says who sent it. Pure."""
+"""Extract credentials from an ASGI scope."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ _TICKET = re.compile(rb"(?:^|&)ticket=([^&]*)")
 
 
 def bearer_of(scope: Mapping[str, Any]) -> str | None:
-    """Return what ``Authorization: Bearer`` bears; ``None``: there is no such header."""
+    """Return the token in ``Authorization: Bearer``, if any."""
     header = header_of(scope, b"authorization")
     found = None if header is None else _BEARER.fullmatch(header)
     return None if found is None else found[1]
 
 
 def ticket_of(scope: Mapping[str, Any]) -> str | None:
-    """Return ``?ticket=``. A ticket has nothing in it that would be percent-encoded."""
+    """Return ``?ticket=``. Tickets never need percent-decoding."""
     query: bytes = scope["query_string"]
     found = _TICKET.search(query) if b"ticket=" in query else None
     return None if found is None else found[1].decode("latin-1")
 
 
 def cookie_of(scope: Mapping[str, Any], name: str) -> str | None:
-    """Return the first cookie of a name that has a value."""
-    # Not by http.cookies: it gives up at the first odd name.
+    """Return the first non-empty cookie with this name."""
+    # http.cookies stops parsing at the first invalid name.
     for header, value in scope["headers"]:
         if header == b"cookie":
             for part in value.decode("latin-1").split(";"):

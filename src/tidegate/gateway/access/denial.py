@@ -29,18 +29,12 @@ def denial_answer(
     rng: Callable[[], float] = random.random,
     clock: Callable[[], float] = time.time,
 ) -> Response:
-    """Make the answer, in the form that the client takes as what it is.
+    """Build the response to a denied request.
 
-    An EventSource stops for good at any status but 200: right for one that was revoked, which
-    gets 204 and makes no error of it, and wrong where it is only not known for now. Who publishes
-    is none, whatever he accepts, and must not take that for success.
-
-    Args:
-        denied: why.
-        scope: the request's.
-        form: ``"status"`` gives every client the plain status.
-        rng: draws from [0, 1), for jitter.
-        clock: the time in seconds since 1970.
+    An EventSource stops reconnecting on any status other than 200. That suits a revoked client,
+    which gets 204, but not a temporary failure. Writes always get the plain status, whatever their
+    ``Accept`` header, so they cannot mistake a denial for success. ``form="status"`` gives every
+    client the plain status.
     """
     if not is_reading(scope):
         form = "status"

@@ -1,4 +1,4 @@
-"""The door to the channels of a gateway: what a grant and the options of namespaces allow."""
+"""Channel permissions from grants and namespace options, and responses to denied requests."""
 
 from __future__ import annotations
 
@@ -23,40 +23,34 @@ if TYPE_CHECKING:
 
 __all__ = ["NO_ADMIN", "Door"]
 
-NO_ADMIN: Final = "the credentials are not those of an admin"
-"""What a client hears who wants to see or end what others do."""
+NO_ADMIN: Final = "this request requires the admin permission"
 
-_DOING = {"subscribe": "read", "publish": "publish to", "presence": "see who is in"}
+_DOING = {"subscribe": "read", "publish": "publish to", "presence": "read the presence of"}
 
 
 class Door:
-    """Says who may do what with channels.
-
-    Args:
-        access: says who somebody is.
-        namespaces: whose options may allow more.
-    """
+    """Checks channel permissions. Namespace options can extend what a grant allows."""
 
     def __init__(self, access: Access, namespaces: Namespaces) -> None:
         self._access = access
         self._namespaces = namespaces
 
     def grant_now(self, scope: Scope, channels: Sequence[str] = ()) -> Grant | None:
-        """See `Access.grant_now`; who bears nothing may come to what is for everybody."""
+        """Like `Access.grant_now`, but admit anonymous clients to anonymous namespaces."""
         try:
             return self._access.grant_now(scope, channels)
         except NoCredentials:
             return self._for_everybody(channels)
 
     async def grant(self, request: Request, channels: Sequence[str] = ()) -> Grant:
-        """See `Access.grant`; who bears nothing may come to what is for everybody."""
+        """Like `Access.grant`, but admit anonymous clients to anonymous namespaces."""
         try:
             return await self._access.grant(request, channels)
         except NoCredentials:
             return self._for_everybody(channels)
 
     def may(self, grant: Grant, right: Right, name: str) -> bool:
-        """Tell whether a grant, or what the channel's namespace allows, is enough."""
+        """Return whether the grant or the channel's namespace allows the operation."""
         if grant.allows(right, name):
             return True
         options = self._options_of(name)
@@ -64,53 +58,38 @@ class Door:
             return False
         if right == "subscribe":
             return options.anonymous
-        # Somebody, not anybody: what is open for reading is not open for writing.
+        # Anonymous read access must not imply write access.
         known = grant.user is not None and options.publish_from_client
         return known and self.may(grant, "subscribe", name)
 
     def denied(self, grant: Grant, right: Right, names: Iterable[str]) -> dict[str, str]:
-        """Return those of some channels with which it may not be done, with the code for that."""
+        """Map each denied channel to its error code."""
         if EVERYTHING in getattr(grant, right):
             return {}
         return {name: "access_denied" for name in names if not self.may(grant, right, name)}
 
     def check(self, grant: Grant, right: Right, names: Iterable[str]) -> None:
-        """See that something may be done with each of some channels.
-
-        Raises:
-            AccessDenied: it may not with one of them.
-        """
+        """Raise `AccessDenied` unless the operation is allowed on every channel."""
         for name in self.denied(grant, right, names):
-            error = f"the credentials do not allow to {_DOING[right]} {name}"
+            error = f"no permission to {_DOING[right]} {name}"
             raise AccessDenied(403, "access_denied", error)
 
     def check_admin(self, grant: Grant) -> None:
-        """See that a client may see and end what others do.
-
-        Raises:
-            AccessDenied: it may not.
-        """
+        """Raise `AccessDenied` unless the grant has the admin permission."""
         if not grant.admin:
             raise AccessDenied(403, "access_denied", NO_ADMIN)
 
     def check_whole(self, grant: Grant, name: str) -> None:
-        """See that a client may have a channel's state, of which no tag says what is for him.
-
-        Raises:
-            AccessDenied: its grant is for events with some tags only.
-        """
+        """Raise `AccessDenied` for a tag-restricted grant: history and snapshots are unfiltered."""
         if grant.tags:
-            error = f"the credentials allow only a part of {name}, and its state is of all"
+            error = f"tag-restricted credentials cannot read the history or snapshot of {name}"
             raise AccessDenied(403, "access_denied", error)
 
     def stream_of(self, asked: StreamRequest, grant: Grant) -> StreamRequest:
-        """Take from a stream what its client may not have.
-
-        Returns:
-            The request, with the channels that it does not get among ``denied``.
+        """Move forbidden channels to the request's ``denied`` and apply the grant's tags.
 
         Raises:
-            AccessDenied: it asks for tags that are not for it.
+            AccessDenied: the requested tags conflict with the grant's.
         """
         denied = self.denied(grant, "subscribe", asked.channels)
         if grant.tags:
@@ -132,7 +111,7 @@ class Door:
         raise NoCredentials
 
     def _tells_state(self, name: str) -> bool:
-        """Tell whether a stream of a channel may get its state, of which no tag takes anything."""
+        """Return whether the channel can send snapshots, which tags do not filter."""
         options = self._options_of(name)
         return options is not None and options.snapshot is not None
 
@@ -152,6 +131,8 @@ def _both(
         return asked or enforced
     for key, value in enforced.items():
         if asked.get(key, value) != value:
-            error = "the credentials are for events with other tags than these"
+            error = (
+                "the requested tags conflict with the tags that the credentials are restricted to"
+            )
             raise AccessDenied(403, "access_denied", error)
     return {**asked, **enforced}

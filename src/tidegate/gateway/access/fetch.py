@@ -1,4 +1,4 @@
-"""Asking other servers: bounded in time and size, and in how much is asked at once."""
+"""Outgoing HTTP requests with limits on duration, response size and concurrency."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ _MAX_BYTES: Final = 256 * 1024
 
 
 class FetchFailed(Exception):
-    """There is no answer that could be used; the text says why."""
+    """The request produced no usable response."""
 
 
 class Fetcher:
-    """A client of one server, with connections that are kept.
+    """A pooled HTTP client for one URL.
 
     Args:
-        url: of what is asked. It may hold a password, and is in no message.
-        seconds: how long an answer may take, all in all.
-        max_bytes: how large it may be.
+        url: never quoted in messages, because it may contain a password.
+        seconds: the total timeout per request.
+        max_bytes: the response size limit.
 
     Raises:
         MissingExtra: httpx is not installed.
@@ -41,7 +41,7 @@ class Fetcher:
 
     def __init__(self, url: str, *, seconds: float, max_bytes: int = _MAX_BYTES) -> None:
         try:
-            import httpx  # noqa: PLC0415 - only for those who have somebody to ask
+            import httpx  # noqa: PLC0415 - optional dependency
         except ImportError as error:
             raise MissingExtra("httpx", "client") from error
         self._url = url
@@ -57,15 +57,10 @@ class Fetcher:
     async def ask(
         self, method: str, body: Any = None, *, statuses: Container[int] = (200,)
     ) -> tuple[int, bytes]:
-        """Send a request; return the status and the body of the answer. No redirect is followed.
-
-        Args:
-            method: ``GET``, or ``POST`` with a ``body``.
-            body: anything that JSON can express.
-            statuses: those that are an answer.
+        """Send ``body`` as JSON and return the status and body. Redirects are not followed.
 
         Raises:
-            FetchFailed: no answer, or not in time, or a too large one, or another status.
+            FetchFailed: a network error, timeout, oversized response or status not in ``statuses``.
         """
         if self._client is None:
             self._client = self._create_client()
@@ -75,18 +70,18 @@ class Fetcher:
                 self._client.stream(method, self._url, json=body) as response,
             ):
                 if response.status_code not in statuses:
-                    raise FetchFailed(f"the answer has status {response.status_code}")
+                    raise FetchFailed(f"the response has status {response.status_code}")
                 answer = bytearray()
                 async for chunk in response.aiter_bytes():
                     answer += chunk
                     if len(answer) > self._max_bytes:
-                        raise FetchFailed(f"the answer has more than {self._max_bytes} bytes")
+                        raise FetchFailed(f"the response has more than {self._max_bytes} bytes")
                 return response.status_code, bytes(answer).removeprefix(codecs.BOM_UTF8)
         except TimeoutError:
-            raise FetchFailed(f"no answer within {self._seconds:g} s") from None
+            raise FetchFailed(f"no response within {self._seconds:g} s") from None
         except self._errors as error:
-            # Its text may hold the URL.
-            raise FetchFailed(f"no answer: {type(error).__name__}") from None
+            # The error's message may contain the URL.
+            raise FetchFailed(f"no response: {type(error).__name__}") from None
 
     def _create_client(self) -> httpx.AsyncClient:
         try:

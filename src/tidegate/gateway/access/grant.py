@@ -1,4 +1,4 @@
-"""What one client may do, and which names a pattern means. Pure."""
+"""Grants: a client's permissions, channel patterns and their JWT claims."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ if TYPE_CHECKING:
 __all__ = ["EVERYTHING", "SESSION", "Grant", "Right", "id_to_text", "matches"]
 
 Right = Literal["subscribe", "publish", "presence"]
-"""What may be done with a channel or session; all else is ``admin``."""
+"""A permission on a channel or session. All other operations require ``admin``."""
 
 EVERYTHING: Final = "**"
-"""The pattern of every name; no channel is called so."""
+"""The pattern that matches all names. It is not a valid channel name."""
 
 
 SESSION: Final = "session/"
-"""What the name of a session begins with; no channel's name has a slash."""
+"""The prefix of session names. Channel names cannot contain a slash."""
 
 
 class Grant(msgspec.Struct, frozen=True, kw_only=True):
-    """What a client may do, who it is, and until when.
+    """A client's identity and permissions.
 
-    A pattern is a channel's name in which ``*`` stands for one segment between colons, and
-    ``{sub}`` for the user. Sessions are called ``session/ID``, as on the command line.
+    A pattern is a channel name in which ``*`` matches one colon-separated segment and ``{sub}`` is
+    replaced by the user id. Sessions are named ``session/ID``.
 
     Attributes:
         user: the user id, or ``None`` if anonymous. An integer or UUID is converted to a string.
-        subscribe: patterns of what may be read; ``publish`` and ``presence`` likewise.
-        admin: it may see and end what others do.
-        tags: events without all of these are not for it.
-        expires: seconds since 1970 at which it ends; ``None``: never.
-        token_id: what names the credentials it was made of, so that they can be revoked.
+        subscribe: patterns of readable channels; likewise ``publish`` and ``presence``.
+        admin: allows listing, disconnecting and revoking other clients.
+        tags: restricts the client to events that have all these tags.
+        expires: Unix time; ``None`` for no expiry.
+        token_id: identifies the credentials for revocation.
     """
 
     user: str | None = None
@@ -58,17 +58,17 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def everything(cls, **more: Any) -> Self:
-        """Return a grant of all there is; ``more`` are further attributes."""
+        """Return a grant with all permissions and the given extra attributes."""
         every = (EVERYTHING,)
         return cls(subscribe=every, publish=every, presence=every, admin=True, **more)
 
     def allows(self, right: Right, name: str) -> bool:
-        """Tell whether something may be done with a channel or ``session/ID``."""
+        """Return whether the permission covers a channel or ``session/ID``."""
         patterns: tuple[str, ...] = getattr(self, right)
         return any(matches(pattern, name, self.user) for pattern in patterns)
 
     def denied(self, right: Right, names: Iterable[str]) -> list[str]:
-        """Return those of some names with which it may not be done."""
+        """Return the names that the permission does not cover."""
         return [name for name in names if not self.allows(right, name)]
 
 
@@ -78,13 +78,7 @@ def id_to_text(value: object) -> str | None:
 
 
 def matches(pattern: str, name: str, user: str | None) -> bool:
-    """Tell whether a pattern means a name.
-
-    Args:
-        pattern: see `Grant`.
-        name: a channel's, or ``session/ID``.
-        user: what stands for ``{sub}``; a pattern with it means nothing to nobody.
-    """
+    """Match a name against a `Grant` pattern. ``{sub}`` never matches without a user."""
     if pattern == EVERYTHING:
         return True
     kind, theirs = _parted(pattern)
@@ -100,8 +94,8 @@ def _means(wanted: str, given: str, user: str | None) -> bool:
     if wanted == "*":
         return True
     if "{sub}" in wanted:
-        # A user with a colon in his name must not reach into other segments.
-        # Nor must one called * stand for a name that is yet to be given.
+        # Substitute per segment, so a colon in a user id cannot reach other segments. A user id of
+        # * must not match the placeholder for a name that is not assigned yet.
         known = user is not None and "*" not in user
         return known and wanted.replace("{sub}", user or "") == given
     return wanted == given
@@ -109,6 +103,6 @@ def _means(wanted: str, given: str, user: str | None) -> bool:
 
 @lru_cache(maxsize=1024)
 def _parted(pattern: str) -> tuple[str, tuple[str, ...]]:
-    """Return what a pattern has up to its slash, and its segments."""
+    """Split a pattern into its prefix, up to the slash, and its segments."""
     kind, slash, rest = pattern.rpartition("/")
     return kind + slash, tuple(rest.split(":"))

@@ -34,17 +34,12 @@ class _Document(msgspec.Struct):
 
 
 class KeySet:
-    """The keys at a URL, by their ``kid``.
+    """Caches the keys of a JWKS URL by ``kid``.
 
-    A token that names a key which is not there has them fetched again at once, so that a new key
-    counts from its first token on. Whatever clients send, that happens a few times in a row, and
-    then once in a pause; what was not used comes back at the same rate. Everybody who waits shares
-    one request. Keys are renewed in the background; while the URL does not answer, it is asked once
-    in a pause, and the old keys count for a day.
-
-    Args:
-        fetcher: asks the URL.
-        now: a time in seconds that only grows.
+    An unknown ``kid`` triggers a fetch, so a rotated key works from its first token. A token bucket
+    limits fetches to a burst of 5, then one per 10 s, and concurrent lookups share one request.
+    Keys are refreshed in the background. While the URL fails, it is retried at most every 10 s and
+    cached keys stay valid for a day.
     """
 
     are_named = True
@@ -54,7 +49,7 @@ class KeySet:
         self._now = now
         self._keys: dict[str | None, list[Key]] = {}
         self._fetched = float("-inf")
-        # When as many requests as there may be in a row can be made again: a bucket of tokens.
+        # The time at which the token bucket is full again.
         self._rested = float("-inf")
         self._task: asyncio.Task[None] | None = None
         self._body = b""
@@ -78,7 +73,7 @@ class KeySet:
         """See `Keys.find`."""
         found = self.find_now(key_id)
         if found is None:
-            # Who goes while he waits does not take the answer from the others.
+            # Cancelling one waiter must not cancel the shared fetch.
             await asyncio.shield(self._fetch())
             found = self._find(key_id)
         if not found:
@@ -86,7 +81,7 @@ class KeySet:
         return found
 
     async def aclose(self) -> None:
-        """End what is under way, and close the connections."""
+        """Cancel any fetch and close the connections."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -102,9 +97,11 @@ class KeySet:
     def _missing(self, now: float) -> AccessDenied:
         if self._fetch_failed or now >= self._fetched + _STALE_SECONDS:
             return AccessDenied(
-                503, "access_unavailable", "tokens cannot be verified for now; come back later"
+                503, "access_unavailable", "the issuer's keys are unavailable; retry later"
             )
-        return AccessDenied(401, "unauthorized", "no key of the issuer has signed the token")
+        return AccessDenied(
+            401, "unauthorized", "the token was not signed by any of the issuer's keys"
+        )
 
     def _fetch(self) -> asyncio.Task[None]:
         if self._task is None:
@@ -121,7 +118,7 @@ class KeySet:
             _, body = await self._fetcher.ask("GET")
             keys = _read(body)
         except FetchFailed as error:
-            _log.warning("the keys of [access] jwks_url could not be fetched: %s", error)
+            _log.warning("cannot fetch keys from access.jwks_url: %s", error)
             self._rested = self._now() + _AT_ONCE * _PAUSE_SECONDS
             self._fetch_failed = True
             return
@@ -137,12 +134,12 @@ def _read(body: bytes) -> dict[str | None, list[Key]]:
     try:
         document = msgspec.json.decode(body, type=_Document)
     except (msgspec.DecodeError, RecursionError):
-        raise FetchFailed("the answer is no JWKS") from None
+        raise FetchFailed("the response is not a JWKS") from None
     keys: dict[str | None, list[Key]] = {}
     for jwk in document.keys[:_MAX_KEYS]:
         key, key_id = key_of_jwk(jwk), jwk.get("kid")
         if key is not None and (key_id is None or isinstance(key_id, str)):
             keys.setdefault(key_id, []).append(key)
     if not keys:
-        raise FetchFailed("the answer has no key that signs tokens")
+        raise FetchFailed("the response has no usable signing key")
     return keys

@@ -1,7 +1,7 @@
-"""Keys that verify tokens, each with the algorithms that it is for.
+"""JWT verification keys, configured directly or fetched from a JWKS URL.
 
-The algorithm is never the token's to choose: a public key that is taken for a shared secret would
-let everybody sign who can read it.
+The key determines the algorithm, never the token. Otherwise a public key could be used as an HMAC
+secret to forge tokens.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ __all__ = [
 ]
 
 MIN_SECRET: Final = 32
-"""Bytes that a shared secret has at least; a shorter one can be found by trying."""
+"""The minimum size of a shared secret in bytes, to resist brute force."""
 
 _HMAC: Final = {"HS256": MIN_SECRET, "HS384": 48, "HS512": 64}
-"""How many bytes of a secret each needs."""
+"""The minimum secret size per algorithm."""
 
 _KEY_MARKERS: Final = re.compile(
     rb"BEGIN [A-Z0-9 ]*(PUBLIC KEY|CERTIFICATE)|[\"']kty\\?[\"']|<RSAKeyValue>"
@@ -63,12 +63,12 @@ _PRIVATE: Final = (RSAPrivateKey, EllipticCurvePrivateKey, Ed25519PrivateKey, Ed
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """A key and what it is for.
+    """A key and its allowed algorithms.
 
     Attributes:
-        verifying: what PyJWT verifies with.
-        algorithms: those that it may be used with; the first is what new tokens are signed with.
-        signing: what PyJWT signs with, if this key can do that.
+        verifying: PyJWT's verification key.
+        algorithms: the first is used to sign new tokens.
+        signing: PyJWT's signing key, if available.
     """
 
     verifying: Any
@@ -77,32 +77,32 @@ class Key:
 
 
 class Keys(Protocol):
-    """Finds the keys that may have signed a token.
+    """A source of verification keys.
 
     Attributes:
-        are_named: they are told by the ``kid`` that a token names.
-        changes: how often they have changed.
+        are_named: keys are selected by the token's ``kid``.
+        changes: incremented whenever the keys change.
     """
 
     are_named: bool
     changes: int
 
     def find_now(self, key_id: str | None) -> Sequence[Key] | None:
-        """Return them by the token's ``kid``; ``None``: that is not known without waiting.
+        """Return the keys for a ``kid``, or ``None`` if they must be fetched.
 
         Raises:
             AccessDenied: there is no such key.
         """
 
     async def find(self, key_id: str | None) -> Sequence[Key]:
-        """Return them; bounded in time.
+        """Return the keys for a ``kid``, fetching them with a timeout if needed.
 
         Raises:
-            AccessDenied: there is no such key, or it cannot be found out for now.
+            AccessDenied: there is no such key, or the source is unavailable.
         """
 
     async def aclose(self) -> None:
-        """End what is under way."""
+        """Cancel pending work."""
 
 
 class FixedKey:
@@ -120,19 +120,19 @@ class FixedKey:
         self.changes = 0
 
     def find_now(self, _: str | None) -> Sequence[Key]:
-        """Return it."""
+        """Return all forms of the key."""
         return self._keys
 
     async def find(self, _: str | None) -> Sequence[Key]:
-        """Return it."""
+        """Return all forms of the key."""
         return self._keys
 
     async def aclose(self) -> None:
-        """Nothing is ever under way."""
+        """Do nothing; a fixed key holds no resources."""
 
 
 def is_pem(text: str) -> bool:
-    """Tell whether a text is meant as a key in PEM, not as a shared secret."""
+    """Return whether a string is a PEM key rather than a shared secret."""
     return "-----BEGIN " in text
 
 
@@ -148,24 +148,24 @@ def parse_key_forms(text: str) -> list[Key]:
 
 
 def key_of_text(text: str) -> Key:
-    """Make a key of a PEM, public or private, or else of a shared secret.
+    """Parse a public or private PEM key, or a shared secret.
 
     Raises:
-        ConfigError: it is none, or too short; the message shows nothing of it.
+        ConfigError: the key is invalid or too short. The message never quotes it.
     """
     if not is_pem(text):
         _reject_public_text(text)
         secret = text.encode()
         if len(secret) < MIN_SECRET:
             raise ConfigError(
-                f"the key has {len(secret)} bytes; a shared secret needs {MIN_SECRET}, such as "
-                "from: openssl rand -hex 32"
+                f"the key has {len(secret)} bytes; a shared secret needs {MIN_SECRET}. Generate "
+                "one with: openssl rand -hex 32"
             )
         algorithms = tuple(name for name, least in _HMAC.items() if len(secret) >= least)
         return Key(secret, algorithms, secret)
     # Environment files often hold a PEM on one line, with escaped line breaks.
     pem = "\n".join(filter(None, map(str.strip, text.replace("\\n", "\n").splitlines()))).encode()
-    # None of these errors is chained: they may say something of the key.
+    # Not chained: these errors may reveal key material.
     try:
         if b"PRIVATE KEY-----" in pem:
             private = load_pem_private_key(pem, password=None)
@@ -175,7 +175,7 @@ def key_of_text(text: str) -> Key:
         raise
     except (ValueError, TypeError, UnsupportedAlgorithm):
         raise ConfigError(
-            "the key is no PEM of an RSA, EC or Ed25519 key without a passphrase"
+            "the key must be an RSA, EC or Ed25519 key in PEM format without a passphrase"
         ) from None
 
 
@@ -214,13 +214,13 @@ def _is_public_key(text: str) -> bool:
 
 
 def key_of_jwk(jwk: dict[str, Any]) -> Key | None:
-    """Make a key of one in a JWKS; ``None`` if it is none that signs tokens.
+    """Parse a JWK, or return ``None`` if it is not a usable signing key.
 
-    A shared secret is none: whoever can read the set could sign with it.
+    Symmetric keys are ignored: anyone who can read the JWKS could sign with them.
     """
     if jwk.get("kty") not in ("RSA", "EC", "OKP") or jwk.get("use", "sig") != "sig":
         return None
-    # The algorithm follows from the key; what it names is compared with that.
+    # Derive the algorithm from the key, then compare it with the declared one.
     named = jwk.get("alg")
     try:
         fields = {name: value for name, value in jwk.items() if name != "alg"}
@@ -233,7 +233,7 @@ def key_of_jwk(jwk: dict[str, Any]) -> Key | None:
         return None
     if named is None:
         return key
-    # One that names its algorithm is for no other; PS256 and its like only come so.
+    # A declared algorithm excludes all others. The PS family is allowed only if declared.
     fits = named in key.algorithms or (
         isinstance(made, RSAPublicKey) and named in ("PS256", "PS384", "PS512")
     )
@@ -249,4 +249,4 @@ def _key_of(public: Any, private: Any = None) -> Key:
         return Key(public, ("EdDSA",), private)
     if isinstance(public, EllipticCurvePublicKey) and public.curve.name in _CURVES:
         return Key(public, (_CURVES[public.curve.name],), private)
-    raise ValueError("no kind of key that signs tokens")
+    raise ValueError("unsupported key type")

@@ -1,4 +1,4 @@
-"""A bounded memory of what was found out, each thing until its end. Pure."""
+"""A bounded cache with per-entry expiry."""
 
 from __future__ import annotations
 
@@ -13,11 +13,7 @@ T = TypeVar("T")
 
 
 class Remembered(Generic[T]):
-    """Keeps values for a time; when it is full, what was put first goes.
-
-    Args:
-        size: how many there may be.
-    """
+    """Holds up to ``size`` entries and evicts the oldest first."""
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -27,7 +23,7 @@ class Remembered(Generic[T]):
         return len(self._values)
 
     def get(self, key: Hashable, now: float) -> T | None:
-        """Return a value whose time is not over."""
+        """Return the value unless it is missing or expired."""
         found = self._values.get(key)
         if found is None:
             return None
@@ -38,7 +34,7 @@ class Remembered(Generic[T]):
         return None
 
     def put(self, key: Hashable, value: T, until: float) -> None:
-        """Keep a value until a time, on the clock that `get` is given."""
+        """Store a value. ``until`` uses the same clock as ``now`` in `get`."""
         self._values.pop(key, None)
         if len(self._values) >= self._size:
             del self._values[next(iter(self._values))]

@@ -1,4 +1,4 @@
-"""Which credentials no longer count, although they have not expired. Pure."""
+"""The node's list of revoked tokens and users."""
 
 from __future__ import annotations
 
@@ -22,13 +22,10 @@ _SIZE: Final = 100_000
 
 
 class Revocations:
-    """Remembers what was revoked until it would have expired by itself.
+    """Keeps each revocation until the credentials would have expired.
 
-    It says who may come in; ending the streams that are open is for those who have them.
-
-    Args:
-        size: how many there may be. Over it the one goes that would have ended first.
-        clock: the time in seconds since 1970.
+    It does not close open streams; the stream registry does. Above ``size`` entries, those that
+    lapse first are dropped.
     """
 
     def __init__(self, size: int = _SIZE, *, clock: Callable[[], float] = time.time) -> None:
@@ -41,15 +38,15 @@ class Revocations:
         return len(self._ends)
 
     def revoke(self, *, token_id: str | None = None, user: str | None = None, until: float) -> None:
-        """Let credentials count no more. Revoked twice, the later end counts.
+        """Revoke credentials. If they are revoked twice, the later ``until`` applies.
 
         Args:
-            token_id: those of this id, and the tickets made with them.
-            user: all of this user, new ones too.
-            until: seconds since 1970 at which they have expired anyway; it may be infinite.
+            token_id: revokes this token and the tickets issued for it.
+            user: revokes all of a user's credentials, including new ones.
+            until: the Unix time at which they expire anyway; may be infinite.
 
         Raises:
-            ValueError: neither of the two is given, or both.
+            ValueError: not exactly one of ``token_id`` and ``user`` is given.
         """
         if (token_id is None) == (user is None):
             raise ValueError("give either token_id or user")
@@ -82,7 +79,7 @@ class Revocations:
         return [(kind, name, until) for (kind, name), until in self._ends.items()]
 
     def is_revoked(self, grant: Grant) -> bool:
-        """Tell whether what a grant was made of, or its user, is revoked."""
+        """Return whether the grant's token or user is revoked."""
         return self.covers(grant.token_id, grant.user)
 
     def covers(self, token_id: str | None, user: str | None) -> bool:

@@ -1,4 +1,4 @@
-"""Tickets: what lets a browser's EventSource in, which can set no header. Pure."""
+"""Signed URL tickets for EventSource, which cannot set headers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["Tickets"]
 
 
 class _Ticket(msgspec.Struct, array_like=True, frozen=True):
-    """What a ticket says. It is signed, not encrypted."""
+    """A ticket's payload. It is signed, not encrypted."""
 
     ends: int
     channels: tuple[str, ...]
@@ -33,7 +33,7 @@ _decode = msgspec.json.Decoder(_Ticket).decode
 
 
 class Tickets:
-    """Makes and reads tickets. Who has the secret can do both: all nodes of a cluster.
+    """Issues and verifies tickets. All nodes of a cluster need the same secret.
 
     Args:
         secret: the signing secret. ``None`` generates one, which nodes share through the broker.
@@ -50,13 +50,9 @@ class Tickets:
         self._key = hmac.digest(secret, b"tidegate ticket 1", "sha256")
 
     def make(self, grant: Grant, channels: Iterable[str], ends: int) -> str:
-        """Make a ticket that reads some channels, for as long as a grant lasts.
+        """Issue a read-only ticket for channels that the grant is known to cover.
 
-        Args:
-            grant: of the client who asks for it; it has the right.
-            channels: names, of sessions as ``session/ID``.
-            ends: seconds since 1970 after which nobody gets in with it. A stream that has begun
-                goes on until the grant expires.
+        It opens streams until the Unix time ``ends``. An open stream lasts until the grant expires.
         """
         ticket = _Ticket(
             ends, tuple(channels), grant.user, grant.token_id, grant.expires, _plain(grant)
@@ -65,19 +61,15 @@ class Tickets:
         return f"{body.decode('ascii')}.{self._signature(body)}"
 
     def grant_of(self, text: str, now: float) -> Grant:
-        """Return what the bearer of a ticket may do.
-
-        Args:
-            text: the ticket.
-            now: the time in seconds since 1970.
+        """Verify a ticket at the Unix time ``now`` and return its grant.
 
         Raises:
-            AccessDenied: it is none of ours, has been changed, or has expired.
+            AccessDenied: the signature is invalid or the ticket has expired.
         """
         body, _, signature = text.encode("utf-8", "surrogatepass").partition(b".")
-        # As texts: several texts decode to the same bytes.
+        # Compare the encoded form, because several base64 strings decode to the same bytes.
         if not hmac.compare_digest(signature, self._signature(body).encode("ascii")):
-            raise AccessDenied(401, "unauthorized", "the ticket is not one of this server's")
+            raise AccessDenied(401, "unauthorized", "the ticket was not issued by this server")
         ticket = _decode(urlsafe_b64decode(body + b"=" * (-len(body) % 4)))
         if ticket.ends <= now:
             raise AccessDenied(401, "token_expired", "the ticket has expired; get a new one")

@@ -1,4 +1,4 @@
-"""JSON Web Tokens: verified, and made."""
+"""Verify and sign JWTs."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ __all__ = ["TokenVerifier", "sign"]
 
 _MAX_LENGTH: Final = 8192
 _REMEMBERED: Final = 2048
-"""Those of clients that make several requests, or come back; not one for each open stream."""
+"""Sized for repeated requests and reconnects, not for every open stream."""
 
-_NOT_ONE: Final = "it is no JSON Web Token"
+_NOT_ONE: Final = "it is not a JSON Web Token"
 
 # `grant_of_claims` checks these: it uses the injected clock and accepts numeric ids.
 _OPTIONS: Final[Any] = {
@@ -37,22 +37,22 @@ _OPTIONS: Final[Any] = {
 
 _PROBLEMS: Final[tuple[tuple[type[jwt.PyJWTError], str], ...]] = (
     (jwt.InvalidSignatureError, "its signature is wrong"),
-    (jwt.InvalidAlgorithmError, "its algorithm is not that of the key"),
+    (jwt.InvalidAlgorithmError, "its algorithm does not match the key"),
     (jwt.InvalidAudienceError, "it is for another audience"),
-    (jwt.InvalidIssuerError, "it is of another issuer"),
-    (jwt.MissingRequiredClaimError, "it does not say for whom it is, or of whom"),
+    (jwt.InvalidIssuerError, "it is from another issuer"),
+    (jwt.MissingRequiredClaimError, "its aud or iss claim is missing"),
 )
 
 
 class TokenVerifier:
-    """Makes grants of tokens; those that it has seen are remembered while they last.
+    """Verifies JWTs and caches their grants until they expire.
 
     Args:
-        keys: what may have signed them.
-        issuer: their ``iss``; ``None``: any.
-        audience: their ``aud``; ``None``: they may have none.
-        leeway: seconds by which the clocks of those who make them may be wrong.
-        clock: the time in seconds since 1970.
+        keys: the verification keys.
+        issuer: the required ``iss``; ``None`` accepts any.
+        audience: the required ``aud``; ``None`` rejects tokens that have one.
+        leeway: tolerated clock skew in seconds.
+        clock: returns Unix time.
     """
 
     def __init__(
@@ -72,13 +72,13 @@ class TokenVerifier:
         self._changes = 0
 
     def grant_now(self, token: str) -> Grant | None:
-        """Return what the bearer of a token may do; ``None``: its key has to be waited for.
+        """Return the token's grant, or ``None`` if its key must be fetched.
 
         Raises:
-            AccessDenied: it is not valid; the sentence says why.
+            AccessDenied: the token is invalid.
         """
         if self._keys.changes != self._changes:
-            # What a key has signed that is there no more does not count any more.
+            # Tokens signed by a withdrawn key must stop working.
             self._changes = self._keys.changes
             self._seen = Remembered(_REMEMBERED)
         digest = _digest_of(token)
@@ -92,10 +92,10 @@ class TokenVerifier:
         return None if keys is None else self._verified(token, digest, key_id, keys)
 
     async def grant(self, token: str) -> Grant:
-        """Return what the bearer of a token may do; bounded in time.
+        """Return the token's grant, fetching its key with a timeout if needed.
 
         Raises:
-            AccessDenied: it is not valid, or its key cannot be had for now.
+            AccessDenied: the token is invalid or its key is unavailable.
         """
         found = self.grant_now(token)
         if found is not None:
@@ -105,12 +105,16 @@ class TokenVerifier:
         return self._verified(token, _digest_of(token), key_id, keys)
 
     async def aclose(self) -> None:
-        """Let go of what the keys hold."""
+        """Close the key source."""
         await self._keys.aclose()
 
     def _key_id_of(self, token: str) -> str | None:
         if len(token) > _MAX_LENGTH:
-            raise AccessDenied(401, "unauthorized", f"a token has at most {_MAX_LENGTH} characters")
+            raise AccessDenied(
+                401,
+                "unauthorized",
+                f"the token is too long: at most {_MAX_LENGTH} characters are allowed",
+            )
         if not self._keys.are_named:
             # Reading the header takes a third of the time that verifying takes.
             return None
@@ -124,7 +128,7 @@ class TokenVerifier:
         self, token: str, digest: bytes, key_id: str | None, keys: Sequence[Key]
     ) -> Grant:
         claims = self._claims_of(token, keys)
-        # Without the signature, which can be written in several ways.
+        # Exclude the signature, which has several valid encodings.
         signed = _digest_of(token.rpartition(".")[0]).hex()
         grant = grant_of_claims(claims, now=self._clock(), leeway=self.leeway, token_id=signed)
         until = float("inf") if grant.expires is None else grant.expires
@@ -150,21 +154,16 @@ class TokenVerifier:
 
 
 def sign(claims: Mapping[str, Any], key: Key) -> str:
-    """Make a token.
-
-    Args:
-        claims: what it says.
-        key: one that can sign.
-    """
+    """Create a JWT. The key must be a private key or a shared secret."""
     return jwt.encode(dict(claims), key.signing, algorithm=key.algorithms[0])
 
 
 def _unfit(problem: Exception) -> AccessDenied:
-    # PyJWT's own texts may hold what the client has sent.
+    # PyJWT's messages may echo client input.
     why = next((text for kind, text in _PROBLEMS if isinstance(problem, kind)), _NOT_ONE)
-    return AccessDenied(401, "unauthorized", f"the token is not valid here: {why}")
+    return AccessDenied(401, "unauthorized", f"the token is not valid: {why}")
 
 
 def _digest_of(token: str) -> bytes:
-    # Shorter than the token, which need not be kept.
+    # Smaller than the token, and avoids retaining it.
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()[:16]

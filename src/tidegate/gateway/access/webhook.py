@@ -1,4 +1,4 @@
-"""A webhook that is asked what a client may do; its answers are remembered for a while."""
+"""The authorization webhook and its response cache."""
 
 from __future__ import annotations
 
@@ -25,22 +25,16 @@ __all__ = ["NOT_KNOWN", "Webhook"]
 
 _log = logging.getLogger("tidegate.gateway")
 
-NOT_KNOWN: Final = "who may do that is not known for now; come back later"
-"""What a client hears while nobody can say what he may do."""
+NOT_KNOWN: Final = "authorization is temporarily unavailable; retry later"
 
 _REMEMBERED: Final = 2048
 
 
 class Webhook:
-    """Asks by ``POST``, with what the request bears: its credentials and its channels.
+    """Authorizes a request by POSTing its credentials and channels to the application.
 
-    The answer is 200 and claims as a token has them, or 401 or 403. Whatever else comes lets
-    nobody in, and tells clients to come back.
-
-    Args:
-        fetcher: asks the URL.
-        ttl: seconds for which an answer counts, a refusal too; an ``exp`` in it may end it before.
-        clock: the time in seconds since 1970.
+    The response is 200 with JWT-style claims, 401 or 403. Anything else fails closed and tells the
+    client to retry. Grants and denials are cached for ``ttl`` seconds, or until an earlier ``exp``.
     """
 
     def __init__(
@@ -52,20 +46,12 @@ class Webhook:
         self._answers: Remembered[Grant | int] = Remembered(_REMEMBERED)
 
     def grant_now(self, scope: Mapping[str, Any], channels: Sequence[str]) -> Grant | None:
-        """Return what was answered a while ago; ``None``: it has to be asked.
-
-        Raises:
-            AccessDenied: it was a refusal.
-        """
+        """Return the cached grant, if any. A cached denial raises `AccessDenied`."""
         known = self._answers.get(_key_of(scope, channels), self._clock())
         return _refused(known) if isinstance(known, int) else known
 
     async def grant(self, scope: Mapping[str, Any], channels: Sequence[str]) -> Grant:
-        """Ask; bounded in time.
-
-        Raises:
-            AccessDenied: it refuses, or does not answer.
-        """
+        """Call the webhook. A denial, failure or timeout raises `AccessDenied`."""
         question = _borne(scope)
         asked = {"method": scope["method"], "path": scope["path"], "channels": list(channels)}
         try:
@@ -74,7 +60,7 @@ class Webhook:
             )
             claims = _claims_of(body) if status == 200 else None
         except FetchFailed as error:
-            _log.warning("[access] webhook cannot say what a client may do: %s", error)
+            _log.warning("the request to access.webhook failed: %s", error)
             raise AccessDenied(503, "access_unavailable", NOT_KNOWN) from None
         now = self._clock()
         key, until = _key_of(scope, channels), now + self._ttl
@@ -94,17 +80,17 @@ def _claims_of(body: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(body, type=dict[str, Any])
     except (msgspec.DecodeError, RecursionError):
-        raise FetchFailed("the answer has no claims") from None
+        raise FetchFailed("the response is not a JSON object of claims") from None
 
 
 def _refused(status: int) -> Grant:
     if status == 401:
-        raise AccessDenied(401, "unauthorized", "the credentials are not valid here")
-    raise AccessDenied(403, "access_denied", "the credentials do not allow that")
+        raise AccessDenied(401, "unauthorized", "the credentials are not valid")
+    raise AccessDenied(403, "access_denied", "the credentials do not allow this request")
 
 
 def _borne(scope: Mapping[str, Any]) -> dict[str, str | None]:
-    # A browser may send its cookies in several fields over HTTP/2: they are one list.
+    # HTTP/2 may split cookies over several header fields.
     cookies = [value.decode("latin-1") for name, value in scope["headers"] if name == b"cookie"]
     return {
         "authorization": header_of(scope, b"authorization"),

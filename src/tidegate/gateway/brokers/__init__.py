@@ -1,4 +1,4 @@
-"""Brokers: where a channel's history and the delivery between nodes live."""
+"""Brokers store channel history and deliver events between nodes."""
 
 from tidegate.gateway.brokers.base import (
     Broker,

@@ -1,7 +1,6 @@
-"""What a broker is: where a channel's history and the delivery between nodes live.
+"""The broker interface and its data types.
 
-Any ordered store can be one. Node and broker share the types of this module; the contract is
-tested by `tidegate.testing.check_broker`, which every broker passes.
+Any ordered store can implement it. `tidegate.testing.check_broker` tests the contract.
 """
 
 from __future__ import annotations
@@ -32,10 +31,10 @@ __all__ = [
 ]
 
 HISTORY_LIMIT: Final = 1000
-"""How many events a page of history has at most, unless asked otherwise."""
+"""The default maximum number of events in a history page."""
 
 PAGE_BYTES: Final = 4 * 1024 * 1024
-"""A page ends behind the event with which its payloads reach as many bytes."""
+"""A page ends with the event that brings its payloads to this size."""
 
 SNAPSHOT_TTL: Final = 30 * 86_400.0
 """The default of `HistoryPolicy.snapshot_ttl`."""
@@ -54,15 +53,15 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HistoryPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """How much of a channel is kept. It travels with each publish; the last one holds.
+    """A channel's retention policy. Each publish carries one, and the latest applies.
 
     Attributes:
-        size: events; 0 keeps none: positions are still handed out, and the chain goes on.
-        ttl: seconds after the channel's last publish when all its events are dropped. The
-            epoch and the last position stay: a client that missed nothing resumes all the same.
-        idempotency_ttl: seconds that an idempotency key is remembered.
-        snapshot_ttl: minimum seconds that an unused channel is kept if it has a stored snapshot
-            or a version. Its epoch and head are kept with them.
+        size: events to retain. With 0, events still get linked positions.
+        ttl: seconds after the last publish until all events are dropped. The epoch and head remain,
+            so a client that missed nothing can still resume.
+        idempotency_ttl: seconds to retain an idempotency key.
+        snapshot_ttl: minimum seconds that an unused channel is kept if it has a stored snapshot or
+            a version. Its epoch and head are kept with them.
     """
 
     size: int = 1000
@@ -72,17 +71,14 @@ class HistoryPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PublishRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """One event to publish, checked and encoded.
+    """A validated, encoded event to publish.
 
     Attributes:
-        channel: the channel's name.
-        type: the event's type.
-        payload: a compact JSON object of ``data``, ``_meta`` and perhaps ``tags`` and
-            ``version``: what of the envelope does not depend on the place.
-        tags: what ``payload`` says of them.
-        version: with one, the event is suppressed unless it is above the channel's last one.
-        idempotency_key: the second publish of a key in a channel returns the first's result.
-        policy: what to keep of the channel.
+        payload: the position-independent part of the envelope, as a compact JSON object with
+            ``data``, ``_meta`` and optionally ``tags`` and ``version``.
+        tags: a copy of the tags in ``payload``.
+        version: if set, the event is suppressed unless this exceeds the channel's last version.
+        idempotency_key: repeating a key on a channel returns the original result.
     """
 
     channel: str
@@ -95,15 +91,13 @@ class PublishRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PublishResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a `PublishRequest`: it is stored.
+    """The result of a successful publish.
 
     Attributes:
-        channel: the channel's name.
-        position: the event's; of a duplicate the first one's, of a suppressed one the head.
-        epoch: the epoch of that position.
-        prev: the position before it; ``""`` for the first of an epoch.
-        duplicate: its idempotency key was known: nothing was published now.
-        suppressed: its version was not above the last one: nothing was published.
+        position: the event's position; the original's if duplicate, the head if suppressed.
+        prev: the preceding position; ``""`` for the first event of an epoch.
+        duplicate: nothing was published because the idempotency key was already used.
+        suppressed: nothing was published because the version was not newer.
     """
 
     channel: str
@@ -115,13 +109,12 @@ class PublishResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PublishError(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a `PublishRequest`: it is not known to be stored.
+    """The result of a failed publish. The event may still have been stored.
 
     Attributes:
-        channel: the channel's name.
-        code: ``broker_unavailable``, ``broker_error`` or another one in ``snake_case``.
-        error: a sentence.
-        certain: it is known that the event was not stored.
+        code: ``broker_unavailable``, ``broker_error`` or another ``snake_case`` code.
+        error: a human-readable message.
+        certain: the event was definitely not stored.
     """
 
     channel: str
@@ -131,16 +124,12 @@ class PublishError(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Publication(msgspec.Struct, frozen=True, kw_only=True):
-    """A stored event: what history returns and nodes are sent.
+    """A stored event, as read from history or delivered to nodes.
 
     Attributes:
-        position: its place.
-        prev: the position of the event before it; ``""`` for the first of the epoch.
-        epoch: the life of the history that both belong to.
-        type: the event's type.
-        payload: see `PublishRequest`.
-        tags: likewise.
-        version: likewise.
+        prev: the preceding position; ``""`` for the first event of an epoch.
+        epoch: the history generation that both positions belong to.
+        payload: see `PublishRequest`, also for ``tags`` and ``version``.
     """
 
     position: str
@@ -153,16 +142,16 @@ class Publication(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def size(self) -> int:
-        """Roughly the bytes that it takes."""
+        """The approximate size in bytes."""
         return len(self.payload) + 200
 
 
 class Head(msgspec.Struct, frozen=True):
-    """Where a channel is.
+    """A channel's latest position.
 
     Attributes:
-        epoch: names this life of its history.
-        position: of its newest event, also when that has expired; ``""`` before the first.
+        epoch: identifies this generation of the history.
+        position: the newest event's, even if it has expired; ``""`` before the first event.
     """
 
     epoch: str
@@ -170,12 +159,11 @@ class Head(msgspec.Struct, frozen=True):
 
 
 class HistoryPage(msgspec.Struct, frozen=True, kw_only=True):
-    """A part of a history and the head, from one atomic read of the primary.
+    """A page of history and the head, from one atomic read of the primary.
 
     Attributes:
-        publications: in the order asked for.
-        head: where the channel was at that moment.
-        complete: nothing lies beyond the page, in the direction asked for.
+        publications: in the requested order.
+        complete: there are no more events in the requested direction.
     """
 
     publications: Sequence[Publication]
@@ -192,9 +180,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The full state of a channel at a position.
 
     Attributes:
-        state: as JSON.
-        position: the last event that it takes account of.
-        epoch: the epoch of that position.
+        state: encoded JSON.
+        position: the last event reflected in the state.
     """
 
     state: bytes
@@ -214,16 +201,16 @@ class BrokerSink(Protocol):
     """
 
     def on_publication(self, channel: str, publication: Publication) -> None:
-        """An event of a subscribed channel. It may come late, twice, out of order, or never."""
+        """Receive an event. Events may be delayed, duplicated, reordered or lost."""
 
     def on_reset(self, channel: str, head: Head) -> None:
-        """A channel has begun a new epoch, and this is its head. A hint, like the above."""
+        """Receive the head of a new epoch. This is as unreliable as `on_publication`."""
 
     def on_disconnected(self) -> None:
-        """From here on messages are missed; subscriptions are made again by the broker."""
+        """Note that messages are being lost. The broker resubscribes by itself."""
 
     def on_reconnected(self) -> None:
-        """Messages come again, of all subscribed channels; heads are to be compared."""
+        """Note that all subscriptions are restored; compare heads to detect lost events."""
 
 
 def lookup_policy(sink: BrokerSink | None, channel: str) -> HistoryPolicy | None:
@@ -236,11 +223,11 @@ def lookup_policy(sink: BrokerSink | None, channel: str) -> HistoryPolicy | None
 
 
 class Broker(Protocol):
-    """Where a channel's history and the delivery between nodes live.
+    """Stores channel history and delivers events between nodes.
 
-    All calls but `publish` raise `tidegate.errors.BrokerUnavailable` when it cannot be reached
-    in time; `publish` says so in its results. A cancelled call may still take effect. No call
-    holds up another one.
+    If the store is unreachable, `publish` returns errors and the other methods raise
+    `tidegate.errors.BrokerUnavailable`. A cancelled call may still take effect. Calls must not
+    block each other.
     """
 
     @property
@@ -254,23 +241,21 @@ class Broker(Protocol):
         """Close all connections. Idempotent, also before or after a failed `start`."""
 
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
-        """Append events and deliver them, each atomically; one result for each, in order.
+        """Store and deliver each event atomically, and return one result per request.
 
-        The events of one channel are appended in the order of the batch, and concurrent calls
-        in the order in which they were made. Never raises for a request: one bad item does not
-        touch the others.
+        A channel's events are appended in batch order, and concurrent batches in call order. A
+        failed request never raises or affects the others.
         """
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
-        """Be told of the events of ``channels``, and return their heads.
+        """Subscribe to channels and return their heads. Idempotent.
 
-        Every event after the returned head is delivered, some before it may be. Where a
-        channel has no epoch one is created, so that its first event links to something.
-        Subscribing again is harmless.
+        Every event after the returned head is delivered, and earlier ones may be. A channel without
+        an epoch gets one, so that its first event can be linked.
         """
 
     async def unsubscribe(self, channels: Iterable[str]) -> None:
-        """Not be told any more. Messages may come a little longer. Unknown ones are ignored."""
+        """Unsubscribe, ignoring unknown channels. Messages in flight may still arrive."""
 
     async def history(
         self,
@@ -280,33 +265,31 @@ class Broker(Protocol):
         limit: int = HISTORY_LIMIT,
         newest_first: bool = False,
     ) -> HistoryPage:
-        """Read a page and the head, atomically, from the primary.
+        """Read a page and the head atomically from the primary.
 
         Args:
-            channel: its name; one without an epoch gets one.
-            after: only events whose position sorts after this one (``newest_first``: before
-                it); it need not exist.
-            limit: the most events; 0 reads the head alone. A page may be shorter, where its
-                bytes reach `PAGE_BYTES`, but has at least one event if there is one.
-            newest_first: from the newest backwards.
+            channel: gets an epoch if it has none.
+            after: an exclusive bound in the reading direction. The position need not exist.
+            limit: the maximum number of events; 0 reads only the head. `PAGE_BYTES` may shorten a
+                page, but not below one event.
+            newest_first: read backwards.
         """
 
     async def heads(self, channels: Iterable[str]) -> dict[str, Head]:
-        """Return the heads of channels in one call, and keep what is known of them alive."""
+        """Return the channels' heads and extend the lifetime of their metadata."""
 
     async def remove_history(self, channel: str) -> Head:
-        """Drop a channel's events and snapshot; return the empty head of its new epoch.
+        """Delete a channel's events and snapshot, and return the empty head of its new epoch.
 
-        All nodes that subscribe are told (`BrokerSink.on_reset`).
+        Subscribed nodes are notified through `BrokerSink.on_reset`.
         """
 
     async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
         """Store the state at ``position`` of the current epoch.
 
         Raises:
-            SnapshotAhead: the position is none that the channel has reached, or is behind the
-                stored snapshot's.
+            SnapshotAhead: the channel has not reached the position, or a newer snapshot exists.
         """
 
     async def get_snapshot(self, channel: str) -> Snapshot | None:
-        """Return the stored state, if there is one, of whatever epoch."""
+        """Return the stored snapshot, if any. It may belong to an earlier epoch."""

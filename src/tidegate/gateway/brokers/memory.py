@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 __all__ = ["KEEP_SECONDS", "MemoryBroker", "MemoryStore", "keep_seconds", "make_epoch"]
 
 KEEP_SECONDS: Final = 24 * 3600.0
-"""How long a channel's epoch and head are kept at least after it was last used."""
+"""The minimum time for which an unused channel keeps its epoch and head."""
 
 _SWEEP_SECONDS: Final = 10.0
 _SWEEP_CHANNELS: Final = 1000
@@ -71,11 +71,11 @@ def _memory_size(publication: Publication) -> int:
 
 _NO_ENTRIES: Final[list[Publication | None]] = []
 _NO_KEYS: Final[dict[str, tuple[float, PublishResult]]] = {}
-"""Shared by all channels that have none, and never written to."""
+"""Read-only placeholders shared by empty channels."""
 
 
 class _Channel:
-    """One channel. Its events are ``entries[first:]``; what lies before is ``None``."""
+    """One channel. Its events are ``entries[first:]``; earlier slots are ``None``."""
 
     __slots__ = (
         "__weakref__",
@@ -101,8 +101,8 @@ class _Channel:
         self.epoch = epoch
         self.position = NONE
         self.prev = NONE
-        self.number = 0  # of the last event of all epochs
-        self.since = NONE  # the last position of the epochs before
+        self.number = 0  # the last event's number, across epochs
+        self.since = NONE  # the last position of earlier epochs
         self.version: int | None = None
         self.entries: list[Publication | None] = _NO_ENTRIES
         self.first = 0
@@ -191,18 +191,13 @@ class MemoryStore:
         return self._key_bytes + self._snapshot_bytes
 
     def __len__(self) -> int:
-        """How many channels something is known of."""
+        """Return the number of channels."""
         return len(self._channels)
 
     def append(
         self, request: PublishRequest, now: float
     ) -> tuple[PublishResult | PublishError, Publication | None]:
-        """Append an event.
-
-        Returns:
-            What became of it, and the event as it is to be delivered; ``None`` if nothing was
-            published now.
-        """
+        """Append an event, and return the result and the publication to deliver, if any."""
         name = request.channel
         channel = self._channels.get(name)
         if channel is None:
@@ -228,7 +223,7 @@ class MemoryStore:
                 number = next_number(channel.number, int(now * 1000))
                 position = make_position(number, self._random_bytes(4))
             except (ValueError, OverflowError) as error:
-                problem = f"no position can be made: {error}"
+                problem = f"cannot create a position: {error}"
                 return PublishError(
                     channel=name, code="broker_error", error=problem, certain=True
                 ), None
@@ -261,7 +256,7 @@ class MemoryStore:
         return result, publication
 
     def head(self, channel: str, now: float) -> Head:
-        """Return a channel's head; one without an epoch gets one."""
+        """Return a channel's head, creating an epoch if needed."""
         return self._used(channel, now).head
 
     def history(
@@ -273,7 +268,7 @@ class MemoryStore:
         limit: int = HISTORY_LIMIT,
         newest_first: bool = False,
     ) -> HistoryPage:
-        """Read a page, as `Broker.history` says."""
+        """Read a page; see `Broker.history`."""
         found = self._used(channel, now)
         found.expire(now)
         entries = found.entries
@@ -290,7 +285,7 @@ class MemoryStore:
             if len(page) >= limit or taken >= PAGE_BYTES:
                 break
             publication = entries[index]
-            assert publication is not None  # noqa: S101 - none is from first on
+            assert publication is not None  # noqa: S101 - only slots before `first` are empty
             page.append(publication)
             taken += len(publication.payload)
         return HistoryPage(publications=page, head=found.head, complete=len(page) == len(indices))
@@ -348,15 +343,12 @@ class MemoryStore:
         return None if found is None else found.snapshot
 
     def sweep(self, now: float, *, keep: Container[str] = (), limit: int = _SWEEP_CHANNELS) -> bool:
-        """Let go of what has expired: keys, events, channels that nobody uses any more.
+        """Remove expired keys, events and unused channels, examining up to ``limit`` of each.
 
-        Args:
-            now: the time.
-            keep: channels of which epoch and head are kept in any case.
-            limit: how many channels, and how many keys, are looked at.
+        Channels in ``keep`` always retain their epoch and head.
 
         Returns:
-            Whether all channels have been looked at; the next call begins anew then.
+            Whether the pass is complete. The next call then starts a new one.
         """
         forgotten = self._forget_keys(now, limit)
         if not self._to_sweep:
@@ -455,15 +447,10 @@ class MemoryStore:
 
 
 class MemoryBroker:
-    """Channels of one node, in memory.
+    """An in-memory broker for one node, bound to the event loop that started it.
 
-    It belongs to the event loop in which it was started. No call waits for anything, so each
-    is atomic, and a cancelled one has either not begun or is done. Events are told to the sink
-    within `publish`.
-
-    Args:
-        clock: returns the time in seconds since 1970.
-        random_bytes: returns as many random bytes as it is asked for.
+    No method suspends, so each is atomic, even under cancellation. `publish` notifies the sink
+    before it returns.
     """
 
     capabilities: Final = BrokerCapabilities(durable=False, shared=False)
@@ -525,15 +512,15 @@ class MemoryBroker:
         return results
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
-        """Be told of the events of ``channels``; see `Broker.subscribe`."""
+        """See `Broker.subscribe`."""
         heads = await self.heads(channels)
         self._subscribed.update(heads)
         return heads
 
     async def unsubscribe(self, channels: Iterable[str]) -> None:
-        """Not be told any more."""
+        """See `Broker.unsubscribe`."""
         self._running()
-        # The time that they are kept for begins now.
+        # Restart their retention period.
         for channel in self._subscribed.intersection(channels):
             self._store.head(channel, self._clock())
             self._subscribed.discard(channel)

@@ -1,4 +1,4 @@
-"""Brokers by URL, as the command line and the configuration name them."""
+"""Create a broker from its URL."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def broker_from_url(url: str) -> Broker:
     scheme = scheme.lower()
     if scheme == "memory" and colon:
         if rest.strip("/"):
-            raise ConfigError("the broker's URL memory: takes nothing behind the colon")
+            raise ConfigError("the broker URL memory: takes nothing after the colon")
         return MemoryBroker()
     if scheme == "sqlite" and colon:
         return _sqlite(url)
@@ -42,7 +42,7 @@ def broker_from_url(url: str) -> Broker:
         return RedisBroker(url)
     if scheme in {"nats", "tls"}:
         raise ConfigError(f"this version of Tidegate has no broker for {scheme} URLs; use {_FORMS}")
-    raise ConfigError(f"a broker's URL is {_FORMS}")
+    raise ConfigError(f"the broker URL must be {_FORMS}")
 
 
 def _sqlite(url: str) -> Broker:
@@ -56,10 +56,10 @@ def _sqlite(url: str) -> Broker:
     path = unquote(parts.path.removeprefix("/"))
     if parts.netloc or not path or not url[len("sqlite:") :].startswith("///"):
         raise ConfigError(
-            "a SQLite broker's URL is sqlite:///PATH, with a fourth / for an absolute one"
+            "a SQLite broker URL must be sqlite:///PATH, with a fourth / for an absolute path"
         )
     if "\0" in path or path.endswith("/"):
-        raise ConfigError(f"{path[:80]!a} is no file's path")
+        raise ConfigError(f"{path[:80]!a} is not a file path")
     if parts.fragment:
         raise ConfigError("write a # in a SQLite broker's path as %23")
     synchronous = "full"
@@ -67,7 +67,7 @@ def _sqlite(url: str) -> Broker:
         if name != "synchronous":
             raise ConfigError(f"a SQLite broker has no option {name[:80]!a}, only synchronous")
         synchronous = value
-    # Not above: where there is no SQLite, there is still memory.
+    # Lazy, so that the memory broker works on a Python built without SQLite.
     from tidegate.gateway.brokers.sqlite import SqliteBroker  # noqa: PLC0415
 
     return SqliteBroker(path, synchronous=cast("Any", synchronous))
