@@ -12,7 +12,7 @@ import pytest
 from tidegate import Channel
 from tidegate.events import RawEvent, event
 from tidegate.events.declaration import declaration_of
-from tidegate.gateway.payloads import PublishBody
+from tidegate.gateway.http.payloads import PublishBody
 from tidegate.stream.input import BadInput, decoded
 
 

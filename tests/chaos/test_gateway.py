@@ -11,8 +11,8 @@ import pytest
 
 from tests.chaos.gateway_chaos import KEPT, Chaos, bad_relay
 from tidegate.gateway import local
+from tidegate.gateway.consumer import Member
 from tidegate.gateway.continuity import Chain
-from tidegate.gateway.member import Member
 
 
 def seeds(default):

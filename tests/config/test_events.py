@@ -6,11 +6,13 @@ import pytest
 
 from tidegate.config import EventsConfig, load_config
 from tidegate.config.events import Route
-from tidegate.config.section import kinds_of, sections_in
+from tidegate.config.section import get_field_types, sections_in
 from tidegate.errors import ConfigError
 
 PAGE = (Path(__file__).parents[2] / "docs" / "events-config.md").read_text("utf-8")
-SECTIONS = {name: one for name, one in sections_in("events", EventsConfig).items() if kinds_of(one)}
+SECTIONS = {
+    name: one for name, one in sections_in("events", EventsConfig).items() if get_field_types(one)
+}
 
 
 def load(tmp_path, text, **options):
@@ -134,7 +136,7 @@ def test_urls_are_read_from_the_environment_and_never_shown(tmp_path):
 def test_the_page_has_each_key_with_its_default(name):
     text = PAGE.partition(f"## [{name}]\n")[2].partition("\n## ")[0]
     documented = dict(re.findall(r"^\| `(\w+)` \| ([^|]*?) \| ", text, re.MULTILINE))
-    kinds = kinds_of(SECTIONS[name])
+    kinds = get_field_types(SECTIONS[name])
     assert list(documented) == list(kinds)
     for key, cell in documented.items():
         default = getattr(SECTIONS[name](), key)
@@ -153,4 +155,4 @@ def test_the_example_of_the_page_is_read_and_names_every_key(tmp_path):
     for name, section in SECTIONS.items():
         text = example.partition(f"[{name}]\n")[2].partition("\n[")[0]
         named = set(re.findall(r"^(\w+) = ", text, re.MULTILINE))
-        assert set(kinds_of(section)) - named <= {"routing"}, name
+        assert set(get_field_types(section)) - named <= {"routing"}, name

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from tidegate.config import AccessConfig, Config, GatewayConfig, ServerConfig, load_config
-from tidegate.config.section import kinds_of
+from tidegate.config.section import get_field_types
 from tidegate.config.sections import NamespaceOptions
 from tidegate.errors import ConfigError
 from tidegate.gateway.gateway import Gateway
@@ -276,7 +276,7 @@ def rows(heading):
 )
 def test_the_page_has_each_key_with_its_default(heading, section):
     documented = rows(heading)
-    assert list(documented) == list(kinds_of(section))
+    assert list(documented) == list(get_field_types(section))
     for key, default in msgspec.structs.asdict(section()).items():
         cell = documented[key]
         if default is None:
@@ -287,7 +287,7 @@ def test_the_page_has_each_key_with_its_default(heading, section):
             assert cell == f"`{str(default).lower()}`", key
         elif isinstance(default, float):
             (given,) = re.findall(r"`(.*)`", cell)
-            assert kinds_of(section)[key].check(given.strip('"')) == default, key
+            assert get_field_types(section)[key].check(given.strip('"')) == default, key
         elif isinstance(default, tuple):
             assert cell == f"`{json.dumps(default)}`", key
         else:
@@ -303,7 +303,7 @@ def test_the_example_of_the_page_is_read_and_names_every_key(tmp_path):
     assert config.namespaces[0] == Namespace()
     named = set(re.findall(r"^#? ?(\w+) = ", example, re.MULTILINE))
     for section in (ServerConfig, GatewayConfig, AccessConfig, NamespaceOptions):
-        assert set(kinds_of(section)) - named == set(), section
+        assert set(get_field_types(section)) - named == set(), section
 
 
 def test_the_environment_s_examples_of_the_page_are_read(tmp_path):

@@ -1,7 +1,7 @@
 from typing import Annotated
 
-from tidegate.config.kinds import string, whole
-from tidegate.config.section import Section, kinds_of, sections_in
+from tidegate.config.field_types import integer, string
+from tidegate.config.section import Section, get_field_types, sections_in
 
 
 class Inner(Section, frozen=True, kw_only=True):
@@ -9,14 +9,14 @@ class Inner(Section, frozen=True, kw_only=True):
 
 
 class Outer(Section, frozen=True, kw_only=True):
-    size: Annotated[int, whole(0)] = 1
+    size: Annotated[int, integer(0)] = 1
     inner: Inner = Inner()
 
 
 def test_the_keys_of_a_section_are_those_that_have_a_kind():
-    assert list(kinds_of(Outer)) == ["size"]
-    assert kinds_of(Outer)["size"].check(-1) is None
-    assert kinds_of(Outer) is kinds_of(Outer)
+    assert list(get_field_types(Outer)) == ["size"]
+    assert get_field_types(Outer)["size"].check(-1) is None
+    assert get_field_types(Outer) is get_field_types(Outer)
 
 
 def test_sections_are_found_within_sections():

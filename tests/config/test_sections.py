@@ -5,7 +5,7 @@ import msgspec
 import pytest
 
 from tidegate.config import AccessConfig, Config, EventsConfig, GatewayConfig, ServerConfig
-from tidegate.config.section import kinds_of, sections_in
+from tidegate.config.section import get_field_types, sections_in
 from tidegate.config.sections import NamespaceOptions
 from tidegate.gateway.brokers.urls import broker_from_url
 from tidegate.gateway.namespaces import Namespace
@@ -24,7 +24,7 @@ SECTIONS = [
 @pytest.mark.parametrize("section", SECTIONS)
 def test_every_default_is_allowed_and_stays_as_it_is(section):
     made = section()
-    for name, kind in kinds_of(section).items():
+    for name, kind in get_field_types(section).items():
         value = getattr(made, name)
         assert value is None or kind.check(value) == value
 

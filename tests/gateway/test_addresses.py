@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.gateway.addresses import UNKNOWN, Proxies, counted_as, is_loopback
+from tidegate.gateway.addresses import UNKNOWN, Proxies, is_loopback, limit_key
 
 PROXIES = Proxies(["10.0.0.0/8", "127.0.0.1", "fd00::/8"])
 
@@ -46,7 +46,7 @@ def test_who_has_no_address_that_can_be_read_is_one_of_many(entry):
     assert PROXIES.client("127.0.0.1", [entry]) == UNKNOWN
     assert PROXIES.client("testclient", []) == UNKNOWN
     assert not is_loopback(UNKNOWN)
-    assert counted_as(UNKNOWN) == UNKNOWN
+    assert limit_key(UNKNOWN) == UNKNOWN
 
 
 def test_a_network_must_be_one():
@@ -59,9 +59,9 @@ def test_a_chain_of_proxies_is_not_followed_for_ever():
 
 
 def test_one_site_has_a_whole_network_of_the_new_protocol():
-    assert counted_as("2001:db8:1:2::1") == counted_as("2001:db8:1:2:ffff::9")
-    assert counted_as("2001:db8:1:3::1") != counted_as("2001:db8:1:2::1")
-    assert counted_as("203.0.113.7") == "203.0.113.7"
+    assert limit_key("2001:db8:1:2::1") == limit_key("2001:db8:1:2:ffff::9")
+    assert limit_key("2001:db8:1:3::1") != limit_key("2001:db8:1:2::1")
+    assert limit_key("203.0.113.7") == "203.0.113.7"
 
 
 def test_this_machine_has_several_names():
@@ -74,4 +74,4 @@ def test_this_machine_has_several_names():
 def test_whatever_a_proxy_says_there_is_an_address(forwarded):
     client = PROXIES.client("10.0.0.1", forwarded)
     assert 0 < len(client) < 60
-    assert counted_as(client)
+    assert limit_key(client)

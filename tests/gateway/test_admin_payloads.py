@@ -1,7 +1,7 @@
 import pytest
 from starlette.datastructures import QueryParams
 
-from tidegate.gateway.admin_payloads import parse_revocation, parse_streams_query
+from tidegate.gateway.http.admin_payloads import parse_revocation, parse_streams_query
 from tidegate.stream.input import BadInput
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import msgspec
 
-from tidegate.gateway.backlog import Entry, MissedEntry, StreamBacklog
+from tidegate.gateway.backlog import Entry, ReplayEntry, StreamBacklog
 from tidegate.gateway.brokers.base import Publication
 from tidegate.gateway.frames import EventFrame
 from tidegate.gateway.position import make_position
@@ -13,7 +13,7 @@ from tidegate.gateway.position import make_position
 numbers = itertools.count(1)
 
 
-def member():
+def consumer():
     return SimpleNamespace(queued=0, last_entry=None)
 
 
@@ -43,7 +43,7 @@ def counts(backlog):
 
 
 def test_events_count_until_they_are_taken_and_control_frames_never_do():
-    backlog, one = StreamBacklog(4, 10_000), member()
+    backlog, one = StreamBacklog(4, 10_000), consumer()
     events = [event(), event()]
     assert [backlog.push(one, frame) for frame in events] == [None, None]
     backlog.force(Entry(one, "control", None))
@@ -55,7 +55,7 @@ def test_events_count_until_they_are_taken_and_control_frames_never_do():
 
 
 def test_an_event_for_a_waiting_consumer_is_not_counted():
-    backlog, one = StreamBacklog(1, 10), member()
+    backlog, one = StreamBacklog(1, 10), consumer()
     backlog.waiting = True
     assert backlog.push(one, event("x" * 1000)) is None
     assert not backlog.waiting
@@ -63,7 +63,7 @@ def test_an_event_for_a_waiting_consumer_is_not_counted():
 
 
 def test_both_caps_say_why():
-    backlog, one = StreamBacklog(2, SIZE * 2 - 1), member()
+    backlog, one = StreamBacklog(2, SIZE * 2 - 1), consumer()
     assert backlog.push(one, event()) is None
     assert backlog.push(one, event()) == "queue_bytes_overflow"
     wide = StreamBacklog(1, 10_000)
@@ -72,7 +72,7 @@ def test_both_caps_say_why():
 
 
 def test_the_newest_takes_the_place_of_the_one_that_waits():
-    backlog, one, other = StreamBacklog(8, 10_000), member(), member()
+    backlog, one, other = StreamBacklog(8, 10_000), consumer(), consumer()
     first, foreign, second = event(), event(), event("xxxx")
     assert not backlog.has_event(one)
     backlog.push(one, first)
@@ -86,13 +86,13 @@ def test_the_newest_takes_the_place_of_the_one_that_waits():
 
 
 def test_a_control_frame_is_not_replaced_by_an_event():
-    backlog, one = StreamBacklog(8, 10_000), member()
+    backlog, one = StreamBacklog(8, 10_000), consumer()
     backlog.force(Entry(one, "control", None))
     assert not backlog.has_event(one)
 
 
 def test_one_that_is_so_much_larger_does_not_take_another_ones_place():
-    backlog, one, other = StreamBacklog(8, 1000), member(), member()
+    backlog, one, other = StreamBacklog(8, 1000), consumer(), consumer()
     backlog.push(other, event())
     backlog.push(one, event())
     assert backlog.replace_last(one, event("x" * 5000)) == "queue_bytes_overflow"
@@ -102,7 +102,7 @@ def test_one_that_is_so_much_larger_does_not_take_another_ones_place():
 
 
 def test_a_mark_never_speaks_of_what_lies_behind_a_control_frame():
-    backlog, one = StreamBacklog(2, 10_000), member()
+    backlog, one = StreamBacklog(2, 10_000), consumer()
     first, second, third = event(), event(), event()
     backlog.push(one, first)
     assert backlog.drop_oldest(one, second.place)
@@ -116,7 +116,7 @@ def test_a_mark_never_speaks_of_what_lies_behind_a_control_frame():
 
 
 def test_dropping_leaves_one_mark_where_the_oldest_stood():
-    backlog, one = StreamBacklog(4, 10_000), member()
+    backlog, one = StreamBacklog(4, 10_000), consumer()
     events = [event() for _ in range(4)]
     for frame in events:
         backlog.push(one, frame)
@@ -130,7 +130,7 @@ def test_dropping_leaves_one_mark_where_the_oldest_stood():
 
 
 def test_dropping_touches_only_its_own_channel():
-    backlog, one, other = StreamBacklog(2, 10_000), member(), member()
+    backlog, one, other = StreamBacklog(2, 10_000), consumer(), consumer()
     foreign = [event(), event()]
     for frame in foreign:
         backlog.push(other, frame)
@@ -142,7 +142,7 @@ def test_dropping_touches_only_its_own_channel():
 
 
 def test_dropping_for_ever_takes_no_memory():
-    backlog, one = StreamBacklog(4, 10_000), member()
+    backlog, one = StreamBacklog(4, 10_000), consumer()
     for _ in range(10_000):
         frame = event()
         while backlog.push(one, frame) is not None:
@@ -153,7 +153,7 @@ def test_dropping_for_ever_takes_no_memory():
 
 
 def test_a_purge_takes_one_channels_entries_out():
-    backlog, one, other = StreamBacklog(9, 10_000), member(), member()
+    backlog, one, other = StreamBacklog(9, 10_000), consumer(), consumer()
     mine, theirs = [event(), event()], [event(), event()]
     for pair in zip(mine, theirs, strict=True):
         backlog.push(one, pair[0])
@@ -166,7 +166,7 @@ def test_a_purge_takes_one_channels_entries_out():
 
 
 def test_a_closed_backlog_takes_no_more_but_gives_what_it_has():
-    backlog, one = StreamBacklog(9, 10_000), member()
+    backlog, one = StreamBacklog(9, 10_000), consumer()
     frame = event()
     backlog.push(one, frame)
     backlog.close()
@@ -177,7 +177,7 @@ def test_a_closed_backlog_takes_no_more_but_gives_what_it_has():
 
 
 def test_what_is_put_back_waits_in_front_and_counts_as_it_did():
-    backlog, one = StreamBacklog(8, 10_000), member()
+    backlog, one = StreamBacklog(8, 10_000), consumer()
     events = [event(), event(), event()]
     backlog.force(Entry(one, "control", None))
     for frame in events:
@@ -194,12 +194,12 @@ def test_what_is_put_back_waits_in_front_and_counts_as_it_did():
 
 
 def test_a_newer_event_stands_for_one_that_was_put_back_unless_that_had_been_missed():
-    backlog, one = StreamBacklog(8, 10_000), member()
+    backlog, one = StreamBacklog(8, 10_000), consumer()
     backlog.push(one, event())
     backlog.put_back([backlog.pop()])
     assert backlog.has_event(one)
     backlog.pop()
     frame = event()
-    backlog.put_back([MissedEntry(one, frame, frame.place)])
+    backlog.put_back([ReplayEntry(one, frame, frame.place)])
     assert not backlog.has_event(one)
     assert one.last_entry.frame is frame

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from tidegate.gateway.brokers.base import Head, HistoryPage, Publication
-from tidegate.gateway.continuity import Chain, Link, break_of, find
+from tidegate.gateway.continuity import Chain, Link, classify_gap, find
 from tidegate.gateway.position import make_position
 
 
@@ -200,7 +200,7 @@ TestAgainstAList = AgainstAList.TestCase
     ],
 )
 def test_why_two_places_do_not_link(held, prev, gap):
-    assert break_of(at(held), at(prev)) == gap
+    assert classify_gap(at(held), at(prev)) == gap
 
 
 def test_a_page_goes_on_behind_the_place():

@@ -1,7 +1,7 @@
 import msgspec
 import pytest
 
-from tidegate.gateway.backlog import Entry, MissedEntry
+from tidegate.gateway.backlog import Entry, ReplayEntry
 from tidegate.gateway.brokers.base import Publication, PublishError, PublishResult
 from tidegate.gateway.counts import NodeCounts
 from tidegate.gateway.frames import ControlFrame, EventFrame
@@ -42,7 +42,7 @@ def test_events_written_together_count_as_the_oldest_of_them(later, seconds):
 
 def test_what_a_client_had_missed_is_not_late_and_a_control_frame_is_no_event():
     counts = NodeCounts(lambda: MS / 1000)
-    missed = batch({"serverTimestamp": 1_000_000_000_000}, kind=MissedEntry)
+    missed = batch({"serverTimestamp": 1_000_000_000_000}, kind=ReplayEntry)
     control = [(b"", Entry(None, ControlFrame("stream_cursor", {}, MS), None))]
     counts.written([*missed, *control], 2)
     assert (counts.deliveries.events, sum(counts.deliveries.seconds.counts)) == (2, 0)

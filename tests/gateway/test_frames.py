@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 from tidegate.gateway.brokers.base import Publication, Snapshot
 from tidegate.gateway.cursor import CursorWriter, epoch_hash, name_hash, parse_cursor
 from tidegate.gateway.frames import (
+    ChannelPosition,
     EventFrame,
-    Place,
     StreamOpening,
     channel_snapshot,
     replay_complete,
@@ -80,7 +80,7 @@ def test_an_events_place_is_what_a_cursor_says():
 
 
 def test_the_place_before_the_first_event_has_a_slot_too():
-    parsed = parse_cursor(CursorWriter([Place(PREFIX, "e", "").slot]).text())
+    parsed = parse_cursor(CursorWriter([ChannelPosition(PREFIX, "e", "").slot]).text())
     assert parsed.find("room:1") == [(epoch_hash("e"), "")]
 
 
@@ -100,7 +100,7 @@ def test_tags_match_when_all_that_are_asked_for_are_there(asked, matches):
 
 
 def test_control_frames_have_no_id_and_name_their_channel():
-    start = Place(PREFIX, "e", POSITION)
+    start = ChannelPosition(PREFIX, "e", POSITION)
     resync = state_resync_required(
         7, channel="room:1", reason="epoch_reset", last="", earliest=None, start=start
     )

@@ -5,8 +5,8 @@ import pytest
 
 from tidegate.channel.names import is_event_type
 from tidegate.errors import InvalidEvent
+from tidegate.gateway.http.openapi import document
 from tidegate.gateway.names import is_channel_name
-from tidegate.gateway.openapi import document
 from tidegate.gateway.position import is_position
 from tidegate.gateway.publishing import checked_tags
 

@@ -2,7 +2,7 @@ import asyncio
 
 import pytest
 
-from tidegate.gateway.pacing import TURN_BYTES, TURN_EVENTS, Pacer
+from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS, Pacer
 
 
 class Turns:

@@ -7,7 +7,7 @@ from starlette.datastructures import QueryParams
 
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.cursor import epoch_hash, parse_cursor
-from tidegate.gateway.payloads import (
+from tidegate.gateway.http.payloads import (
     channel_cursor,
     outcome,
     parse_history_query,

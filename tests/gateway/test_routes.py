@@ -758,7 +758,7 @@ def test_a_broker_that_stores_a_part_answers_for_each_event():
 
 
 def test_a_snapshot_that_does_not_come_is_not_waited_for(monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.routes._SNAPSHOT_SECONDS", 0.01)
+    monkeypatch.setattr("tidegate.gateway.http.routes._SNAPSHOT_SECONDS", 0.01)
 
     async def never(channel):
         await asyncio.Event().wait()

@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from tests.gateway.support import Namespace, Reader, hub, settled
 from tests.servers import eventually, serve_app
-from tidegate.gateway.snapshots import fetch_snapshot, on_one_line
+from tidegate.gateway.snapshots import fetch_snapshot, strip_line_breaks
 
 
 async def test_without_a_source_there_is_none():
@@ -50,8 +50,8 @@ async def test_a_provider_may_name_the_position_or_have_none():
 
 async def test_raw_json_is_put_on_one_line():
     raw = b'{"a":\r\n [1.10,\n"\\n"]}'
-    assert on_one_line(raw) == b'{"a":[1.10,"\\n"]}'
-    assert on_one_line(b'{"a": 1}') == b'{"a": 1}'
+    assert strip_line_breaks(raw) == b'{"a":[1.10,"\\n"]}'
+    assert strip_line_breaks(b'{"a": 1}') == b'{"a": 1}'
     async with hub() as h:
         (position,) = await h.publish("a", 1)
         provided = Namespace(snapshot=lambda _: (msgspec.Raw(raw),))
@@ -64,7 +64,7 @@ async def test_raw_json_is_put_on_one_line():
 @pytest.mark.parametrize("state", [b"\n", b'"a\nb"', b"[1,\n", b"1\n2", b"x\r"])
 def test_line_breaks_in_what_is_no_json_are_refused(state):
     with pytest.raises(ValueError, match=r"JSON|truncated"):
-        on_one_line(state)
+        strip_line_breaks(state)
 
 
 @pytest.mark.parametrize("state", [{"n": 1}, [1, 2], "text", 0, False])

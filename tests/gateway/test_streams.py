@@ -10,7 +10,7 @@ from tests.stream.driver import Exchange
 from tidegate.errors import StreamDenied
 from tidegate.gateway.cursor import parse_cursor
 from tidegate.gateway.local import BURST
-from tidegate.gateway.streams import GatewayFeed, StreamSubscription, denial
+from tidegate.gateway.streams import StreamSubscription, denial
 from tidegate.gateway.subscription import StreamRequest
 from tidegate.sse import Decoder
 from tidegate.stream import Drain, EventStream, WireSource
@@ -317,7 +317,7 @@ async def test_it_is_also_an_iterator():
 async def test_a_feed_hands_out_whole_frames():
     async with hub() as h:
         stream = await h.joined("a")
-        feed = GatewayFeed(stream)
+        feed = stream
         called = []
         feed.on_ready = lambda: called.append(True)
         assert [event.type for event in Decoder().feed(feed.chunk())] == ["stream_open"]
@@ -351,7 +351,7 @@ async def test_frames_that_were_put_back_come_again_as_if_they_had_not_been_take
             await publish(8)
             start = rng.choice([{"from_beginning": True}, {"tail": 5}, {}])
             stream = await h.joined(*names, tags=tags, max_queued=1000, **start)
-            feed, given = GatewayFeed(stream), []
+            feed, given = stream, []
             for _ in range(rng.choice([2, 5, 20])):
                 if rng.random() < 0.2:
                     await publish(3)
@@ -361,7 +361,7 @@ async def test_frames_that_were_put_back_come_again_as_if_they_had_not_been_take
                 given += batch[:sent]
             while not feed.idle:
                 given += feed.frames()
-                stream.tell_cursor()
+                stream.flush_cursor()
                 await asyncio.sleep(0)
             assert feed.waiting_bytes == 0
             assert feed.statistics().delivered == sum(b"event: m" in frame for frame, _ in given)
@@ -387,7 +387,7 @@ async def test_frames_that_were_put_back_come_again_as_if_they_had_not_been_take
 async def test_what_was_passed_over_behind_frames_that_were_put_back_is_told_with_them():
     async with hub() as h:
         stream = await h.joined("a", tags={"t": "1"})
-        feed = GatewayFeed(stream)
+        feed = stream
         assert len(feed.frames()) == 1
         # A gap that heals, of more events than are pushed: the stream reads the ring by itself.
         h.broker.holding = True
@@ -410,7 +410,7 @@ async def test_last_words_name_the_first_event_that_is_dropped_for_them():
         stream.take()
         (first,) = await h.publish("b", 0)
         await h.publish("a", *range(16))
-        (evicted,) = Decoder().feed(b"".join(GatewayFeed(stream).last_words()[1:]))
+        (evicted,) = Decoder().feed(b"".join(stream.last_words()[1:]))
         data = json.loads(evicted.data)["data"]
         assert (evicted.type, data["reason"]) == ("client_evicted", "queue_overflow")
         assert (data["channel"], data["firstDroppedId"]) == ("b", first)

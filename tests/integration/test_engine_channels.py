@@ -10,7 +10,6 @@ import pytest
 from tests.gateway.support import Namespace, hub
 from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of
-from tidegate.gateway.streams import GatewayFeed
 from tidegate.stream.engine import Engine
 
 
@@ -26,7 +25,7 @@ async def add(engine):
 
 
 async def joined(h, add, *channels, buffer=None, **options):
-    return add(GatewayFeed(await h.joined(*channels, **options)), buffer=buffer)
+    return add(await h.joined(*channels, **options), buffer=buffer)
 
 
 def envelopes(client, channel=None):

@@ -17,7 +17,7 @@ from tidegate.cli.operations import (
     print_json,
     print_table,
 )
-from tidegate.config.kinds import duration
+from tidegate.config.field_types import duration
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

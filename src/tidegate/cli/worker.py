@@ -17,7 +17,7 @@ from tidegate.cli.service import (
     configure_logging,
     run_service,
 )
-from tidegate.config.kinds import duration
+from tidegate.config.field_types import duration
 
 if TYPE_CHECKING:
     from tidegate.events import EventBus

@@ -7,7 +7,15 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Struct
 
-from tidegate.config.kinds import Kind, boolean, choice, duration, string, strings, whole
+from tidegate.config.field_types import (
+    FieldType,
+    boolean,
+    choice,
+    duration,
+    integer,
+    string,
+    strings,
+)
 from tidegate.config.section import Section
 
 __all__ = [
@@ -47,7 +55,7 @@ class Route(Struct, frozen=True):
     """Channels for ``live``, such as ``user:{user_id}``, for events that declare none."""
 
 
-def _routes() -> Kind:
+def _routes() -> FieldType:
     allowed = 'a list of tables, each with a pattern and transports = ["NAME", ...]'
 
     def check(value: Any) -> tuple[Route, ...] | None:
@@ -56,7 +64,7 @@ def _routes() -> Kind:
         routes = [one if isinstance(one, Route) else _route(one) for one in value]
         return None if None in routes else tuple(one for one in routes if one is not None)
 
-    return Kind(allowed, check, lambda _: None)
+    return FieldType(allowed, check, lambda _: None)
 
 
 def _route(table: Any) -> Route | None:
@@ -71,7 +79,7 @@ def _route(table: Any) -> Route | None:
     return Route(pattern, transports, channel)
 
 
-def _url(schemes: str) -> Kind:
+def _url(schemes: str) -> FieldType:
     return string(
         f'a URL of {schemes.replace("|", ", ")}, or "env:NAME"',
         rf"env:.{{1,256}}|(?:{schemes})(?:\+[a-z0-9_]+)?:[^\x00-\x1f\x7f]{{1,2048}}",
@@ -80,19 +88,19 @@ def _url(schemes: str) -> Kind:
     )
 
 
-def _source() -> Kind:
+def _source() -> FieldType:
     def check(value: Any) -> str | None:
         # As that of an event: what is allowed here must not fail at each publish.
         fits = isinstance(value, str) and 1 <= len(value) <= _MAX_SOURCE and value.isprintable()
         return value if fits else None
 
-    return Kind(f"1 to {_MAX_SOURCE} printable characters", check)
+    return FieldType(f"1 to {_MAX_SOURCE} printable characters", check)
 
 
 class MemoryTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events.transports.memory]``: delivery in this process."""
 
-    queue_size: Annotated[int, whole(1, 10_000_000)] = 1024
+    queue_size: Annotated[int, integer(1, 10_000_000)] = 1024
     """Events that may wait for one subscription."""
     full_policy: Annotated[FullPolicy, choice("error", "block", "drop_oldest")] = "error"
     """What happens to a publish when it is full."""
@@ -111,11 +119,11 @@ class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     """The transport that events are relayed to if their route names no other."""
     relay_interval: Annotated[float, duration()] = 10.0
     """The longest time between two looks for new events."""
-    max_retries: Annotated[int, whole(1, 1000)] = 10
+    max_retries: Annotated[int, integer(1, 1000)] = 10
     """How often an event is sent before it is given up."""
-    batch_size: Annotated[int, whole(1, 10_000)] = 100
+    batch_size: Annotated[int, integer(1, 10_000)] = 100
     """Events that are read at once."""
-    lease_multiplier: Annotated[int, whole(1, 1000)] = 4
+    lease_multiplier: Annotated[int, integer(1, 1000)] = 4
     """A relay's lease, in times of ``relay_interval``."""
     min_lease: Annotated[float, duration()] = 15.0
     """The shortest lease."""
@@ -134,7 +142,7 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     """Whether there is one."""
     stream_prefix: Annotated[str, string("visible ASCII", r"[!-~]{1,128}")] = "tidegate:events:"
     """What stands before the type in a stream's key."""
-    max_len_approx: Annotated[int, whole(0)] = 100_000
+    max_len_approx: Annotated[int, integer(0)] = 100_000
     """The length to trim streams to, keeping unacknowledged entries; 0 never trims."""
     block_timeout: Annotated[float, duration()] = 5.0
     """How long a read waits for events."""
@@ -142,9 +150,9 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     """After how long without a sign of life an event is taken from its consumer."""
     claim_interval: Annotated[float, duration()] = 30.0
     """The time between two looks for such events."""
-    claim_batch_size: Annotated[int, whole(1, 10_000)] = 64
+    claim_batch_size: Annotated[int, integer(1, 10_000)] = 64
     """How many are taken at once."""
-    reaper_concurrency: Annotated[int, whole(1, 1000)] = 4
+    reaper_concurrency: Annotated[int, integer(1, 1000)] = 4
     """For how many subscriptions that is done at once."""
     handler_timeout: Annotated[float, duration(zero=True)] = 0.0
     """How long a handler may take; 0: as long as it likes."""
@@ -160,7 +168,7 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     """After how long without consumers a group is removed; 0: never."""
     idle_group_sweep_interval: Annotated[float, duration()] = 600.0
     """The time between two looks for such groups."""
-    partitions: Annotated[int, whole(1, 1024)] = 1
+    partitions: Annotated[int, integer(1, 1024)] = 1
     """Streams per event type. With more than one, each is assigned to one consumer of a group."""
 
 
@@ -259,9 +267,9 @@ class EventsConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Who publishes: the ``source`` of events."""
     default_transport: Annotated[str, _transport] = "memory"
     """The transport of events that no route matches."""
-    async_queue_size: Annotated[int, whole(1, 10_000_000)] = 4096
+    async_queue_size: Annotated[int, integer(1, 10_000_000)] = 4096
     """Events that may wait to be published in the background."""
-    async_workers: Annotated[int, whole(1, 1000)] = 4
+    async_workers: Annotated[int, integer(1, 1000)] = 4
     """How many of them are published at once."""
     publish_timeout: Annotated[float, duration()] = 5.0
     """How long one transport may take for a publish."""

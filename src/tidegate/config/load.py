@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec import Struct
 
 from tidegate.config.events import EventsConfig
-from tidegate.config.section import kinds_of
+from tidegate.config.section import get_field_types
 from tidegate.config.sections import AccessConfig, Config, GatewayConfig, ServerConfig
 from tidegate.config.sources import (
     SECTIONS,
@@ -21,12 +21,12 @@ from tidegate.config.sources import (
     read_file,
 )
 from tidegate.errors import ConfigError
-from tidegate.gateway.namespaces import Namespace
+from tidegate.namespace import Namespace
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from tidegate.config.kinds import Kind
+    from tidegate.config.field_types import FieldType
 
 __all__ = ["load_config"]
 
@@ -67,7 +67,7 @@ def load_config(
     if path is not None:
         file = Path(path)
         _add(settings, from_mapping(read_file(file), str(file)))
-        _take_from(file.parent, settings)
+        _resolve_paths(file.parent, settings)
     names = [path[1] for path in settings if path[0] == "namespaces" and len(path) == 2]
     # As a default argument, the whole environment would appear in help() and generated docs.
     environ = os.environ if environ is None else environ
@@ -96,7 +96,7 @@ def _add(settings: dict[tuple[str, ...], Setting], more: Iterable[Setting]) -> N
     settings.update(layer)
 
 
-def _take_from(folder: Path, settings: dict[tuple[str, ...], Setting]) -> None:
+def _resolve_paths(folder: Path, settings: dict[tuple[str, ...], Setting]) -> None:
     key = settings.get(_KEY)
     if key is not None and os.path.isfile(folder / key.value):  # noqa: PTH113 - long names raise
         raise ConfigError(
@@ -111,7 +111,7 @@ def _take_from(folder: Path, settings: dict[tuple[str, ...], Setting]) -> None:
 def _resolve_secrets(settings: dict[tuple[str, ...], Setting], environ: Mapping[str, str]) -> None:
     """Replace each ``env:NAME`` with the variable's value."""
     for path, given in list(settings.items()):
-        kind = kinds_of(SECTIONS[path[0]])[path[1]] if path[0] in SECTIONS else None
+        kind = get_field_types(SECTIONS[path[0]])[path[1]] if path[0] in SECTIONS else None
         if kind is None or not kind.from_environ:
             continue
         several = isinstance(given.value, tuple)
@@ -121,7 +121,7 @@ def _resolve_secrets(settings: dict[tuple[str, ...], Setting], environ: Mapping[
 
 
 def _resolved(
-    text: str, given: Setting, kind: Kind, environ: Mapping[str, str], *, several: bool
+    text: str, given: Setting, kind: FieldType, environ: Mapping[str, str], *, several: bool
 ) -> str:
     if not text.startswith(_FROM_ENVIRON):
         return text

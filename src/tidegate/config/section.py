@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any, Final, get_type_hints
 
 from msgspec import Struct
 
-from tidegate.config.kinds import Kind
+from tidegate.config.field_types import FieldType
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-__all__ = ["Section", "kinds_of", "sections_in"]
+__all__ = ["Section", "get_field_types", "sections_in"]
 
 
 class Section(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -19,7 +19,7 @@ class Section(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
         """Return the fields with secrets masked."""
-        secret = {name for name, kind in kinds_of(type(self)).items() if kind.secret}
+        secret = {name for name, kind in get_field_types(type(self)).items() if kind.secret}
         shown = [(name, getattr(self, name)) for name in self.__struct_fields__]
         return [(name, "..." if name in secret and value else value) for name, value in shown]
 
@@ -28,10 +28,10 @@ class Section(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return f"{type(self).__name__}({shown})"
 
 
-_KINDS: Final[dict[type[Struct], Mapping[str, Kind]]] = {}
+_KINDS: Final[dict[type[Struct], Mapping[str, FieldType]]] = {}
 
 
-def kinds_of(section: type[Struct]) -> Mapping[str, Kind]:
+def get_field_types(section: type[Struct]) -> Mapping[str, FieldType]:
     """Return a section's field types in declaration order."""
     kinds = _KINDS.get(section)
     if kinds is None:
@@ -40,7 +40,7 @@ def kinds_of(section: type[Struct]) -> Mapping[str, Kind]:
             name: kind
             for name in section.__struct_fields__
             for kind in getattr(hints[name], "__metadata__", ())
-            if isinstance(kind, Kind)
+            if isinstance(kind, FieldType)
         }
     return kinds
 

@@ -9,17 +9,17 @@ from urllib.parse import quote
 from msgspec import Struct
 
 from tidegate.config.events import EventsConfig
-from tidegate.config.kinds import (
+from tidegate.config.field_types import (
     boolean,
     choice,
     duration,
+    integer,
     networks,
     string,
     strings,
-    whole,
 )
 from tidegate.config.section import Section
-from tidegate.gateway.namespaces import (  # noqa: TC001 - hints are read at run time
+from tidegate.namespace import (  # noqa: TC001 - hints are read at run time
     Namespace,
     Recovery,
     SlowPolicy,
@@ -42,9 +42,9 @@ class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     host: Annotated[str, string("an address or a host name", r"[^\s/]{1,255}")] = "127.0.0.1"
     """The address to bind."""
-    port: Annotated[int, whole(0, 65535)] = 8765
+    port: Annotated[int, integer(0, 65535)] = 8765
     """The port to bind; 0 takes a free one."""
-    workers: Annotated[int, whole(1, 256)] = 1
+    workers: Annotated[int, integer(1, 256)] = 1
     """The number of worker processes."""
     token: Annotated[
         str | None,
@@ -68,9 +68,9 @@ class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The certificate's private key."""
     http2: Annotated[bool, boolean()] = False
     """Enable HTTP/2. Experimental; requires TLS."""
-    event_ring_size: Annotated[int, whole(0)] = 8000
+    event_ring_size: Annotated[int, integer(0)] = 8000
     """Events that each session keeps for replay."""
-    max_sessions: Annotated[int, whole(1)] = 1000
+    max_sessions: Annotated[int, integer(1)] = 1000
     """The maximum number of concurrent sessions."""
     idle_seconds: Annotated[float, duration()] = 1800.0
     """The idle timeout of a session."""
@@ -102,29 +102,29 @@ class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The node's name; random by default."""
     heartbeat: Annotated[float, duration()] = 15.0
     """The idle time after which a stream receives a heartbeat comment."""
-    retry_ms: Annotated[int, whole(1, 3_600_000)] = 3000
+    retry_ms: Annotated[int, integer(1, 3_600_000)] = 3000
     """The reconnect delay sent to clients, in milliseconds."""
     write_timeout: Annotated[float, duration()] = 30.0
     """A client is evicted if a write blocks for this long."""
     max_age: Annotated[float | None, duration()] = None
     """The stream lifetime, ± 10 %, after which the client reconnects. Unlimited by default."""
-    max_channels: Annotated[int, whole(1, 200)] = 100
+    max_channels: Annotated[int, integer(1, 200)] = 100
     """The channel limit per stream."""
-    max_body_bytes: Annotated[int, whole(1024, _MAX_BYTES)] = _MIB
+    max_body_bytes: Annotated[int, integer(1024, _MAX_BYTES)] = _MIB
     """The request body size limit."""
-    max_event_bytes: Annotated[int, whole(1024, _MAX_BYTES)] = _MIB
+    max_event_bytes: Annotated[int, integer(1024, _MAX_BYTES)] = _MIB
     """The event size limit."""
-    streams_per_user: Annotated[int, whole(1)] = 32
+    streams_per_user: Annotated[int, integer(1)] = 32
     """The concurrent stream limit per user."""
-    streams_per_address: Annotated[int, whole(1)] = 256
+    streams_per_address: Annotated[int, integer(1)] = 256
     """The concurrent stream limit per IPv4 address or IPv6 /64."""
-    streams_per_second: Annotated[int, whole(1)] = 2000
+    streams_per_second: Annotated[int, integer(1)] = 2000
     """The rate limit for new streams."""
     trusted_proxies: Annotated[tuple[str, ...], networks()] = ("127.0.0.0/8", "::1/128")
     """The proxies whose ``X-Forwarded-For`` is trusted."""
-    max_backlog_bytes: Annotated[int, whole(_MIB)] = 512 * _MIB
+    max_backlog_bytes: Annotated[int, integer(_MIB)] = 512 * _MIB
     """The total backlog limit of all streams."""
-    max_history_bytes: Annotated[int | None, whole(_MIB)] = None
+    max_history_bytes: Annotated[int | None, integer(_MIB)] = None
     """The process's budget for in-memory history; ``None`` keeps the default of 256 MiB."""
     presence_ttl: Annotated[float, duration()] = 30.0
     """The time within which a dead node's streams leave presence."""
@@ -212,7 +212,7 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 class NamespaceOptions(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A ``[namespaces.NAME]`` section. It is loaded as a `Namespace`, with the same defaults."""
 
-    history_size: Annotated[int, whole(0, 10_000_000)] = 1000
+    history_size: Annotated[int, integer(0, 10_000_000)] = 1000
     """The number of events to retain."""
     history_ttl: Annotated[float, duration()] = 3600.0
     """The time after the last publish until the history is dropped."""
@@ -222,7 +222,7 @@ class NamespaceOptions(Section, frozen=True, kw_only=True, forbid_unknown_fields
     """Which missed events a reconnecting client receives."""
     slow: Annotated[SlowPolicy, choice("evict", "conflate", "drop_oldest")] = "evict"
     """How to handle a subscriber whose backlog is full."""
-    max_subscribers: Annotated[int | None, whole(1)] = None
+    max_subscribers: Annotated[int | None, integer(1)] = None
     """Per channel and node; ``None`` for no limit."""
     anonymous: Annotated[bool, boolean()] = False
     """Allow reading without credentials."""

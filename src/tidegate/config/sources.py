@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.config.events import EventsConfig
 from tidegate.config.secrets import strip_file_artifacts
-from tidegate.config.section import kinds_of, sections_in
+from tidegate.config.section import get_field_types, sections_in
 from tidegate.config.sections import AccessConfig, GatewayConfig, NamespaceOptions, ServerConfig
 from tidegate.errors import ConfigError
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from msgspec import Struct
 
-    from tidegate.config.kinds import Kind
+    from tidegate.config.field_types import FieldType
 
 __all__ = [
     "MAX_FILE_BYTES",
@@ -137,14 +137,16 @@ def from_mapping(values: Mapping[str, Any], source: str = "") -> Iterator[Settin
             continue
         where = f"{start}{section}"
         if section != _NAMESPACES:
-            yield from _of_section(section, _checked_table(table, where), where)
+            yield from _parse_section(section, _checked_table(table, where), where)
             continue
         for name, options in _checked_table(table, where).items():
             inner = f"{where}.{_escaped(name)}"
             yield Setting((section, name), None, inner)
             if options is not None:
-                kinds = kinds_of(NamespaceOptions)
-                yield from _of_table((section, name), _checked_table(options, inner), kinds, inner)
+                kinds = get_field_types(NamespaceOptions)
+                yield from _parse_table(
+                    (section, name), _checked_table(options, inner), kinds, inner
+                )
 
 
 def from_environ(environ: Mapping[str, str], namespaces: Iterable[str] = ()) -> Iterator[Setting]:
@@ -189,11 +191,11 @@ def from_environ(environ: Mapping[str, str], namespaces: Iterable[str] = ()) -> 
         yield Setting(path, _checked(kind.from_text(text), text, kind, where), where)
 
 
-def _kinds_in(section: str, name: str, key: str, where: str) -> Mapping[str, Kind]:
+def _kinds_in(section: str, name: str, key: str, where: str) -> Mapping[str, FieldType]:
     if section in SECTIONS and key and not name:
-        return kinds_of(SECTIONS[section])
+        return get_field_types(SECTIONS[section])
     if section == _NAMESPACES and key and name:
-        return kinds_of(NamespaceOptions)
+        return get_field_types(NamespaceOptions)
     if section in _SECTION_NAMES or not section:
         raise ConfigError(
             f"{where}: a setting is written {PREFIX}SECTION__KEY or {PREFIX}NAMESPACES__NAME__KEY"
@@ -201,22 +203,22 @@ def _kinds_in(section: str, name: str, key: str, where: str) -> Mapping[str, Kin
     raise ConfigError(f"{where}: {_unknown('section', section, _SECTION_NAMES)}")
 
 
-def _of_section(name: str, table: Mapping[str, Any], where: str) -> Iterator[Setting]:
+def _parse_section(name: str, table: Mapping[str, Any], where: str) -> Iterator[Setting]:
     """Yield the settings of a section and its subsections."""
-    kinds = kinds_of(SECTIONS[name])
+    kinds = get_field_types(SECTIONS[name])
     inner = [one for one in SECTIONS[name].__struct_fields__ if one not in kinds]
     for key in inner:
         if table.get(key) is not None:
             within = f"{where}.{key}"
-            yield from _of_section(f"{name}.{key}", _checked_table(table[key], within), within)
+            yield from _parse_section(f"{name}.{key}", _checked_table(table[key], within), within)
     own = {key: value for key, value in table.items() if key not in inner}
-    yield from _of_table((name,), own, kinds, where, inner)
+    yield from _parse_table((name,), own, kinds, where, inner)
 
 
-def _of_table(
+def _parse_table(
     path: tuple[str, ...],
     table: Mapping[str, Any],
-    kinds: Mapping[str, Kind],
+    kinds: Mapping[str, FieldType],
     where: str,
     inner: Iterable[str] = (),
 ) -> Iterator[Setting]:
@@ -236,7 +238,7 @@ def _checked_table(value: Any, where: str) -> Mapping[str, Any]:
     return value
 
 
-def _checked(value: Any, given: Any, kind: Kind, where: str) -> Any:
+def _checked(value: Any, given: Any, kind: FieldType, where: str) -> Any:
     checked = kind.check(value)
     if checked is None:
         tail = "" if kind.secret else f", not {_describe(given)}"

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-__all__ = ["LOOPBACK", "UNKNOWN", "Proxies", "counted_as", "is_loopback"]
+__all__ = ["LOOPBACK", "UNKNOWN", "Proxies", "is_loopback", "limit_key"]
 
 LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
 
 UNKNOWN: Final = "unknown"
 """Stands for any unparsable address. Some proxies send this value too."""
 
-_HERE: Final = "127.0.0.1"
+_LOCALHOST: Final = "127.0.0.1"
 _MAX_HOPS: Final = 32
 _SITE_BITS: Final = 64
-_REMEMBERED: Final = 256
+_CACHE_SIZE: Final = 256
 """Enough for the proxies and for clients that reconnect immediately."""
 
 
@@ -36,7 +36,7 @@ class Proxies:
     def __init__(self, trusted: Iterable[str] = LOOPBACK) -> None:
         self._networks = tuple(ip_network(one, strict=False) for one in trusted)
         # The same few addresses recur, and each lookup takes microseconds.
-        self._trusts = lru_cache(maxsize=_REMEMBERED)(self._look)
+        self._trusts = lru_cache(maxsize=_CACHE_SIZE)(self._is_trusted)
 
     def client(self, peer: str | None, forwarded: Sequence[bytes]) -> str:
         """Return the client's IP address.
@@ -48,18 +48,18 @@ class Proxies:
             peer: the connection's peer; ``None`` for a Unix socket, which is treated as loopback.
             forwarded: the ``X-Forwarded-For`` values, in order.
         """
-        address = _host_of(peer or _HERE)
+        address = _normalize_host(peer or _LOCALHOST)
         if not forwarded or not self._trusts(address):
             return address
         rest = b",".join(forwarded)
         for _ in range(_MAX_HOPS):
             rest, comma, entry = rest.rpartition(b",")
-            address = _host_of(entry.decode("latin-1"))
+            address = _normalize_host(entry.decode("latin-1"))
             if not comma or not self._trusts(address):
                 break
         return address
 
-    def _look(self, address: str) -> bool:
+    def _is_trusted(self, address: str) -> bool:
         known = _parsed(address)
         return known is not None and any(known in network for network in self._networks)
 
@@ -69,16 +69,16 @@ def is_loopback(address: str) -> bool:
     return address == "::1" or address.startswith("127.")
 
 
-def counted_as(address: str) -> str | int:
+def limit_key(address: str) -> str | int:
     """Return the key under which an address from `Proxies.client` is limited.
 
     IPv6 is limited per /64, which one site controls. That key is an integer to save memory.
     """
-    return _site_of(address) if ":" in address else address
+    return _ipv6_prefix(address) if ":" in address else address
 
 
-@lru_cache(maxsize=_REMEMBERED)
-def _site_of(address: str) -> int:
+@lru_cache(maxsize=_CACHE_SIZE)
+def _ipv6_prefix(address: str) -> int:
     return int(IPv6Address(address)) >> _SITE_BITS
 
 
@@ -92,8 +92,8 @@ def _parsed(address: str) -> IPv4Address | IPv6Address | None:
     return known if mapped is None else mapped
 
 
-@lru_cache(maxsize=_REMEMBERED)
-def _host_of(entry: str) -> str:
+@lru_cache(maxsize=_CACHE_SIZE)
+def _normalize_host(entry: str) -> str:
     """Normalize an address and strip the port that some proxies add."""
     host = entry.strip()
     if host.startswith("["):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from tidegate.channel.watermarks import Watermarks
 from tidegate.gateway.frames import EventFrame
@@ -12,19 +12,28 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tidegate.channel.frames import EvictionReason
-    from tidegate.gateway.frames import ControlFrame, Place
-    from tidegate.gateway.member import Member
+    from tidegate.gateway.frames import ChannelPosition, ControlFrame
 
-__all__ = ["Entry", "MissedEntry", "StreamBacklog"]
+__all__ = ["Entry", "ReplayEntry", "StreamBacklog"]
 
 _UNCOUNTED: Final = -1
 
 
-class Entry:
+class _Consumer(Protocol):
+    """The per-channel bookkeeping that the backlog maintains."""
+
+    queued: int
+    last_entry: Entry[Any] | None
+
+
+C = TypeVar("C", bound=_Consumer)
+
+
+class Entry(Generic[C]):
     """A queued frame.
 
     Attributes:
-        member: the channel consumer it belongs to; ``None`` for a stream-level frame.
+        consumer: the channel consumer it belongs to; ``None`` for a stream-level frame.
         frame: ``None`` marks dropped events; the resync frame is built on dequeue.
         place: the channel position after this frame; ``None`` if unchanged.
         before: the position before it, set on dequeue.
@@ -32,30 +41,30 @@ class Entry:
         dropped: skip this entry on dequeue.
     """
 
-    __slots__ = ("before", "dropped", "frame", "member", "place", "size")
+    __slots__ = ("before", "consumer", "dropped", "frame", "place", "size")
 
     def __init__(
         self,
-        member: Member | None,
+        consumer: C | None,
         frame: EventFrame | ControlFrame | None,
-        place: Place | None,
+        place: ChannelPosition | None,
         size: int = _UNCOUNTED,
     ) -> None:
-        self.member = member
+        self.consumer = consumer
         self.frame = frame
         self.place = place
-        self.before: Place | None = None
+        self.before: ChannelPosition | None = None
         self.size = size
         self.dropped = False
 
 
-class MissedEntry(Entry):
+class ReplayEntry(Entry[C]):
     """A replayed event. It is excluded from latency metrics and never conflated."""
 
     __slots__ = ()
 
 
-class StreamBacklog(Watermarks):
+class StreamBacklog(Watermarks, Generic[C]):
     """The queue between a stream's channels and its socket.
 
     Live events count against the limits. Control frames and an event handed to a waiting reader do
@@ -72,7 +81,7 @@ class StreamBacklog(Watermarks):
     def __init__(self, max_frames: int, max_bytes: int) -> None:
         super().__init__(max_frames, max_bytes)
         # Allocated on demand: an empty deque takes 760 bytes.
-        self._entries: deque[Entry] | None = None
+        self._entries: deque[Entry[C]] | None = None
         self._dropped = 0
         self.returned = 0
         self.waiting = False
@@ -81,7 +90,7 @@ class StreamBacklog(Watermarks):
     def __len__(self) -> int:
         return 0 if self._entries is None else len(self._entries) - self._dropped
 
-    def push(self, member: Member, frame: EventFrame) -> EvictionReason | None:
+    def push(self, consumer: C, frame: EventFrame) -> EvictionReason | None:
         """Queue a live event, or return the limit it exceeds. The backlog must be open."""
         if self.waiting:
             self.waiting = False
@@ -93,28 +102,28 @@ class StreamBacklog(Watermarks):
                 return reason
             self.live_count += 1
             self.live_bytes += size
-        self._append(Entry(member, frame, frame.place, size))
+        self._append(Entry(consumer, frame, frame.place, size))
         return None
 
-    def force(self, entry: Entry) -> None:
+    def force(self, entry: Entry[C]) -> None:
         """Append an entry regardless of the limits, unless the backlog is closed."""
         if not self.closed:
             self.waiting = False
             entry.size = _UNCOUNTED
             self._append(entry)
 
-    def has_event(self, member: Member) -> bool:
+    def has_event(self, consumer: C) -> bool:
         """Return whether the channel's last queued entry can be conflated."""
-        last = member.last_entry
+        last = consumer.last_entry
         return (
             last is not None
             and isinstance(last.frame, EventFrame)
-            and not isinstance(last, MissedEntry)
+            and not isinstance(last, ReplayEntry)
         )
 
-    def replace_last(self, member: Member, frame: EventFrame) -> EvictionReason | None:
+    def replace_last(self, consumer: C, frame: EventFrame) -> EvictionReason | None:
         """Replace the channel's last queued event, or return the limit this would exceed."""
-        last = member.last_entry
+        last = consumer.last_entry
         assert last is not None  # noqa: S101 - checked by `has_event`
         if last.size != _UNCOUNTED:
             size = len(frame.sse)
@@ -126,17 +135,17 @@ class StreamBacklog(Watermarks):
         last.place = frame.place
         return None
 
-    def drop_oldest(self, member: Member, place: Place) -> bool:
+    def drop_oldest(self, consumer: C, place: ChannelPosition) -> bool:
         """Replace the channel's oldest queued event with a gap marker.
 
         Returns:
             Whether space was freed. If not, the channel has no queued events, and the incoming
             event at ``place`` is marked as dropped instead.
         """
-        marker: Entry | None = None
+        marker: Entry[C] | None = None
         made_room = False
         for entry in self._entries or ():
-            if entry.member is not member or entry.dropped:
+            if entry.consumer is not consumer or entry.dropped:
                 continue
             if entry.frame is None:
                 marker = entry
@@ -155,7 +164,7 @@ class StreamBacklog(Watermarks):
         else:
             # Other channels fill the backlog, so drop the incoming event.
             if marker is None:
-                self.force(Entry(member, None, place))
+                self.force(Entry(consumer, None, place))
             else:
                 marker.place = place
         if self._dropped > self.max_frames:
@@ -163,7 +172,7 @@ class StreamBacklog(Watermarks):
             self._dropped = 0
         return made_room
 
-    def pop(self) -> Entry | None:
+    def pop(self) -> Entry[C] | None:
         """Remove and return the oldest entry, if any."""
         entries = self._entries
         while entries:
@@ -179,15 +188,15 @@ class StreamBacklog(Watermarks):
                 # It keeps its size, for `put_back`.
                 self.live_count -= 1
                 self.live_bytes -= entry.size
-            member = entry.member
-            if member is not None:
-                member.queued -= 1
-                if member.last_entry is entry:
-                    member.last_entry = None
+            consumer = entry.consumer
+            if consumer is not None:
+                consumer.queued -= 1
+                if consumer.last_entry is entry:
+                    consumer.last_entry = None
             return entry
         return None
 
-    def put_back(self, entries: Sequence[Entry]) -> None:
+    def put_back(self, entries: Sequence[Entry[C]]) -> None:
         """Requeue the last popped entries at the front, even if the backlog is full or closed."""
         if entries and self._entries is None:
             self._entries = deque()
@@ -198,22 +207,22 @@ class StreamBacklog(Watermarks):
             if entry.size != _UNCOUNTED:
                 self.live_count += 1
                 self.live_bytes += entry.size
-            member = entry.member
-            if member is not None:
-                member.queued += 1
-                if member.last_entry is None:
-                    member.last_entry = entry
+            consumer = entry.consumer
+            if consumer is not None:
+                consumer.queued += 1
+                if consumer.last_entry is None:
+                    consumer.last_entry = entry
 
-    def purge(self, member: Member) -> None:
+    def purge(self, consumer: C) -> None:
         """Drop all queued entries of one channel."""
         for entry in self._entries or ():
-            if entry.member is member and not entry.dropped:
+            if entry.consumer is consumer and not entry.dropped:
                 if entry.size != _UNCOUNTED:
                     self._uncount(entry)
                 self._drop(entry)
-        member.last_entry = None
+        consumer.last_entry = None
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[Entry[C]]:
         """Return the queued entries, oldest first."""
         return [entry for entry in self._entries or () if not entry.dropped]
 
@@ -235,23 +244,23 @@ class StreamBacklog(Watermarks):
         self._entries = None
         self._dropped = self.returned = self.live_count = self.live_bytes = 0
 
-    def _append(self, entry: Entry) -> None:
+    def _append(self, entry: Entry[C]) -> None:
         if self._entries is None:
             self._entries = deque()
         self._entries.append(entry)
-        if entry.member is not None:
-            entry.member.queued += 1
-            entry.member.last_entry = entry
+        if entry.consumer is not None:
+            entry.consumer.queued += 1
+            entry.consumer.last_entry = entry
 
-    def _uncount(self, entry: Entry) -> None:
+    def _uncount(self, entry: Entry[C]) -> None:
         self.live_count -= 1
         self.live_bytes -= entry.size
         entry.size = _UNCOUNTED
 
-    def _drop(self, entry: Entry, behind: Entry | None = None) -> None:
+    def _drop(self, entry: Entry[C], behind: Entry[C] | None = None) -> None:
         entry.dropped = True
         self._dropped += 1
-        if entry.member is not None:
-            entry.member.queued -= 1
-            if entry.member.last_entry is entry:
-                entry.member.last_entry = behind
+        if entry.consumer is not None:
+            entry.consumer.queued -= 1
+            if entry.consumer.last_entry is entry:
+                entry.consumer.last_entry = behind

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import Head, HistoryPage
 
-__all__ = ["Chain", "Gap", "Link", "Linked", "break_of", "find"]
+__all__ = ["Chain", "Gap", "Link", "Linked", "classify_gap", "find"]
 
 Gap = Literal["ring_evicted", "history_rewound"]
 """Why two positions do not link: events between them expired, or the history was rolled back."""
@@ -86,15 +86,15 @@ class Chain(Generic[E]):
         "base",
         "bytes",
         "epoch",
+        "generation",
         "head",
-        "lives",
     )
 
     def __init__(self, max_events: int, max_bytes: int) -> None:
         self._max_events = max_events
         self._max_bytes = max_bytes
         self.epoch = ""
-        self.lives = 0
+        self.generation = 0
         self.base = self.head = ""
         self._items: list[E | None] = _NO_ITEMS
         self._start = 0  # the list index of the oldest event
@@ -108,7 +108,7 @@ class Chain(Generic[E]):
     def reset(self, head: Head) -> None:
         """Empty the chain and restart it at a head read from the primary."""
         self.epoch = head.epoch
-        self.lives += 1
+        self.generation += 1
         self.base = self.head = head.position
         self._items = _NO_ITEMS
         self._index = _NO_INDEX
@@ -187,7 +187,7 @@ class Chain(Generic[E]):
         self.base = oldest.position
 
 
-def break_of(held: str, prev: str) -> Gap | None:
+def classify_gap(held: str, prev: str) -> Gap | None:
     """Classify the gap after a position, or return ``None`` if there is none.
 
     Args:
@@ -213,11 +213,11 @@ def find(page: HistoryPage, held: str) -> int | Gap | None:
     publications: Sequence[Linked] = page.publications
     index = bisect_right(publications, held, key=_position)
     if index < len(publications):
-        gap = break_of(held, publications[index].prev)
+        gap = classify_gap(held, publications[index].prev)
     elif index and publications[-1].position == held:
         gap = None
     elif page.complete:
-        gap = break_of(held, page.head.position)
+        gap = classify_gap(held, page.head.position)
     else:
         return None
     return index if gap is None else gap

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from tidegate.gateway.backlog import MissedEntry
+from tidegate.gateway.backlog import ReplayEntry
 from tidegate.gateway.brokers.base import PublishResult
 from tidegate.gateway.frames import EventFrame
 from tidegate.stream.deliveries import Deliveries
@@ -95,7 +95,9 @@ class NodeCounts:
             ]
         )
 
-    def written(self, batch: Sequence[tuple[bytes, Entry]], streams: int, ago: float = 0.0) -> None:
+    def written(
+        self, batch: Sequence[tuple[bytes, Entry[Any]]], streams: int, ago: float = 0.0
+    ) -> None:
         """Count a batch written to ``streams`` streams; see `WireFeed.written`."""
         events = missed = 0
         oldest: EventFrame | None = None
@@ -103,7 +105,7 @@ class NodeCounts:
             frame = entry.frame
             if type(frame) is EventFrame:
                 events += 1
-                if type(entry) is MissedEntry:
+                if type(entry) is ReplayEntry:
                     missed += 1
                 elif oldest is None:
                     oldest = frame

@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Publication, Snapshot
 
 __all__ = [
+    "ChannelPosition",
     "ControlFrame",
     "EventFrame",
-    "Place",
     "StreamOpening",
     "channel_snapshot",
     "client_evicted",
@@ -51,7 +51,7 @@ _NO_ID: Final = "\0"
 _NO_TIME: Final = -1
 
 
-class Place:
+class ChannelPosition:
     """An epoch and position with their cursor ``slot``. Immutable and shared.
 
     Args:
@@ -68,7 +68,7 @@ class Place:
         self.slot = Slot(prefix + (position or ZERO))
 
     def __repr__(self) -> str:
-        return f"Place({self.epoch!r}, {self.position!r})"
+        return f"ChannelPosition({self.epoch!r}, {self.position!r})"
 
 
 def event_envelope(channel: str, event: Publication) -> bytes:
@@ -97,7 +97,7 @@ class EventFrame:
         self.prev = publication.prev
         self.epoch = publication.epoch
         self.tags = publication.tags
-        self.place = Place(prefix, publication.epoch, publication.position)
+        self.place = ChannelPosition(prefix, publication.epoch, publication.position)
         self._sse: bytes | None = None
 
     @property
@@ -204,7 +204,7 @@ def state_resync_required(
     reason: ResyncReason,
     last: str,
     earliest: str | None,
-    start: Place,
+    start: ChannelPosition,
 ) -> ControlFrame:
     """Build the frame that reports an unrecoverable gap in a channel.
 

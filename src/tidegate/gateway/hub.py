@@ -118,14 +118,14 @@ class Hub:
             if not isinstance(error, BrokerUnavailable):
                 _log.warning("subscribe failed: %r", error)
                 problem = BrokerUnavailable("the broker failed to subscribe to the channel")
-            self._not_subscribed(batch, problem)
+            self._fail_batch(batch, problem)
             return
         for name, channel in batch.items():
             channel.ready(heads[name])
-            if not channel.members:
+            if not channel.consumers:
                 self.vacated(channel)
 
-    def _not_subscribed(self, batch: dict[str, LocalChannel], error: Exception) -> None:
+    def _fail_batch(self, batch: dict[str, LocalChannel], error: Exception) -> None:
         # Remove them before notifying streams, so an immediate retry starts clean.
         for name in batch:
             del self._channels[name]
@@ -134,9 +134,9 @@ class Hub:
             channel.failed(error)
             self._vacated.pop(channel, None)
         # The subscribe may have partly succeeded.
-        self._host.start_task(partial(self._take_back, list(batch)), "unsubscribe")
+        self._host.start_task(partial(self._roll_back_subscribe, list(batch)), "unsubscribe")
 
-    async def _take_back(self, names: list[str]) -> None:
+    async def _roll_back_subscribe(self, names: list[str]) -> None:
         names = [name for name in names if name not in self._channels]
         try:
             async with asyncio.timeout(CALL_SECONDS):
@@ -146,7 +146,7 @@ class Hub:
 
     # -- unsubscribing ---------------------------------------------------------------------
 
-    def give_up_vacated(self) -> None:
+    def unsubscribe_idle(self) -> None:
         """Unsubscribe from channels whose delay has elapsed."""
         limit = self._clock() - self._delay
         leaving: list[LocalChannel] = []
@@ -155,7 +155,7 @@ class Hub:
                 break
             del self._vacated[channel]
             busy = channel.phase is Phase.SUBSCRIBING or channel in self._unsubscribing
-            if not channel.members and not busy:
+            if not channel.consumers and not busy:
                 channel.phase = Phase.LEAVING
                 leaving.append(channel)
         for start in range(0, len(leaving), BATCH):
@@ -174,7 +174,7 @@ class Hub:
         finally:
             self._unsubscribing.difference_update(channels)
         for channel in channels:
-            if channel.members:
+            if channel.consumers:
                 # A stream joined during the unsubscribe.
                 channel.phase = Phase.SUBSCRIBING
                 self._wanted[channel.name] = channel

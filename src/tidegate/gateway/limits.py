@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import msgspec
 
-from tidegate.gateway.addresses import counted_as, is_loopback
+from tidegate.gateway.addresses import is_loopback, limit_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,7 +70,7 @@ class Rate:
         self._left -= 1.0
         return True
 
-    def give_back(self) -> None:
+    def refund(self) -> None:
         """Return an unused token."""
         self._left = min(float(self._per_second), self._left + 1.0)
 
@@ -114,7 +114,7 @@ class Limits:
                 "stream_limit",
                 f"this user has {limits.per_user} streams already; close one or retry later",
             )
-        site = counted_as(address)
+        site = limit_key(address)
         if _is_full(self._addresses, site, limits.per_address):
             return LimitReached(
                 "stream_limit",
@@ -137,9 +137,9 @@ class Limits:
             return
         if user is not None:
             _count_down(self._users, user)
-        _count_down(self._addresses, counted_as(address))
+        _count_down(self._addresses, limit_key(address))
         if not began and self._rate is not None:
-            self._rate.give_back()
+            self._rate.refund()
 
 
 def _is_full(counts: dict[T, int], name: T, limit: int | None) -> bool:

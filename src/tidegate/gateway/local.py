@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol
 from tidegate.channel.budget import history_budget
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
-from tidegate.gateway.continuity import Chain, Link, break_of
+from tidegate.gateway.consumer import PendingRead
+from tidegate.gateway.continuity import Chain, Link, classify_gap
 from tidegate.gateway.cursor import HASH_LENGTH, epoch_hash, name_hash
-from tidegate.gateway.frames import EventFrame, Place
-from tidegate.gateway.member import Need
+from tidegate.gateway.frames import ChannelPosition, EventFrame
 from tidegate.gateway.page_cache import PageCache
 
 if TYPE_CHECKING:
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from tidegate.channel.frames import ResyncReason
     from tidegate.gateway.brokers.base import Broker, HistoryPage, Publication, Snapshot
+    from tidegate.gateway.consumer import ChannelConsumer
     from tidegate.gateway.counts import NodeCounts
-    from tidegate.gateway.member import Member
     from tidegate.gateway.namespaces import Namespace
 
 __all__ = ["ChannelHost", "LocalChannel", "Phase"]
@@ -40,10 +40,10 @@ RING_BYTES: Final = 1024 * 1024
 MAX_UNLINKED: Final = 1024
 READ_PAUSE: Final = 0.1
 READ_LIMIT: Final = 1000
-ANSWERS: Final = 32
+_YIELD_EVERY: Final = 32
 CALL_SECONDS: Final = 10.0
 _MAX_PAUSE: Final = 5.0
-NOWHERE: Final = "0000"
+UNKNOWN_EPOCH: Final = "0000"
 """A placeholder hash for an unknown epoch."""
 
 BURST: Final = 32
@@ -90,10 +90,10 @@ class LocalChannel:
 
     __slots__ = (
         "__weakref__",
+        "_consumers",
         "_healing",
         "_host",
         "_last_read",
-        "_members",
         "_monotonic",
         "_oldest_first",
         "_pages",
@@ -122,7 +122,7 @@ class LocalChannel:
         self.options = options
         self.chain: Chain[EventFrame] = Chain(RING_EVENTS, RING_BYTES)
         # Most per-user channels have one stream, and a tuple is a quarter of a dict's size.
-        self._members: dict[Member, None] | tuple[Member, ...] = ()
+        self._consumers: dict[ChannelConsumer, None] | tuple[ChannelConsumer, ...] = ()
         self.phase = Phase.SUBSCRIBING
         self.sharing = 0
         self.verified = 0.0
@@ -133,7 +133,7 @@ class LocalChannel:
         self._prefix_epoch = ""
         self._unlinked: Sequence[Publication] = ()
         self._stale = False
-        self._waiting: dict[Need, dict[Member, None]] = {}
+        self._waiting: dict[PendingRead, dict[ChannelConsumer, None]] = {}
         self._turn = 0
         self._oldest_first = False
         self._reader: asyncio.Task[None] | None = None
@@ -166,23 +166,23 @@ class LocalChannel:
         """The hash of the current epoch, as used in cursors."""
         return self._prefix_of(self.chain.epoch)[HASH_LENGTH:]
 
-    def place(self, position: str, epoch: str | None = None) -> Place:
+    def place(self, position: str, epoch: str | None = None) -> ChannelPosition:
         """Build a position, by default in the current epoch."""
         if epoch is None:
             epoch = self.chain.epoch
-        return Place(self._prefix_of(epoch), epoch, position)
+        return ChannelPosition(self._prefix_of(epoch), epoch, position)
 
-    def head_place(self) -> Place:
+    def head_place(self) -> ChannelPosition:
         """Return the position of the ring's head."""
         return self.place(self.chain.head)
 
-    def foreign_place(self, epoch_hash: str, position: str) -> Place:
+    def foreign_place(self, epoch_hash: str, position: str) -> ChannelPosition:
         """Build a position in an epoch known only by its hash."""
-        return Place(self._prefix[:HASH_LENGTH] + epoch_hash, "", position)
+        return ChannelPosition(self._prefix[:HASH_LENGTH] + epoch_hash, "", position)
 
-    def unknown_place(self) -> Place:
+    def unknown_place(self) -> ChannelPosition:
         """Build a position that causes a resync when a client resumes from it."""
-        return self.foreign_place(NOWHERE, "")
+        return self.foreign_place(UNKNOWN_EPOCH, "")
 
     def _prefix_of(self, epoch: str) -> str:
         if self._prefix_epoch != epoch:
@@ -193,43 +193,43 @@ class LocalChannel:
     # -- consumers -------------------------------------------------------------------------
 
     @property
-    def members(self) -> Collection[Member]:
+    def consumers(self) -> Collection[ChannelConsumer]:
         """The channel's consumers. Events are pushed to those that are live."""
-        return self._members
+        return self._consumers
 
-    def add(self, member: Member) -> None:
+    def add(self, consumer: ChannelConsumer) -> None:
         """Register a consumer without resolving its start position."""
-        if not self._members:
-            self._members = (member,)
+        if not self._consumers:
+            self._consumers = (consumer,)
             return
-        if isinstance(self._members, tuple):
-            self._members = dict.fromkeys(self._members)
-        self._members[member] = None
+        if isinstance(self._consumers, tuple):
+            self._consumers = dict.fromkeys(self._consumers)
+        self._consumers[consumer] = None
 
-    def _remove(self, member: Member) -> bool:
-        if member not in self._members:
+    def _remove(self, consumer: ChannelConsumer) -> bool:
+        if consumer not in self._consumers:
             return False
-        if isinstance(self._members, dict):
-            del self._members[member]
-        if isinstance(self._members, tuple) or not self._members:
-            self._members = ()
+        if isinstance(self._consumers, dict):
+            del self._consumers[consumer]
+        if isinstance(self._consumers, tuple) or not self._consumers:
+            self._consumers = ()
         return True
 
     @property
     def streams(self) -> int:
         """The number of subscribed streams."""
-        return len(self.members) + self.sharing
+        return len(self.consumers) + self.sharing
 
-    def join(self, member: Member) -> None:
+    def join(self, consumer: ChannelConsumer) -> None:
         """Register a consumer and start it once the broker subscription is ready."""
-        self.add(member)
+        self.add(consumer)
         if self.phase is Phase.READY:
-            member.begin()
+            consumer.begin()
 
-    def leave(self, member: Member) -> None:
+    def leave(self, consumer: ChannelConsumer) -> None:
         """Remove a consumer."""
-        self.serve(member)
-        if self._remove(member) and not self._members:
+        self.stop_waiting(consumer)
+        if self._remove(consumer) and not self._consumers:
             self._host.vacated(self)
 
     def ready(self, head: Head) -> None:
@@ -240,14 +240,14 @@ class LocalChannel:
         self._pages = None
         self._offer_unlinked()
         if self._stale:
-            self._work()
-        for member in list(self.members):
-            member.begin()
+            self._start_reader()
+        for consumer in list(self.consumers):
+            consumer.begin()
 
     def failed(self, error: Exception) -> None:
         """Fail all streams that are waiting for the broker subscription."""
-        for member in list(self.members):
-            member.subscription.fail_join(error)
+        for consumer in list(self.consumers):
+            consumer.subscription.fail_join(error)
 
     def abandon(self) -> None:
         """Release the buffers and cancel the tasks of an unsubscribed channel."""
@@ -262,7 +262,7 @@ class LocalChannel:
     def on_publication(self, publication: Publication) -> None:
         """Handle a broker message, which may be late, duplicated or out of order."""
         if self.phase is Phase.READY:
-            if self._take_in(publication):
+            if self._ingest(publication):
                 if self._unlinked:
                     self._offer_unlinked()
                 return
@@ -279,7 +279,7 @@ class LocalChannel:
         """Schedule a history read to check for missed events."""
         self._stale = True
         if self.phase is Phase.READY:
-            self._work()
+            self._start_reader()
 
     def compare(self, sent: tuple[str, str], head: Head) -> None:
         """Refresh if the broker's head shows a gap.
@@ -297,34 +297,34 @@ class LocalChannel:
         ):
             self.refresh()
 
-    def expect_many(self) -> None:
+    def prepare_burst(self) -> None:
         """Prepare for a burst that is too large to push to streams."""
         if self.phase is Phase.READY:
-            self._step_back()
+            self._switch_all_to_pull()
 
-    def _step_back(self) -> None:
+    def _switch_all_to_pull(self) -> None:
         """Switch all live consumers to pull mode.
 
         Pushing a healed gap or a large batch would evict clients that are not slow.
         """
         place = self.head_place()
-        for member in tuple(self.members):
-            member.step_back(place)
+        for consumer in tuple(self.consumers):
+            consumer.switch_to_pull(place)
 
-    def _take_in(self, publication: Publication) -> bool:
+    def _ingest(self, publication: Publication) -> bool:
         """Append and broadcast an event if it is new. Return false if it does not link."""
         frame = EventFrame(self.name, self._prefix_of(publication.epoch), publication)
-        return self._take_frame(frame) is not Link.UNLINKED
+        return self._ingest_frame(frame) is not Link.UNLINKED
 
-    def _take_frame(self, frame: EventFrame) -> Link:
+    def _ingest_frame(self, frame: EventFrame) -> Link:
         before = self.chain.bytes
         link = self.chain.offer(frame)
         if link is Link.APPENDED:
             self.verified = self._monotonic()
             # Copy, because an eviction removes its consumer during the loop.
-            for member in tuple(self.members):
-                if member.live:
-                    member.subscription.offer(member, frame)
+            for consumer in tuple(self.consumers):
+                if consumer.live:
+                    consumer.subscription.offer(consumer, frame)
             if not before:
                 history_budget.track(self)
             history_budget.charge(_COPIES * (self.chain.bytes - before))
@@ -333,16 +333,18 @@ class LocalChannel:
     def _offer_unlinked(self) -> None:
         """Retry out-of-order events, and read history if some still do not link."""
         if len(self._unlinked) > BURST:
-            self._step_back()
+            self._switch_all_to_pull()
         moved = True
         while moved and self._unlinked:
             waiting, self._unlinked = self._unlinked, ()
-            self._unlinked = [one for one in waiting if not self._take_in(one)]
+            self._unlinked = [one for one in waiting if not self._ingest(one)]
             moved = len(self._unlinked) < len(waiting)
         if self._unlinked:
             self.refresh()
 
-    def _resync(self, reason: ResyncReason, head: Head, news: Sequence[Publication] = ()) -> None:
+    def _resync(
+        self, reason: ResyncReason, head: Head, new_events: Sequence[Publication] = ()
+    ) -> None:
         """Report an unrecoverable gap and restart live consumers at ``head``.
 
         ``new_events`` follow ``head`` and have not been delivered on this node.
@@ -351,16 +353,16 @@ class LocalChannel:
         self.chain.reset(head)
         self._pages = None
         place = self.head_place()
-        earliest = news[0].position if news else None
-        live = sum(member.live for member in self.members)
+        earliest = new_events[0].position if new_events else None
+        live = sum(consumer.live for consumer in self.consumers)
         _log.info("channel %s: resync of %d streams: %s", self.name, live, reason)
-        for member in tuple(self.members):
-            if member.live:
-                member.resync_live(reason, last, place, earliest)
-        if len(news) > BURST:
-            self._step_back()
-        for publication in news:
-            self._take_in(publication)
+        for consumer in tuple(self.consumers):
+            if consumer.live:
+                consumer.resync_live(reason, last, place, earliest)
+        if len(new_events) > BURST:
+            self._switch_all_to_pull()
+        for publication in new_events:
+            self._ingest(publication)
 
     @property
     def counts(self) -> NodeCounts:
@@ -369,18 +371,18 @@ class LocalChannel:
 
     # -- pending reads ---------------------------------------------------------------------
 
-    def wait(self, member: Member) -> None:
+    def wait(self, consumer: ChannelConsumer) -> None:
         """Queue a consumer's pending read."""
-        assert member.need is not None  # noqa: S101 - set by the caller
-        self._waiting.setdefault(member.need, {})[member] = None
-        if member.need is Need.SNAPSHOT:
+        assert consumer.pending_read is not None  # noqa: S101 - set by the caller
+        self._waiting.setdefault(consumer.pending_read, {})[consumer] = None
+        if consumer.pending_read is PendingRead.SNAPSHOT:
             if self._snapshots is None:
                 name = f"snapshot of {self.name}"
                 self._snapshots = self._host.start_task(self._fetch_snapshots, name)
         else:
-            if member.catching_up and self._wake_reader is not None:
+            if consumer.catching_up and self._wake_reader is not None:
                 self._wake_reader.set()
-            self._work()
+            self._start_reader()
 
     def cached_page(self, position: str) -> tuple[Sequence[EventFrame], int] | None:
         """Find the events after a position of the current epoch; see `PageCache.find`."""
@@ -399,17 +401,17 @@ class LocalChannel:
         if self._pages is not None and now - self._last_read > _CACHE_SECONDS:
             self._pages = None
 
-    def serve(self, member: Member) -> None:
+    def stop_waiting(self, consumer: ChannelConsumer) -> None:
         """Remove a consumer from the read queues."""
-        for need, waiting in tuple(self._waiting.items()):
-            waiting.pop(member, None)
+        for pending_read, waiting in tuple(self._waiting.items()):
+            waiting.pop(consumer, None)
             if not waiting:
-                del self._waiting[need]
+                del self._waiting[pending_read]
 
-    def _who_wait(self, need: Need) -> list[Member]:
-        return list(self._waiting.get(need, ()))
+    def _waiting_for(self, pending_read: PendingRead) -> list[ChannelConsumer]:
+        return list(self._waiting.get(pending_read, ()))
 
-    def _work(self) -> None:
+    def _start_reader(self) -> None:
         if self._reader is None:
             self._reader = self._host.start_task(self._read, f"reader of {self.name}")
 
@@ -448,7 +450,7 @@ class LocalChannel:
 
         A catch-up in progress skips the pause, or it could never overtake a fast channel.
         """
-        if self._healing or any(one.catching_up for one in self._waiting.get(Need.PAGE, ())):
+        if self._healing or any(one.catching_up for one in self._waiting.get(PendingRead.PAGE, ())):
             await asyncio.sleep(0)  # the memory broker never suspends
             return
         wake = self._wake_reader = asyncio.Event()
@@ -470,9 +472,9 @@ class LocalChannel:
         jobs = [
             job
             for needed, job in (
-                (self._stale or Need.FRESH in waiting, self._read_fresh),
-                (Need.TAIL in waiting, self._read_tail),
-                (Need.PAGE in waiting or Need.BEGINNING in waiting, self._read_page),
+                (self._stale or PendingRead.FRESH in waiting, self._read_fresh),
+                (PendingRead.TAIL in waiting, self._read_tail),
+                (PendingRead.PAGE in waiting or PendingRead.BEGINNING in waiting, self._read_page),
             )
             if needed
         ]
@@ -483,47 +485,47 @@ class LocalChannel:
     async def _read_fresh(self) -> None:
         """Advance the ring to the broker's head, filling or reporting any gap."""
         chain = self.chain
-        waiting = self._who_wait(Need.FRESH)
-        answered, self._unlinked = self._unlinked, ()
+        waiting = self._waiting_for(PendingRead.FRESH)
+        received, self._unlinked = self._unlinked, ()
         was_stale, self._stale = self._stale, False
         self._healing = False
-        after, lives = chain.head, chain.lives
+        after, generation = chain.head, chain.generation
         try:
             page = await self._history(after=after)
-            since = self._looks_back(page, after, answered)
+            since = self._find_reread_start(page, after, received)
             if since is not None:
                 await self._pause(READ_PAUSE)
                 page = await self._history(after=since)
         except BaseException:
-            self._unlinked = [*answered, *self._unlinked]
+            self._unlinked = [*received, *self._unlinked]
             self._stale |= was_stale
             raise
         if self.phase is not Phase.READY:
             return
-        gap = self._extend(page, after) if chain.lives == lives else "uncertain"
+        gap = self._extend(page, after) if chain.generation == generation else "uncertain"
         if gap == "ring_evicted":
             self._resync(gap, page.head)
         elif gap is not None and gap != "uncertain":
             # The history was replaced or rolled back, so its events are new to the streams.
-            start, news = self._news(page, answered)
-            self._resync(gap, Head(page.epoch, start), news)
+            start, new_events = self._find_new_events(page, received)
+            self._resync(gap, Head(page.epoch, start), new_events)
         if gap == "uncertain" or (gap != "ring_evicted" and not page.complete):
             # Only the last page is certain to cover the messages received before the read.
-            self._unlinked = [*answered, *self._unlinked]
+            self._unlinked = [*received, *self._unlinked]
             self._stale = True
             self._healing = gap is None and chain.head != after
             return
-        if gap is None and answered:
+        if gap is None and received:
             self.counts.gaps_healed += 1
         self.verified = self._monotonic()
         self._offer_unlinked()
-        for number, member in enumerate(waiting):
-            if member.need is Need.FRESH:
-                member.answer_fresh()
-            if number % ANSWERS == ANSWERS - 1:
+        for number, consumer in enumerate(waiting):
+            if consumer.pending_read is PendingRead.FRESH:
+                consumer.on_refreshed()
+            if number % _YIELD_EVERY == _YIELD_EVERY - 1:
                 await asyncio.sleep(0)
 
-    def _looks_back(
+    def _find_reread_start(
         self, page: HistoryPage, after: str, messages: Sequence[Publication]
     ) -> str | None:
         """Return the position to reread from to find where a diverged history starts.
@@ -534,12 +536,12 @@ class LocalChannel:
         chain = self.chain
         if page.epoch == chain.epoch and _start_of(page) >= after:
             return None
-        start, _ = self._news(page, messages)
+        start, _ = self._find_new_events(page, messages)
         if page.epoch != chain.epoch:
             return "" if start else None
         return None if chain.holds(start) or chain.base >= after else chain.base
 
-    def _news(
+    def _find_new_events(
         self, page: HistoryPage, messages: Sequence[Publication]
     ) -> tuple[str, Sequence[Publication]]:
         """Return the start position and the unseen events of a diverged history.
@@ -548,8 +550,8 @@ class LocalChannel:
         """
         chain = self.chain
         ours = page.epoch == chain.epoch
-        news = [one for one in page.publications if not (ours and chain.holds(one.position))]
-        start = news[0].prev if news else page.head.position
+        new_events = [one for one in page.publications if not (ours and chain.holds(one.position))]
+        start = new_events[0].prev if new_events else page.head.position
         # Include messages received during the read; the page's head may be one of them.
         came = [*messages, *self._unlinked]
         held = {one.position: one for one in came if one.epoch == page.epoch}
@@ -557,7 +559,7 @@ class LocalChannel:
         while start in held and not (ours and chain.holds(start)):
             earlier.append(held.pop(start))
             start = earlier[-1].prev
-        return start, [*reversed(earlier), *news]
+        return start, [*reversed(earlier), *new_events]
 
     def _extend(self, page: HistoryPage, after: str) -> ResyncReason | Literal["uncertain"] | None:
         """Append a page that was read when the head was ``after``.
@@ -574,12 +576,12 @@ class LocalChannel:
         if first != after and not chain.reached(first, after):
             if not chain.holds(after):
                 return "uncertain"
-            return break_of(after, first) or "history_rewound"
+            return classify_gap(after, first) or "history_rewound"
         if len(frames) > BURST:
-            self._step_back()
+            self._switch_all_to_pull()
         for frame in frames:
-            if self._take_frame(frame) is Link.UNLINKED and frame.position > chain.base:
-                return break_of(chain.head, frame.prev) or "ring_evicted"
+            if self._ingest_frame(frame) is Link.UNLINKED and frame.position > chain.base:
+                return classify_gap(chain.head, frame.prev) or "ring_evicted"
         return None
 
     async def _read_page(self) -> None:
@@ -588,38 +590,42 @@ class LocalChannel:
         Reads alternate between the oldest position and the longest-waiting consumer's. Otherwise a
         steady flow of reconnects would starve consumers that are further ahead.
         """
-        waiting = self._who_wait(Need.PAGE)
-        beginners = self._who_wait(Need.BEGINNING)
+        waiting = self._waiting_for(PendingRead.PAGE)
+        beginners = self._waiting_for(PendingRead.BEGINNING)
         after: str | None = None
         self._oldest_first = not self._oldest_first
         if not beginners or (waiting and not self._oldest_first):
             beginners = []
-            places = (member.asks_after() for member in waiting)
+            places = (consumer.read_position() for consumer in waiting)
             # Any page tells consumers in another epoch that it has changed.
             here = [position for epoch, position in places if epoch == self.chain.epoch]
             first = min(here, default=None) if self._oldest_first else next(iter(here), None)
             after = self.chain.head if first is None else first
             # A page cannot serve positions before its start.
             waiting = [
-                member
-                for member in waiting
-                if member.asks_after()[0] != self.chain.epoch or member.asks_after()[1] >= after
+                consumer
+                for consumer in waiting
+                if consumer.read_position()[0] != self.chain.epoch
+                or consumer.read_position()[1] >= after
             ]
-        lives = self.chain.lives
+        generation = self.chain.generation
         page = await self._history(after=after)
         if self.phase is not Phase.READY:
             return
         frames = self._frames(page.publications)
         self._extend_by(page, frames)
-        if len(self.members) > 1 and (page.epoch, lives) == (self.chain.epoch, self.chain.lives):
+        if len(self.consumers) > 1 and (page.epoch, generation) == (
+            self.chain.epoch,
+            self.chain.generation,
+        ):
             self._cache_page(frames)
-        for member in beginners:
-            if member.need is Need.BEGINNING:
-                member.answer_beginning(page, frames)
-        for number, member in enumerate(waiting):
-            if member.need is Need.PAGE:
-                member.answer_page(page, frames)
-            if number % ANSWERS == ANSWERS - 1:
+        for consumer in beginners:
+            if consumer.pending_read is PendingRead.BEGINNING:
+                consumer.on_first_page(page, frames)
+        for number, consumer in enumerate(waiting):
+            if consumer.pending_read is PendingRead.PAGE:
+                consumer.on_page(page, frames)
+            if number % _YIELD_EVERY == _YIELD_EVERY - 1:
                 # Each consumer now has data to write. Without yielding, thousands of reconnects
                 # would block the loop for seconds.
                 await asyncio.sleep(0)
@@ -629,8 +635,8 @@ class LocalChannel:
 
         Beyond the first page, only positions are kept, as starting points.
         """
-        waiting = self._who_wait(Need.TAIL)
-        count = max(member.count for member in waiting)
+        waiting = self._waiting_for(PendingRead.TAIL)
+        count = max(consumer.count for consumer in waiting)
         page = await self._history(limit=count, newest_first=True)
         prevs = [publication.prev for publication in page.publications]
         last = page
@@ -644,9 +650,9 @@ class LocalChannel:
         if self.phase is not Phase.READY:
             return
         frames = self._frames(page.publications)[::-1]
-        for member in waiting:
-            if member.need is Need.TAIL:
-                member.answer_tail(page, frames, prevs)
+        for consumer in waiting:
+            if consumer.pending_read is PendingRead.TAIL:
+                consumer.on_tail(page, frames, prevs)
 
     async def _pause(self, seconds: float) -> None:
         """Wait until ``seconds`` after the last read."""
@@ -673,10 +679,10 @@ class LocalChannel:
         if page.epoch == self.chain.epoch:
             beyond = [frame for frame in frames if frame.position > self.chain.head]
             if len(beyond) > BURST:
-                self._step_back()
+                self._switch_all_to_pull()
             for frame in beyond:
                 if frame.prev == self.chain.head:
-                    self._take_frame(frame)
+                    self._ingest_frame(frame)
         else:
             self.refresh()
 
@@ -691,34 +697,37 @@ class LocalChannel:
     async def _fetch_snapshots(self) -> None:
         """Fetch one snapshot for all waiting consumers, repeating until none are left."""
         try:
-            while waiting := self._who_wait(Need.SNAPSHOT):
+            while waiting := self._waiting_for(PendingRead.SNAPSHOT):
                 snapshot = None
                 try:
                     async with asyncio.timeout(CALL_SECONDS):
                         snapshot = await self._host.snapshot_of(self.name)
                 except Exception as error:  # noqa: BLE001 - application code, or the broker
                     _log.warning("channel %s: cannot fetch the snapshot: %r", self.name, error)
-                self._answer_snapshot(waiting, snapshot)
+                self._deliver_snapshot(waiting, snapshot)
                 if snapshot is not None:
                     # Also serve later arrivals, unless they are already past the snapshot.
                     later = [
-                        (member, *member.asks_after()) for member in self._who_wait(Need.SNAPSHOT)
+                        (consumer, *consumer.read_position())
+                        for consumer in self._waiting_for(PendingRead.SNAPSHOT)
                     ]
                     reached = [
-                        member
-                        for member, epoch, position in later
+                        consumer
+                        for consumer, epoch, position in later
                         if epoch == snapshot.epoch and position <= snapshot.position
                     ]
-                    self._answer_snapshot(reached, snapshot)
+                    self._deliver_snapshot(reached, snapshot)
         finally:
             self._snapshots = None
 
-    def _answer_snapshot(self, members: Iterable[Member], snapshot: Snapshot | None) -> None:
-        for member in members:
-            if member.need is not Need.SNAPSHOT:
+    def _deliver_snapshot(
+        self, consumers: Iterable[ChannelConsumer], snapshot: Snapshot | None
+    ) -> None:
+        for consumer in consumers:
+            if consumer.pending_read is not PendingRead.SNAPSHOT:
                 continue
             try:
-                member.answer_snapshot(snapshot)
+                consumer.on_snapshot(snapshot)
             except Exception:  # noqa: BLE001 - the others still wait
                 _log.exception("channel %s: cannot deliver the snapshot", self.name)
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import Final
 
 from tidegate.errors import InvalidChannelName
+from tidegate.namespace import DEFAULT_NAMESPACE
 
 __all__ = ["DEFAULT_NAMESPACE", "checked_name", "is_channel_name", "namespace_of"]
 
-DEFAULT_NAMESPACE: Final = "default"
-"""The namespace of a name without ``:``."""
 
 _NAME = re.compile(r"[A-Za-z0-9._~:@|+=-]{1,200}", re.ASCII)
 

@@ -14,11 +14,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BrokerUnavailable, UnknownNamespace
+from tidegate.gateway.consumer import ChannelConsumer, StartMode
 from tidegate.gateway.counts import NodeCounts
 from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
 from tidegate.gateway.hub import BATCH, Hub
-from tidegate.gateway.local import BURST, CALL_SECONDS, NOWHERE, Phase
-from tidegate.gateway.member import Member, Want
+from tidegate.gateway.local import BURST, CALL_SECONDS, UNKNOWN_EPOCH, Phase
 from tidegate.gateway.snapshots import fetch_snapshot
 from tidegate.gateway.subscription import StreamRequest, Subscription
 
@@ -121,7 +121,7 @@ class Node:
             self._stopped = self._checking = self._available = False
         await self.broker.start(self)
         self._available = True
-        self._housekeeper = self.start_task(self._keep_house, "housekeeper")
+        self._housekeeper = self.start_task(self._run_housekeeping, "housekeeper")
 
     async def stop(self) -> None:
         """Abort all streams without a closing frame and cancel all tasks. Idempotent."""
@@ -175,7 +175,7 @@ class Node:
         """Return Unix time in milliseconds."""
         return int(self._clock() * 1000)
 
-    def patience_ms(self) -> int:
+    def outage_retry_ms(self) -> int:
         """Return a jittered reconnect delay for clients while the broker is unavailable."""
         return round(10_000 + 20_000 * self._rng())
 
@@ -231,28 +231,30 @@ class Node:
         if request.denied:
             stream.denied = request.denied
         cursor = None if request.cursor is None else parse_cursor(request.cursor)
-        members: list[Member] = []
+        consumers: list[ChannelConsumer] = []
         known = 0
         for name in request.channels:
-            channel = self._admitted(name, stream)
+            channel = self._admit_channel(name, stream)
             if channel is None:
                 continue
-            member, has_slot = self._member(stream, channel, len(members), request, cursor)
+            consumer, has_slot = self._create_consumer(
+                stream, channel, len(consumers), request, cursor
+            )
             known += has_slot
-            members.append(member)
+            consumers.append(consumer)
         if request.cursor is not None:
-            stream.carried = _carried(stream.denied, members, cursor)
-        honoured = cursor is not None and known == len(members) == cursor.count
+            stream.carried = _carry_denied_slots(stream.denied, consumers, cursor)
+        honoured = cursor is not None and known == len(consumers) == cursor.count
         self._streams[stream] = None
-        stream.begin(members, honoured=honoured)
-        for member in members:
-            member.channel.join(member)
+        stream.begin(consumers, honoured=honoured)
+        for consumer in consumers:
+            consumer.channel.join(consumer)
         if stream.undecided:
             self._joining[stream] = self._monotonic() + CALL_SECONDS
         self._hub.subscribe_soon()
         return stream
 
-    def _admitted(self, name: str, stream: Subscription) -> LocalChannel | None:
+    def _admit_channel(self, name: str, stream: Subscription) -> LocalChannel | None:
         """Return the channel, or record on the stream why it is denied."""
         try:
             channel = self._hub.channel(name)
@@ -265,25 +267,27 @@ class Node:
             return None
         return channel
 
-    def _member(
+    def _create_consumer(
         self,
         stream: Subscription,
         channel: LocalChannel,
         index: int,
         request: StreamRequest,
         cursor: ParsedCursor | None,
-    ) -> tuple[Member, bool]:
+    ) -> tuple[ChannelConsumer, bool]:
         if request.cursor is not None:
             if cursor is None:
-                return Member(stream, channel, index, Want.INVALID), False
+                return ChannelConsumer(stream, channel, index, StartMode.INVALID), False
             candidates = cursor.find(channel.name)
             if candidates:
-                return Member(stream, channel, index, Want.RESUME, candidates=candidates), True
+                return ChannelConsumer(
+                    stream, channel, index, StartMode.RESUME, candidates=candidates
+                ), True
         if request.from_beginning:
-            want = Want.BEGINNING
+            start_mode = StartMode.BEGINNING
         else:
-            want = Want.LIVE if request.tail is None else Want.TAIL
-        return Member(stream, channel, index, want, count=request.tail or 0), False
+            start_mode = StartMode.LIVE if request.tail is None else StartMode.TAIL
+        return ChannelConsumer(stream, channel, index, start_mode, count=request.tail or 0), False
 
     def add(self, stream: Subscription) -> None:
         """Register a forked stream that has already joined its channels."""
@@ -304,19 +308,21 @@ class Node:
             max_queued_bytes=caps[1],
         )
         parsed = parse_cursor(cursor)
-        twin = Subscription(self, request, stream.stream_id, quiet=True)
-        twin.carried = stream.carried
-        members: list[Member] = []
+        clone = Subscription(self, request, stream.stream_id, quiet=True)
+        clone.carried = stream.carried
+        consumers: list[ChannelConsumer] = []
         for name in names:
-            member, _ = self._member(twin, self._hub.channel(name), len(members), request, parsed)
-            member.quietly()
-            members.append(member)
-        self._streams[twin] = None
-        twin.begin(members, honoured=True)
-        for member in members:
-            member.channel.join(member)
+            consumer, _ = self._create_consumer(
+                clone, self._hub.channel(name), len(consumers), request, parsed
+            )
+            consumer.omit_replay_complete()
+            consumers.append(consumer)
+        self._streams[clone] = None
+        clone.begin(consumers, honoured=True)
+        for consumer in consumers:
+            consumer.channel.join(consumer)
         self._hub.subscribe_soon()
-        return twin
+        return clone
 
     def share(self, streams: int) -> None:
         """Adjust the number of streams that share a subscription."""
@@ -355,7 +361,7 @@ class Node:
         for name in channels:
             local = self._hub.get(name)
             if local is not None:
-                local.expect_many()
+                local.prepare_burst()
 
     def on_publication(self, channel: str, publication: Publication) -> None:
         """Pass an event to its channel; see `BrokerSink`."""
@@ -376,13 +382,13 @@ class Node:
 
     def on_reconnected(self) -> None:
         """Mark the broker as available and check every channel for missed events."""
-        self._answers()
+        self._mark_available()
         if not self._stopped:
             self.start_task(partial(self._check, self.channels()), "check")
 
     # -- housekeeping --------------------------------------------------------------------------
 
-    async def _keep_house(self) -> None:
+    async def _run_housekeeping(self) -> None:
         while True:
             # Only cursor updates need the shorter tick.
             with suppress(TimeoutError):
@@ -396,16 +402,16 @@ class Node:
                 _log.exception("node %s: housekeeping failed", self.name)
 
     def _tick(self) -> None:
-        self._hub.give_up_vacated()
+        self._hub.unsubscribe_idle()
         for stream in list(self._moved):
-            if stream.tell_cursor():
+            if stream.flush_cursor():
                 self._moved.pop(stream, None)
         if self._moved:
             self._has_moved.set()
-        self._give_up_joining()
+        self._expire_joins()
         self._check_idle()
 
-    def _give_up_joining(self) -> None:
+    def _expire_joins(self) -> None:
         """Fail streams whose start positions were not resolved in time."""
         now = self._monotonic()
         for stream, deadline in list(self._joining.items()):
@@ -429,8 +435,8 @@ class Node:
             ):
                 due.append(channel)
         # Probe an unavailable broker at most once per second.
-        asked = now - self._probed
-        if (due and (self._available or asked >= 1)) or asked >= _PROBE_SECONDS:
+        elapsed = now - self._probed
+        if (due and (self._available or elapsed >= 1)) or elapsed >= _PROBE_SECONDS:
             self._probed = now
             self._checking = True
             self.start_task(partial(self._check_in_batches, due), "check")
@@ -454,10 +460,10 @@ class Node:
                     _log.warning("node %s: the broker is unavailable: %r", self.name, error)
                 self._available = False
                 return
-            self._answers()
+            self._mark_available()
             self._compare(batch, sent, heads)
 
-    def _answers(self) -> None:
+    def _mark_available(self) -> None:
         if not self._available:
             self._available = True
             self.counts.reconnects += 1
@@ -484,15 +490,15 @@ class Node:
         return await fetch_snapshot(self.broker, self.namespaces.of(channel), channel)
 
 
-def _carried(
-    denied: Iterable[str], members: Iterable[Member], cursor: ParsedCursor | None
+def _carry_denied_slots(
+    denied: Iterable[str], consumers: Iterable[ChannelConsumer], cursor: ParsedCursor | None
 ) -> list[Slot]:
     """Return the cursor slots of denied channels, to carry along in the stream's cursor.
 
     Without them, a client that regains access would silently skip events. ``cursor`` is ``None`` if
     the client's cursor was invalid.
     """
-    taken = {name_hash(member.channel.name) for member in members}
+    taken = {name_hash(consumer.channel.name) for consumer in consumers}
     slots: list[Slot] = []
     for name in denied:
         hashed = name_hash(name)
@@ -500,6 +506,6 @@ def _carried(
             # Hash collision: the slot may belong to the other channel.
             continue
         taken.add(hashed)
-        found = [(NOWHERE, "")] if cursor is None else cursor.find(name)
+        found = [(UNKNOWN_EPOCH, "")] if cursor is None else cursor.find(name)
         slots += [make_slot(hashed, epoch, position) for epoch, position in found]
     return slots

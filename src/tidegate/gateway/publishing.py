@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +15,6 @@ from tidegate.channel.names import event_type_problem
 from tidegate.errors import BrokerUnavailable, InvalidEvent
 from tidegate.gateway.brokers.base import PublishError, PublishRequest
 from tidegate.gateway.names import checked_name
-from tidegate.gateway.pacing import TURN_BYTES, TURN_EVENTS, Pacer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -21,7 +22,17 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, PublishResult
     from tidegate.gateway.namespaces import Namespaces
 
-__all__ = ["Publishable", "Published", "checked_tags", "encode_event", "publish_all", "published"]
+__all__ = [
+    "TURN_BYTES",
+    "TURN_EVENTS",
+    "Pacer",
+    "Publishable",
+    "Published",
+    "checked_tags",
+    "encode_event",
+    "publish_all",
+    "published",
+]
 
 _MAX_TAGS: Final = 16
 _TAG = re.compile(r"[^\s\x00-\x1f\x7f-\x9f\ud800-\udfff,]{1,128}")
@@ -243,3 +254,67 @@ def _payload(
         # A line break would end the SSE data line.
         raise InvalidEvent("invalid_data", "raw JSON must not contain line breaks")
     return payload
+
+
+TURN_EVENTS: Final = 64
+"""The maximum number of events published per event loop iteration."""
+
+TURN_BYTES: Final = 512 * 1024
+"""The byte limit per iteration. The first chunk is always admitted."""
+
+
+class Pacer:
+    """Makes publishers yield to local readers, preserving call order. Bound to one event loop.
+
+    An in-process broker may never suspend its caller. Without pacing, a publish loop or a large
+    ``gather`` would overflow every backlog, however fast the clients read.
+    """
+
+    def __init__(self) -> None:
+        self._events = 0
+        self._bytes = 0
+        self._scheduled = False
+        self._waiting: deque[tuple[asyncio.Future[None], int, int]] = deque()
+        self._pending = 0
+
+    async def admit(self, events: int, size: int) -> None:
+        """Reserve ``events`` and ``size`` bytes, suspending only if this iteration is full."""
+        # Do not overtake callers that were admitted but have not resumed yet.
+        if not self._pending and self._fits(events, size):
+            self._events += events
+            self._bytes += size
+            self._schedule()
+            return
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append((turn, events, size))
+        self._pending += 1
+        try:
+            await turn
+        finally:
+            self._pending -= 1
+
+    def _fits(self, events: int, size: int) -> bool:
+        return not self._events or (
+            self._events + events <= TURN_EVENTS and self._bytes + size <= TURN_BYTES
+        )
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._next_turn)
+
+    def _next_turn(self) -> None:
+        self._scheduled = False
+        self._events = self._bytes = 0
+        while self._waiting:
+            turn, events, size = self._waiting[0]
+            if not turn.done():
+                if not self._fits(events, size):
+                    break
+                self._events += events
+                self._bytes += size
+                turn.set_result(None)
+            self._waiting.popleft()
+        if self._events:
+            # Runs after the callers just admitted, so their events count in this iteration.
+            self._schedule()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, Head
     from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["fetch_snapshot", "on_one_line"]
+__all__ = ["fetch_snapshot", "strip_line_breaks"]
 
 _WEBHOOK_SECONDS: Final = 5.0
 _MAX_BYTES: Final = 16 * 1024 * 1024
@@ -44,20 +44,20 @@ async def fetch_snapshot(broker: Broker, options: Namespace, channel: str) -> Sn
         stored = await broker.get_snapshot(channel)
         if stored is None:
             return None
-        return msgspec.structs.replace(stored, state=on_one_line(stored.state))
+        return msgspec.structs.replace(stored, state=strip_line_breaks(stored.state))
     head = (await broker.heads([channel]))[channel]
     if isinstance(source, str):
-        answered = await _from_webhook(source, channel, head)
-        return None if answered is None else await _placed(broker, channel, answered)
+        snapshot = await _from_webhook(source, channel, head)
+        return None if snapshot is None else await _validate_position(broker, channel, snapshot)
     computed = source(channel)
     if inspect.isawaitable(computed):
-        computed = await _awaited(computed)
+        computed = await _await_provider(computed)
     if computed is None:
         return None
-    return await _placed(broker, channel, _computed(computed, head))
+    return await _validate_position(broker, channel, _build_snapshot(computed, head))
 
 
-async def _awaited(computed: Awaitable[Any]) -> Any:
+async def _await_provider(computed: Awaitable[Any]) -> Any:
     """Await a provider's result, treating a cancellation inside it as a provider failure."""
     try:
         return await computed
@@ -68,7 +68,7 @@ async def _awaited(computed: Awaitable[Any]) -> Any:
         raise RuntimeError("the snapshot provider was cancelled") from None
 
 
-async def _placed(broker: Broker, channel: str, snapshot: Snapshot) -> Snapshot:
+async def _validate_position(broker: Broker, channel: str, snapshot: Snapshot) -> Snapshot:
     """Raise `TypeError` or `ValueError` if the position is malformed or ahead of the head."""
     position = snapshot.position
     if not isinstance(position, str):
@@ -82,7 +82,7 @@ async def _placed(broker: Broker, channel: str, snapshot: Snapshot) -> Snapshot:
     return snapshot
 
 
-def on_one_line(state: bytes) -> bytes:
+def strip_line_breaks(state: bytes) -> bytes:
     """Remove line breaks from raw JSON, because they would end the SSE data line.
 
     Raises:
@@ -94,7 +94,7 @@ def on_one_line(state: bytes) -> bytes:
     return msgspec.json.format(state, indent=-1)
 
 
-def _computed(computed: Any, head: Head) -> Snapshot:
+def _build_snapshot(computed: Any, head: Head) -> Snapshot:
     state, position = computed, head.position
     if isinstance(computed, tuple):
         if len(computed) not in {1, 2}:
@@ -103,25 +103,27 @@ def _computed(computed: Any, head: Head) -> Snapshot:
                 f"not a tuple of {len(computed)}"
             )
         state, position = (*computed, head.position)[:2]
-    return Snapshot(state=on_one_line(encode_json(state)), position=position, epoch=head.epoch)
+    return Snapshot(
+        state=strip_line_breaks(encode_json(state)), position=position, epoch=head.epoch
+    )
 
 
-class _Answer(msgspec.Struct):
+class _WebhookResponse(msgspec.Struct):
     state: msgspec.Raw
     position: str | None = None
 
 
 async def _from_webhook(url: str, channel: str, head: Head) -> Snapshot | None:
     """POST the channel and its head to ``url``, which returns 200 with a state, or 204."""
-    question = {"channel": channel, "epoch": head.epoch, "position": head.position}
+    request = {"channel": channel, "epoch": head.epoch, "position": head.position}
     async with aclosing(Fetcher(url, seconds=_WEBHOOK_SECONDS, max_bytes=_MAX_BYTES)) as fetcher:
-        status, body = await fetcher.ask("POST", question, statuses=range(200, 300))
+        status, body = await fetcher.request("POST", request, statuses=range(200, 300))
     if status == 204:
         return None
-    answer = msgspec.json.decode(repair_json(body), type=_Answer)
+    response = msgspec.json.decode(repair_json(body), type=_WebhookResponse)
     return Snapshot(
         # Re-encode to remove line breaks.
-        state=msgspec.json.encode(msgspec.json.decode(answer.state)),
-        position=head.position if answer.position is None else answer.position,
+        state=msgspec.json.encode(msgspec.json.decode(response.state)),
+        position=head.position if response.position is None else response.position,
         epoch=head.epoch,
     )

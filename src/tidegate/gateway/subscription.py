@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -22,30 +23,36 @@ from tidegate.gateway.frames import (
     stream_error,
     stream_open,
 )
+from tidegate.stream.feed import LEADING_BYTES, LEADING_FRAMES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 
     from tidegate.channel.frames import EvictionReason, ResyncReason, StreamErrorKind, Threshold
+    from tidegate.gateway.consumer import ChannelConsumer
     from tidegate.gateway.counts import NodeCounts
     from tidegate.gateway.cursor import Slot
-    from tidegate.gateway.frames import Place
+    from tidegate.gateway.frames import ChannelPosition
     from tidegate.gateway.local import LocalChannel
-    from tidegate.gateway.member import Member
-    from tidegate.gateway.node import Node
 
 __all__ = [
     "StreamRequest",
     "Subscription",
+    "SubscriptionHost",
     "SubscriptionStatistics",
+    "build_share_key",
 ]
 
 _JOIN_SECONDS: Final = 15.0
+_REST_BYTES: Final = 2 * 1024 * 1024
+_CHUNK_BYTES: Final = 65536
+_BATCH_FRAMES: Final = 512
+_BATCH_BYTES: Final = 32 * 1024
 _PAGES_BYTES: Final = 4 * 1024 * 1024
-_NOTHING: Final[dict[str, str]] = {}
-_NOBODY: Final[dict[Member, None]] = {}
+_NO_DENIALS: Final[dict[str, str]] = {}
+_NO_CONSUMERS: Final[dict[ChannelConsumer, None]] = {}
 """Read-only placeholders that save 64 bytes per empty dict."""
-_LAST_WORDS: Final = frozenset({SLOW_CLIENT_WARNING, CLIENT_EVICTED})
+_EVICTION_TYPES: Final = frozenset({SLOW_CLIENT_WARNING, CLIENT_EVICTED})
 
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,6 +97,39 @@ class SubscriptionStatistics(msgspec.Struct, frozen=True, kw_only=True):
     evicted: bool
 
 
+class SubscriptionHost(Protocol):
+    """The node operations that a subscription uses."""
+
+    name: str
+    counts: NodeCounts
+
+    def now_ms(self) -> int:
+        """Return Unix time in milliseconds."""
+
+    def outage_retry_ms(self) -> int:
+        """Return a jittered reconnect delay for clients while the broker is unavailable."""
+
+    def new_stream_id(self) -> str:
+        """Generate a random stream id."""
+
+    def add(self, stream: Subscription) -> None:
+        """Register a forked stream that has already joined its channels."""
+
+    def resume(
+        self, stream: Subscription, names: Iterable[str], cursor: str, *, caps: tuple[int, int]
+    ) -> Subscription:
+        """Continue a shared stream from a cursor, without opening or replay frames."""
+
+    def share(self, streams: int) -> None:
+        """Adjust the number of streams that share a subscription."""
+
+    def forget(self, stream: Subscription) -> None:
+        """Remove a closed stream."""
+
+    def moved(self, stream: Subscription) -> None:
+        """Schedule a cursor frame for a stream that skipped events."""
+
+
 class Subscription:
     """One stream's subscription, created by `Node.subscribe`. Implements `WireFeed`.
 
@@ -107,14 +147,17 @@ class Subscription:
 
     __slots__ = (
         "_aborted",
+        "_caps",
+        "_consumers",
         "_cursor",
         "_delivered",
         "_error",
         "_is_decided",
-        "_members",
+        "_join_waiter",
         "_moved",
         "_node",
         "_opened",
+        "_opening",
         "_page_bytes",
         "_parked",
         "_pull_first",
@@ -125,9 +168,7 @@ class Subscription:
         "_sharing",
         "_text",
         "_undecided",
-        "_undecided_for",
         "_warned",
-        "_welcome",
         "backlog",
         "carried",
         "denied",
@@ -138,31 +179,35 @@ class Subscription:
     )
 
     def __init__(
-        self, node: Node, request: StreamRequest, stream_id: str, *, quiet: bool = False
+        self, node: SubscriptionHost, request: StreamRequest, stream_id: str, *, quiet: bool = False
     ) -> None:
         self._node = node
         self.stream_id = stream_id
         self.tags = request.tags
-        self.backlog = StreamBacklog(request.max_queued, request.max_queued_bytes)
-        self.denied: Mapping[str, str] = _NOTHING
+        self.backlog: StreamBacklog[ChannelConsumer] = StreamBacklog(
+            request.max_queued, request.max_queued_bytes
+        )
+        # The client's own limits; `lead` raises those of the backlog.
+        self._caps = _intern_caps(request.max_queued, request.max_queued_bytes)
+        self.denied: Mapping[str, str] = _NO_DENIALS
         self.carried: Sequence[Slot] = ()
         self.on_ready: Callable[[], None] | None = None
         self.evicted = False
         self._request_honoured = True
-        self._members: Sequence[Member] = ()
-        self._pulling: dict[Member, None] = _NOBODY
+        self._consumers: Sequence[ChannelConsumer] = ()
+        self._pulling: dict[ChannelConsumer, None] = _NO_CONSUMERS
         self._pull_first = False
         self._page_bytes = 0
-        self._parked: dict[Member, None] | None = None
+        self._parked: dict[ChannelConsumer, None] | None = None
         self._undecided = 0
         self._opened = False
         self._quiet = quiet
         self._sharing = 0
         self._cursor: CursorWriter | None = None
         self._text: str | None = None
-        self._welcome: tuple[str, StreamOpening] | None = None
+        self._opening: tuple[str, StreamOpening] | None = None
         self._moved = False
-        self._undecided_for: asyncio.Future[None] | None = None
+        self._join_waiter: asyncio.Future[None] | None = None
         self._is_decided = False
         self._error: Exception | None = None
         self._aborted = False
@@ -176,18 +221,18 @@ class Subscription:
         """Record a denied channel and its error code."""
         self.denied = {**self.denied, channel: code}
 
-    def begin(self, members: Sequence[Member], *, honoured: bool) -> None:
+    def begin(self, consumers: Sequence[ChannelConsumer], *, honoured: bool) -> None:
         """Attach the consumers before they join their channels.
 
         Args:
-            members: one per allowed channel.
+            consumers: one per allowed channel.
             honoured: the cursor covers exactly these channels.
         """
-        self._members = tuple(members)
+        self._consumers = tuple(consumers)
         self._request_honoured = honoured
-        self._undecided = len(self._members)
-        self._pulling = dict.fromkeys(self._members)
-        if not self._members:
+        self._undecided = len(self._consumers)
+        self._pulling = dict.fromkeys(self._consumers)
+        if not self._consumers:
             self._fail_join(StreamDenied(dict(self.denied)))
 
     def resumed(self, lost: ResyncReason | None) -> None:
@@ -198,7 +243,7 @@ class Subscription:
         """Note that one consumer has resolved its start position."""
         self._undecided -= 1
         if self._undecided == 0 and not self._is_decided:
-            starts = [member.start for member in self._members]
+            starts = [consumer.start for consumer in self._consumers]
             slots = [start.slot for start in starts if start is not None]
             self._cursor = CursorWriter([*slots, *self.carried])
             self._text = None
@@ -213,7 +258,7 @@ class Subscription:
         """Fail the stream because the broker could not start one of its channels."""
         if not self._is_decided:
             self._fail_join(error)
-        self.fail("broker_unavailable", str(error), self._node.patience_ms())
+        self.fail("broker_unavailable", str(error), self._node.outage_retry_ms())
 
     def _fail_join(self, error: Exception) -> None:
         self._error = error
@@ -235,15 +280,15 @@ class Subscription:
 
     def _decide(self) -> None:
         self._is_decided = True
-        if self._undecided_for is not None:
-            self._undecided_for.set_result(None)
-            self._undecided_for = None
+        if self._join_waiter is not None:
+            self._join_waiter.set_result(None)
+            self._join_waiter = None
 
     def _decision(self) -> asyncio.Future[None]:
         # Created on demand, because most streams start immediately.
-        if self._undecided_for is None:
-            self._undecided_for = asyncio.get_running_loop().create_future()
-        return self._undecided_for
+        if self._join_waiter is None:
+            self._join_waiter = asyncio.get_running_loop().create_future()
+        return self._join_waiter
 
     @property
     def undecided(self) -> bool:
@@ -258,12 +303,12 @@ class Subscription:
     @property
     def honoured(self) -> bool:
         """Whether every channel resumes from the request's cursor without a gap."""
-        return self._request_honoured and all(member.recovered for member in self._members)
+        return self._request_honoured and all(consumer.recovered for consumer in self._consumers)
 
     @property
     def start_cursor(self) -> str:
         """The cursor, or ``""`` until the stream has joined."""
-        return self.cursor if self._placed else ""
+        return self.cursor if self._has_joined else ""
 
     @property
     def cursor(self) -> str:
@@ -273,13 +318,13 @@ class Subscription:
         return self._text
 
     @property
-    def _placed(self) -> bool:
+    def _has_joined(self) -> bool:
         """Whether the stream joined successfully."""
         return self._is_decided and self._error is None
 
     def _writer(self) -> CursorWriter:
         if self._cursor is None:
-            places = [member.place for member in self._members]
+            places = [consumer.place for consumer in self._consumers]
             slots = [place.slot for place in places if place is not None]
             self._cursor = CursorWriter([*slots, *self.carried])
         return self._cursor
@@ -294,28 +339,28 @@ class Subscription:
         """Return whether an event passes the tag filter."""
         return self.tags is None or frame.matches(self.tags)
 
-    def offer(self, member: Member, frame: EventFrame) -> None:
+    def offer(self, consumer: ChannelConsumer, frame: EventFrame) -> None:
         """Queue a live event, applying the slow-client policy. Never blocks or raises."""
         if self.tags is not None and not frame.matches(self.tags):
-            self.move(member, frame.place)
+            self.move(consumer, frame.place)
             return
         backlog = self.backlog
-        slow = member.channel.options.slow
+        slow = consumer.channel.options.slow
         waited = backlog.waiting
         if backlog.live_count and slow != "conflate" and self._is_burst(frame):
-            member.step_back(member.channel.place(frame.prev))
+            consumer.switch_to_pull(consumer.channel.place(frame.prev))
             return
-        if slow == "conflate" and backlog.has_event(member):
-            reason = backlog.replace_last(member, frame)
+        if slow == "conflate" and backlog.has_event(consumer):
+            reason = backlog.replace_last(consumer, frame)
         else:
-            reason = backlog.push(member, frame)
+            reason = backlog.push(consumer, frame)
         while reason is not None:
             if slow != "drop_oldest":
                 self._evict(reason, frame)
                 return
-            if not backlog.drop_oldest(member, frame.place):
+            if not backlog.drop_oldest(consumer, frame.place):
                 return
-            reason = backlog.push(member, frame)
+            reason = backlog.push(consumer, frame)
         if waited:
             self.wake()
         threshold = backlog.due_warning()
@@ -338,22 +383,22 @@ class Subscription:
         # A stream whose socket fills up leaves its group, so a shared subscription is never full.
         return self._sharing > 0 or not getattr(self.on_ready, "full", True)
 
-    def move(self, member: Member, place: Place) -> None:
+    def move(self, consumer: ChannelConsumer, place: ChannelPosition) -> None:
         """Advance the cursor past a filtered event, after any frames already queued."""
-        last = member.last_entry
+        last = consumer.last_entry
         if last is not None:
             last.place = place
             return
-        self._place(member, place)
+        self._place(consumer, place)
         if not self._moved:
             self._moved = True
             self._node.moved(self)
 
-    def pulls(self, member: Member) -> None:
+    def start_pulling(self, consumer: ChannelConsumer) -> None:
         """Register a consumer that has switched to pull mode."""
-        self._pulling = {**self._pulling, member: None}
+        self._pulling = {**self._pulling, consumer: None}
 
-    def claim_page(self, member: Member, size: int) -> bool:
+    def claim_page(self, consumer: ChannelConsumer, size: int) -> bool:
         """Reserve ``size`` bytes for a history page, or park the consumer and return false.
 
         A stream's only page is always allowed.
@@ -361,7 +406,7 @@ class Subscription:
         if size and self._page_bytes and self._page_bytes + size > _PAGES_BYTES:
             if self._parked is None:
                 self._parked = {}
-            self._parked[member] = None
+            self._parked[consumer] = None
             return False
         self._page_bytes += size
         return True
@@ -370,12 +415,12 @@ class Subscription:
         """Release a page's bytes and wake the consumer that has been parked longest."""
         self._page_bytes -= size
         if size and self._parked:
-            member = next(iter(self._parked))
-            del self._parked[member]
-            member.unpark()
+            consumer = next(iter(self._parked))
+            del self._parked[consumer]
+            consumer.unpark()
             self.wake()
 
-    def tell_cursor(self) -> bool:
+    def flush_cursor(self) -> bool:
         """Queue a cursor frame if skipped events have not been reported yet.
 
         Returns:
@@ -389,10 +434,10 @@ class Subscription:
         self.wake()
         return True
 
-    def _place(self, member: Member, place: Place) -> None:
-        member.place = place
+    def _place(self, consumer: ChannelConsumer, place: ChannelPosition) -> None:
+        consumer.place = place
         if self._cursor is not None:
-            self._cursor.replace(member.index, place.slot)
+            self._cursor.replace(consumer.index, place.slot)
             self._text = None
 
     # -- reading ---------------------------------------------------------------------------
@@ -422,9 +467,9 @@ class Subscription:
 
     def take_frames(
         self, max_frames: int | None = 64, max_bytes: int = 65536
-    ) -> list[tuple[bytes, Entry]]:
+    ) -> list[tuple[bytes, Entry[ChannelConsumer]]]:
         """Dequeue available SSE frames with their entries, until either limit is reached."""
-        taken: list[tuple[bytes, Entry]] = []
+        taken: list[tuple[bytes, Entry[ChannelConsumer]]] = []
         size = 0
         while size < max_bytes and (max_frames is None or len(taken) < max_frames):
             entry = self._next()
@@ -439,21 +484,48 @@ class Subscription:
             size += len(body)
         return taken
 
-    def put_back(self, entries: Sequence[Entry]) -> None:
+    @property
+    def waiting_bytes(self) -> int:
+        """The size of the queued live events."""
+        return self.backlog.live_bytes
+
+    def chunk(self) -> bytes:
+        """Return the next batch of complete frames; empty if none are available."""
+        return self._chunk(_CHUNK_BYTES)
+
+    def rest(self) -> bytes:
+        """Return the final batch. A long replay is truncated and can resume from its cursor."""
+        return self._chunk(_REST_BYTES)
+
+    def _chunk(self, max_bytes: int) -> bytes:
+        batch = self.take_frames(None, max_bytes)
+        # Frames count as delivered once they are handed to the ASGI server.
+        self.counts.written(batch, 1)
+        return b"".join([frame for frame, _ in batch])
+
+    def frames(self) -> list[tuple[bytes, object]]:
+        """See `WireFeed.frames`. Each frame's handle is its backlog entry."""
+        return list(self.take_frames(_BATCH_FRAMES, _BATCH_BYTES))
+
+    def written(self, batch: Sequence[tuple[bytes, Any]], streams: int, ago: float = 0.0) -> None:
+        """See `WireFeed.written`."""
+        self.counts.written(batch, streams, ago)
+
+    def put_back(self, entries: Sequence[Any]) -> None:
         """Requeue the unwritten suffix of the last `take_frames` batch, in order."""
-        for member, entry in {one.member: one for one in entries}.items():
-            if member is not None and member.place is not None:
+        for consumer, entry in {one.consumer: one for one in entries}.items():
+            if consumer is not None and consumer.place is not None:
                 # Keep the progress past events that were filtered out since.
-                entry.place = member.place
+                entry.place = consumer.place
         for entry in reversed(entries):
-            if entry.member is not None and entry.before is not None:
-                self._place(entry.member, entry.before)
+            if entry.consumer is not None and entry.before is not None:
+                self._place(entry.consumer, entry.before)
             self._delivered -= isinstance(entry.frame, EventFrame)
         self.backlog.put_back(entries)
 
-    def _next(self) -> Entry | None:
+    def _next(self) -> Entry[ChannelConsumer] | None:
         if not self._opened and not self.backlog.closed:
-            if not self._placed:
+            if not self._has_joined:
                 return None
             self._opened = True
             if not self._quiet:
@@ -461,14 +533,14 @@ class Subscription:
         entry = self._next_entry() if self._pulling else self.backlog.pop()
         if entry is None:
             return None
-        member = entry.member
+        consumer = entry.consumer
         if entry.frame is None:
-            assert member is not None  # noqa: S101 - only channels drop events
+            assert consumer is not None  # noqa: S101 - only channels drop events
             assert entry.place is not None  # noqa: S101 - gap markers have a position
-            entry = member.frames_dropped(entry.place)
-        if member is not None and entry.place is not None:
-            entry.before = member.place
-            self._place(member, entry.place)
+            entry = consumer.frames_dropped(entry.place)
+        if consumer is not None and entry.place is not None:
+            entry.before = consumer.place
+            self._place(consumer, entry.place)
         frame = entry.frame
         assert frame is not None  # noqa: S101 - set above
         if isinstance(frame, EventFrame):
@@ -480,12 +552,12 @@ class Subscription:
 
     def _open(self) -> ControlFrame:
         channels = {
-            member.channel.name: _start(member, member.start, recovered=member.recovered)
-            for member in self._members
+            consumer.channel.name: _start(consumer, consumer.start, recovered=consumer.recovered)
+            for consumer in self._consumers
         }
-        for member in self._members:
+        for consumer in self._consumers:
             # No longer needed, so the position can be freed after the first event.
-            member.start = None
+            consumer.start = None
         return stream_open(
             self.now_ms(),
             stream_id=self.stream_id,
@@ -494,7 +566,7 @@ class Subscription:
             denied=self.denied,
         )
 
-    def _next_entry(self) -> Entry | None:
+    def _next_entry(self) -> Entry[ChannelConsumer] | None:
         # Alternate so that replays and live channels cannot starve each other, but drain the
         # backlog first when it risks an eviction.
         backlog = self.backlog
@@ -503,21 +575,23 @@ class Subscription:
             return self._pull() or self.backlog.pop()
         return self.backlog.pop() or self._pull()
 
-    def _pull(self) -> Entry | None:
+    def _pull(self) -> Entry[ChannelConsumer] | None:
         if not self._pulling or self.backlog.closed:
             return None
-        for member in list(self._pulling):
+        for consumer in list(self._pulling):
             # A channel's queued frames precede those it has yet to pull.
-            if member.queued:
+            if consumer.queued:
                 continue
-            entry = member.pull()
-            if member.live and not member.pullable:
+            entry = consumer.pull()
+            if consumer.live and not consumer.pullable:
                 # Rebuild, because a dict does not shrink on deletion.
-                self._pulling = {one: None for one in self._pulling if one is not member} or _NOBODY
+                self._pulling = {
+                    one: None for one in self._pulling if one is not consumer
+                } or _NO_CONSUMERS
             elif entry is not None and len(self._pulling) > 1:
                 # Round-robin between channels.
-                del self._pulling[member]
-                self._pulling[member] = None
+                del self._pulling[consumer]
+                self._pulling[consumer] = None
             if entry is not None:
                 return entry
         return None
@@ -533,14 +607,14 @@ class Subscription:
         self.backlog.waiting = True
         # Keep idle streams small. The next event rebuilds the cursor anyway.
         self._text = None
-        if len(self._members) == 1:
+        if len(self._consumers) == 1:
             self._cursor = None
         return True
 
     def _available(self) -> bool:
         if not self._opened:
-            return self._placed
-        return bool(self._pulling) and any(member.pullable for member in self._pulling)
+            return self._has_joined
+        return bool(self._pulling) and any(consumer.pullable for consumer in self._pulling)
 
     def disarm(self) -> None:
         """Mark the writer as no longer waiting."""
@@ -556,6 +630,8 @@ class Subscription:
     def ended(self) -> bool:
         """Whether the stream is closed and its backlog is empty."""
         return self.backlog.closed and not len(self.backlog)
+
+    done = ended  # the name that `WireFeed` uses
 
     @property
     def aborted(self) -> bool:
@@ -590,22 +666,33 @@ class Subscription:
             and not (len(backlog) or backlog.closed or backlog.warned)
         )
 
-    def welcome(self) -> tuple[str, bytes, str]:
+    def share_key(self) -> Hashable | None:
+        """See `WireFeed.share_key`. Channels, their order, tags, limits and carried slots match."""
+        if not self.idle:
+            return None
+        carried = tuple([slot.text for slot in self.carried])
+        return build_share_key(self.channels, self.tags, self._caps, carried)
+
+    def lead(self) -> None:
+        """See `WireFeed.lead`."""
+        self.backlog.set_caps(LEADING_FRAMES, LEADING_BYTES)
+
+    def open_shared(self) -> tuple[str, bytes, str]:
         """Open a stream that shares this `idle` subscription.
 
         Returns:
             The new stream's id, its ``stream_open`` SSE frame and its start cursor.
         """
         cursor = self.cursor
-        if self._welcome is None or self._welcome[0] != cursor:
+        if self._opening is None or self._opening[0] != cursor:
             channels = {
-                member.channel.name: _start(member, member.place, recovered=False)
-                for member in self._members
+                consumer.channel.name: _start(consumer, consumer.place, recovered=False)
+                for consumer in self._consumers
             }
             # Cached, because thousands of streams start at the same cursor after a restart.
-            self._welcome = cursor, StreamOpening(self._node.name, channels)
+            self._opening = cursor, StreamOpening(self._node.name, channels)
         stream_id = self._node.new_stream_id()
-        frame = self._welcome[1].sse(self.now_ms(), stream_id)
+        frame = self._opening[1].sse(self.now_ms(), stream_id)
         return stream_id, b"id: %b\n%b" % (cursor.encode("ascii"), frame), cursor
 
     @property
@@ -616,80 +703,85 @@ class Subscription:
     @property
     def channels(self) -> tuple[LocalChannel, ...]:
         """The subscribed channels, in cursor order."""
-        return tuple([member.channel for member in self._members])
+        return tuple([consumer.channel for consumer in self._consumers])
 
-    def share(self, streams: int) -> None:
+    def weigh(self, streams: int) -> None:
         """Adjust the number of streams that share this subscription by a signed amount."""
-        if self._members:
+        if self._consumers:
             self._sharing += streams
             self._node.share(streams)
-            for member in self._members:
-                member.channel.sharing += streams
+            for consumer in self._consumers:
+                consumer.channel.sharing += streams
 
-    def fork(self, unsent: Sequence[Entry], caps: tuple[int, int]) -> Subscription:
+    def fork(self, unsent: Sequence[Any]) -> Subscription:
         """Create an independent subscription at this position, ignoring subscriber limits.
 
         Args:
             unsent: the last dequeued entries, which the new stream has yet to receive.
         """
+        caps = self._caps
         cursor = self._writer().copy()
         for entry in reversed(unsent):
-            if entry.member is not None and entry.before is not None:
-                cursor.replace(entry.member.index, entry.before.slot)
+            if entry.consumer is not None and entry.before is not None:
+                cursor.replace(entry.consumer.index, entry.before.slot)
         if self._pulling:
             # During catch-up, the slower stream reads history for itself.
-            names = [member.channel.name for member in self._members]
+            names = [consumer.channel.name for consumer in self._consumers]
             return self._node.resume(self, names, cursor.text(), caps=caps)
         request = StreamRequest(
             channels=(), tags=self.tags, max_queued=caps[0], max_queued_bytes=caps[1]
         )
-        twin = Subscription(self._node, request, self.stream_id, quiet=True)
-        twin.carried = self.carried
-        twin._take_over(self, cursor, [*unsent, *self.backlog.entries()])
-        return twin
+        clone = Subscription(self._node, request, self.stream_id, quiet=True)
+        clone.carried = self.carried
+        clone._take_over(self, cursor, [*unsent, *self.backlog.entries()])
+        return clone
 
-    def _take_over(self, other: Subscription, cursor: CursorWriter, waiting: list[Entry]) -> None:
+    def _take_over(
+        self, other: Subscription, cursor: CursorWriter, waiting: list[Entry[ChannelConsumer]]
+    ) -> None:
         """Copy the state of ``other``, rewound to before ``waiting``, and queue those entries."""
         self._opened = True
         self._decide()
         self._cursor = cursor
-        members = dict.fromkeys(other._members)
-        members |= dict.fromkeys(entry.member for entry in waiting if entry.member is not None)
-        twins = {member: member.twin(self) for member in members}
+        consumers = dict.fromkeys(other._consumers)
+        consumers |= dict.fromkeys(
+            entry.consumer for entry in waiting if entry.consumer is not None
+        )
+        clones = {consumer: consumer.clone(self) for consumer in consumers}
         for entry in reversed(waiting):
-            if entry.member is not None and entry.before is not None:
-                twins[entry.member].place = entry.before
+            if entry.consumer is not None and entry.before is not None:
+                clones[entry.consumer].place = entry.before
         if not other.backlog.closed:
-            self._members = [twins[member] for member in other._members]
+            self._consumers = [clones[consumer] for consumer in other._consumers]
             self._node.add(self)
         for entry in waiting:
             if self.backlog.closed:
                 return
-            member = None if entry.member is None else twins[entry.member]
-            if member is not None and isinstance(entry.frame, EventFrame):
-                self.offer(member, entry.frame)
+            consumer = None if entry.consumer is None else clones[entry.consumer]
+            if consumer is not None and isinstance(entry.frame, EventFrame):
+                self.offer(consumer, entry.frame)
                 if entry.place is not None and entry.place is not entry.frame.place:
-                    self.move(member, entry.place)
+                    self.move(consumer, entry.place)
             else:
-                self.backlog.force(Entry(member, entry.frame, entry.place))
+                self.backlog.force(Entry(consumer, entry.frame, entry.place))
         if other.backlog.closed:
             self.evicted = other.evicted
             self.backlog.close()
 
     def last_words(self) -> list[bytes]:
         """Discard the backlog and return only its warning and eviction frames."""
-        words: list[bytes] = []
+        frames: list[bytes] = []
         dropped: EventFrame | None = None
         while (entry := self.backlog.pop()) is not None:
             frame = entry.frame
             if isinstance(frame, EventFrame):
                 dropped = dropped or frame
-            elif isinstance(frame, ControlFrame) and frame.type in _LAST_WORDS:
+            elif isinstance(frame, ControlFrame) and frame.type in _EVICTION_TYPES:
                 if frame.type == CLIENT_EVICTED and dropped is not None:
                     # The client's gap now starts at the first discarded event.
                     frame = client_evicted(self.now_ms(), **frame.data | _first_dropped(dropped))
-                words.append(frame.sse)
-        return words
+                frames.append(frame.sse)
+        return frames
 
     # -- eviction and closing --------------------------------------------------------------
 
@@ -739,7 +831,7 @@ class Subscription:
             self._close(frame)
 
     def _close(self, last: ControlFrame) -> None:
-        if self._placed:
+        if self._has_joined:
             # Build the cursor now: the consumers leave before the backlog is drained.
             self._writer()
         self.backlog.force(Entry(None, last, None))
@@ -757,12 +849,12 @@ class Subscription:
         self.wake()
 
     def _leave(self) -> None:
-        self.share(-self._sharing)
-        members, self._members = self._members, ()
-        self._pulling = _NOBODY
+        self.weigh(-self._sharing)
+        consumers, self._consumers = self._consumers, ()
+        self._pulling = _NO_CONSUMERS
         self._parked = None
-        for member in members:
-            member.end()
+        for consumer in consumers:
+            consumer.end()
         self._node.forget(self)
 
 
@@ -770,11 +862,29 @@ def _first_dropped(frame: EventFrame) -> dict[str, str]:
     return {"channel": frame.channel, "firstDroppedId": frame.position}
 
 
-def _start(member: Member, place: Place | None, *, recovered: bool) -> dict[str, Any]:
+def _start(
+    consumer: ChannelConsumer, place: ChannelPosition | None, *, recovered: bool
+) -> dict[str, Any]:
     assert place is not None  # noqa: S101 - joined
     return {
-        "epoch": place.epoch or member.channel.chain.epoch,
+        "epoch": place.epoch or consumer.channel.chain.epoch,
         "position": place.position,
         "recovered": recovered,
-        "linked": member.linked,
+        "linked": consumer.linked,
     }
+
+
+@lru_cache(maxsize=64)
+def _intern_caps(frames: int, size: int) -> tuple[int, int]:
+    """Intern a pair of limits, so that streams share one tuple."""
+    return frames, size
+
+
+def build_share_key(
+    channels: Iterable[LocalChannel],
+    tags: Mapping[str, str] | None,
+    caps: tuple[int, int],
+    carried: tuple[str, ...] = (),
+) -> Hashable:
+    """Return a key that is equal for idle streams that will receive identical bytes."""
+    return (*channels, None if tags is None else frozenset(tags.items()), caps, carried)

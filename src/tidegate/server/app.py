@@ -17,7 +17,7 @@ from starlette.routing import Route
 from tidegate.config import Config
 from tidegate.errors import ConfigError
 from tidegate.gateway import Gateway
-from tidegate.gateway.access.configured import access_of
+from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.limits import StreamLimits
 from tidegate.server.digest import DIGEST_SECONDS, EvictionDigest
@@ -71,7 +71,7 @@ def create_app(settings: ServerSettings) -> Starlette:
     Raises:
         ConfigError: there is no such broker, or a key of ``[access]`` is none.
     """
-    access = access_of(
+    access = build_access(
         settings.access,
         everyone=settings.dev and settings.token is None,
         secret=settings.token,

@@ -14,9 +14,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from tidegate.errors import AccessDenied, EventBusError
-from tidegate.gateway.access.denial import denial_answer
-from tidegate.gateway.access.door import Door
-from tidegate.gateway.admin_payloads import parse_streams_query
+from tidegate.gateway.access.policy import AccessPolicy, denial_response
+from tidegate.gateway.http.admin_payloads import parse_streams_query
 from tidegate.stream.answers import error_answer, json_answer
 from tidegate.stream.bodies import BodyError, body_error_answer, read_body
 from tidegate.stream.input import BadInput, decoded, shown
@@ -48,7 +47,7 @@ class _Selection(msgspec.Struct, forbid_unknown_fields=True):
 
 def build_event_routes(bus: EventBus | None, access: Access, namespaces: Namespaces) -> list[Route]:
     """Return the routes. Without a bus they report ``enabled: false``."""
-    door = Door(access, namespaces)
+    door = AccessPolicy(access, namespaces)
 
     async def respond(endpoint: Endpoint, request: Request) -> Response:
         try:
@@ -56,7 +55,7 @@ def build_event_routes(bus: EventBus | None, access: Access, namespaces: Namespa
             async with asyncio.timeout(_TIMEOUT):
                 return await endpoint(bus, request)
         except AccessDenied as denied:
-            return denial_answer(
+            return denial_response(
                 denied, request.scope, form="status", rng=random.random, clock=time.time
             )
         except BadInput as bad:

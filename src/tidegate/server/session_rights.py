@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Final
 from starlette.requests import ClientDisconnect, Request
 
 from tidegate.errors import AccessDenied
-from tidegate.gateway.access.denial import denial_answer
-from tidegate.gateway.access.door import NO_ADMIN
 from tidegate.gateway.access.grant import SESSION
+from tidegate.gateway.access.policy import NO_ADMIN, denial_response
 from tidegate.sessions.payloads import parse_create
 from tidegate.stream.bodies import BODY, BodyError, read_body
 from tidegate.stream.input import GRANT, BadInput
@@ -61,7 +60,7 @@ class SessionRights:
                 wanted = "publish", SESSION + await _name_in(request, grant)
             _check(grant, scope["path"], wanted)
         except AccessDenied as denied:
-            return denial_answer(denied, scope, form=self._refusal)
+            return denial_response(denied, scope, form=self._refusal)
         scope[GRANT] = grant
         return None
 

@@ -3,8 +3,7 @@ import math
 import pytest
 
 from tidegate.errors import AccessDenied
-from tidegate.gateway.access.claims import grant_of_claims
-from tidegate.gateway.access.grant import Grant
+from tidegate.gateway.access.grant import Grant, parse_claims
 
 
 def test_claims_become_a_grant():
@@ -22,7 +21,7 @@ def test_claims_become_a_grant():
             "tags": {"team": "red"},
         },
     }
-    assert grant_of_claims(claims, now=150, token_id="digest") == Grant(
+    assert parse_claims(claims, now=150, token_id="digest") == Grant(
         user="ada",
         subscribe=("room:*", "user:{sub}"),
         publish=("room:1",),
@@ -35,14 +34,14 @@ def test_claims_become_a_grant():
 
 
 def test_without_the_claim_there_are_no_rights():
-    assert grant_of_claims({}, now=0, token_id="digest") == Grant(token_id="digest")
-    assert grant_of_claims({"sub": "", "exp": 1e400}, now=0) == Grant()
+    assert parse_claims({}, now=0, token_id="digest") == Grant(token_id="digest")
+    assert parse_claims({"sub": "", "exp": 1e400}, now=0) == Grant()
 
 
 def test_the_clocks_of_others_may_be_wrong_by_the_leeway():
     claims = {"exp": 100, "nbf": 90}
-    assert grant_of_claims(claims, now=85, leeway=5).expires == 105
-    assert grant_of_claims(claims, now=104, leeway=5).expires == 105
+    assert parse_claims(claims, now=85, leeway=5).expires == 105
+    assert parse_claims(claims, now=104, leeway=5).expires == 105
 
 
 @pytest.mark.parametrize(
@@ -69,5 +68,5 @@ def test_the_clocks_of_others_may_be_wrong_by_the_leeway():
 )
 def test_what_does_not_count_or_does_not_fit_is_refused(claims, code):
     with pytest.raises(AccessDenied) as caught:
-        grant_of_claims(claims, now=100)
+        parse_claims(claims, now=100)
     assert (caught.value.status, caught.value.code) == (401, code)

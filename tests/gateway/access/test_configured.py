@@ -6,7 +6,7 @@ import pytest
 from tests.gateway.access.support import SECRET, private_key, private_pem, public_pem, token
 from tidegate.config import AccessConfig
 from tidegate.errors import AccessDenied, ConfigError, MissingExtra
-from tidegate.gateway.access.configured import access_of
+from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.access.grant import Grant
 
 KEY = "k" * 32
@@ -25,12 +25,12 @@ def who(access, **headers):
 
 
 def test_without_anything_everybody_may_everything():
-    assert access_of(AccessConfig()).grant_now(scope()).admin
-    assert who(access_of(AccessConfig(), everyone=False)) == 401
+    assert build_access(AccessConfig()).grant_now(scope()).admin
+    assert who(build_access(AccessConfig(), everyone=False)) == 401
 
 
 def test_what_is_configured_is_needed():
-    access = access_of(AccessConfig(jwt_key=SECRET, api_keys=(KEY,), audience="live"))
+    access = build_access(AccessConfig(jwt_key=SECRET, api_keys=(KEY,), audience="live"))
     assert who(access) == 401
     assert who(access, authorization=f"Bearer {token(aud='live')}") == "ada"
     assert who(access, authorization=f"Bearer {token()}") == 401
@@ -64,33 +64,33 @@ PRIVATE, PUBLIC = private_pem(private_key()), public_pem(private_key())
     ],
 )
 def test_nodes_that_have_a_secret_in_common_take_each_others_tickets(options, alike):
-    assert signed_alike(access_of(**options), access_of(**options)) is alike
+    assert signed_alike(build_access(**options), build_access(**options)) is alike
 
 
 def test_a_public_key_signs_no_tickets():
-    access = access_of(AccessConfig(jwt_key=PUBLIC))
-    assert not signed_alike(access_of(AccessConfig(ticket_key=PUBLIC)), access)
+    access = build_access(AccessConfig(jwt_key=PUBLIC))
+    assert not signed_alike(build_access(AccessConfig(ticket_key=PUBLIC)), access)
 
 
 def test_a_key_that_is_none_is_told_with_its_place():
     with pytest.raises(ConfigError, match=r"access\.jwt_key: the key has 5 bytes"):
-        access_of(AccessConfig(jwt_key="short"))
+        build_access(AccessConfig(jwt_key="short"))
     with pytest.raises(ConfigError, match="not both"):
-        access_of(AccessConfig(jwt_key=SECRET, jwks_url="http://h/"))
+        build_access(AccessConfig(jwt_key=SECRET, jwks_url="http://h/"))
 
 
 def test_a_package_that_is_missing_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "httpx", None)
     with pytest.raises(MissingExtra, match="httpx"):
-        access_of(AccessConfig(webhook="http://h/"))
+        build_access(AccessConfig(webhook="http://h/"))
     code = """
 import sys
 sys.modules["jwt"] = None  # as if it were not installed
 from tidegate.config import AccessConfig
-from tidegate.gateway.access.configured import access_of
-access_of(AccessConfig())
+from tidegate.gateway.access.configured import build_access
+build_access(AccessConfig())
 try:
-    access_of(AccessConfig(jwt_key="k" * 32))
+    build_access(AccessConfig(jwt_key="k" * 32))
 except ImportError as error:
     print(type(error).__name__, error.package, error.extra)
 """

@@ -3,7 +3,7 @@ import json
 import pytest
 
 from tidegate.errors import AccessDenied
-from tidegate.gateway.access.denial import denial_answer
+from tidegate.gateway.access.policy import denial_response
 
 STREAM = {"method": "GET", "path": "/v1/stream"}
 EVENT_SOURCE = {**STREAM, "headers": [(b"accept", b"text/event-stream")]}
@@ -25,7 +25,7 @@ API = {**STREAM, "headers": [(b"accept", b"application/json")]}
     ],
 )
 def test_each_kind_of_client_is_told_in_its_form(denied, scope, form, status):
-    answer = denial_answer(denied, scope, form=form, rng=lambda: 0.0)
+    answer = denial_response(denied, scope, form=form, rng=lambda: 0.0)
     assert answer.status_code == status
     assert ("www-authenticate" in answer.headers) is (status == 401)
     assert ("retry-after" in answer.headers) is (status == 503)
@@ -42,11 +42,11 @@ def test_who_does_not_ask_for_a_stream_is_told_by_the_status(path, code, status)
     # Programs name every type that they can read.
     accept = (b"accept", b"application/json, text/event-stream")
     scope = {"method": "POST", "path": path, "headers": [accept]}
-    answer = denial_answer(AccessDenied(status, code, "no"), scope)
+    answer = denial_response(AccessDenied(status, code, "no"), scope)
     assert answer.status_code == status
     assert json.loads(answer.body)["code"] == code
 
 
 def test_a_stream_that_is_asked_for_with_a_body_is_refused_as_one():
     scope = {**EVENT_SOURCE, "method": "POST"}
-    assert denial_answer(AccessDenied(403, "revoked", "gone"), scope).status_code == 204
+    assert denial_response(AccessDenied(403, "revoked", "gone"), scope).status_code == 204

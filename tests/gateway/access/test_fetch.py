@@ -25,8 +25,8 @@ async def test_it_asks_and_returns_the_answer():
     there = Answering(lambda request, body: JSONResponse(request.method))
     with serve_app(there.app) as url:
         fetcher = Fetcher(f"{url}/", seconds=10)
-        assert await fetcher.ask("GET") == (200, b'"GET"')
-        assert await fetcher.ask("POST", {"a": 1}) == (200, b'"POST"')
+        assert await fetcher.request("GET") == (200, b'"GET"')
+        assert await fetcher.request("POST", {"a": 1}) == (200, b'"POST"')
         assert there.asked == [b"", b'{"a":1}']
         await fetcher.aclose()
         await fetcher.aclose()
@@ -36,7 +36,7 @@ async def test_another_status_is_none_unless_it_was_named():
     there = Answering(lambda request, body: Response("no", 403))
     with serve_app(there.app) as url:
         fetcher = Fetcher(f"{url}/", seconds=10)
-        assert (await fetcher.ask("GET", statuses=(403,)))[0] == 403
+        assert (await fetcher.request("GET", statuses=(403,)))[0] == 403
         assert await refusal(fetcher, "GET") == "the answer has status 403"
 
 
@@ -74,7 +74,7 @@ async def test_cookies_are_not_replayed():
     )
     with serve_app(there.app) as url:
         fetcher = Fetcher(f"{url}/", seconds=10)
-        assert [await fetcher.ask("GET") for _ in range(2)] == [(200, b"{}")] * 2
+        assert [await fetcher.request("GET") for _ in range(2)] == [(200, b"{}")] * 2
         await fetcher.aclose()
 
 
@@ -86,5 +86,5 @@ async def test_loopback_requests_bypass_the_proxy(monkeypatch, scheme):
             monkeypatch.delenv(name, raising=False)
         monkeypatch.setenv("http_proxy", f"{scheme}://127.0.0.1:{proxy.getsockname()[1]}")
         fetcher = Fetcher(f"{url}/", seconds=10)
-        assert await fetcher.ask("GET") == (200, b"direct")
+        assert await fetcher.request("GET") == (200, b"direct")
         await fetcher.aclose()

@@ -9,7 +9,7 @@ from tests.gateway.access.support import jwk, private_key, token
 from tests.servers import eventually
 from tidegate.errors import AccessDenied
 from tidegate.gateway.access.fetch import FetchFailed
-from tidegate.gateway.access.key_set import KeySet
+from tidegate.gateway.access.keys import KeySet
 from tidegate.gateway.access.tokens import TokenVerifier
 
 

@@ -11,7 +11,7 @@ from tidegate.cli.app import run
 from tidegate.config import AccessConfig, load_config
 from tidegate.errors import ConfigError
 from tidegate.gateway import Gateway
-from tidegate.gateway.access.configured import access_of
+from tidegate.gateway.access.configured import build_access
 
 PEM = public_pem(private_key())
 BARE = "".join(PEM.splitlines()[1:-1])
@@ -47,13 +47,13 @@ def test_public_text_is_refused_as_a_secret(form):
 
 def test_a_path_is_refused_as_the_ticket_key():
     with pytest.raises(ConfigError, match="ticket_key looks like"):
-        access_of(AccessConfig(ticket_key=PUBLIC["absolute path"][0]))
+        build_access(AccessConfig(ticket_key=PUBLIC["absolute path"][0]))
 
 
 def test_random_secrets_with_slashes_are_accepted():
     rng = random.Random(1)
     for _ in range(500):
-        access_of(AccessConfig(jwt_key="/" + b64encode(rng.randbytes(32)).decode()))
+        build_access(AccessConfig(jwt_key="/" + b64encode(rng.randbytes(32)).decode()))
 
 
 @pytest.mark.parametrize("before", ["\ufeff", "Bag Attributes\n"])

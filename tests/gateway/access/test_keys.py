@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from tests.gateway.access.support import SECRET, jwk, private_key, private_pem, public_pem
 from tidegate.errors import ConfigError
-from tidegate.gateway.access.keys import FixedKey, is_pem, key_of_jwk, key_of_text
+from tidegate.gateway.access.keys import FixedKey, is_pem, parse_jwk, parse_key
 
 KINDS = {
     "RSA": ("RS256", "RS384", "RS512"),
@@ -21,7 +21,7 @@ KINDS = {
 @pytest.mark.parametrize(("kind", "algorithms"), KINDS.items())
 def test_a_key_is_for_the_algorithms_of_its_kind_alone(kind, algorithms):
     key = private_key(kind)
-    public, private = key_of_text(public_pem(key)), key_of_text(f"\n{private_pem(key)}\n")
+    public, private = parse_key(public_pem(key)), parse_key(f"\n{private_pem(key)}\n")
     assert public.algorithms == private.algorithms == algorithms
     assert public.signing is None
     assert private.signing is not None
@@ -33,7 +33,7 @@ def test_a_key_is_for_the_algorithms_of_its_kind_alone(kind, algorithms):
     [(32, ("HS256",)), (48, ("HS256", "HS384")), (64, ("HS256", "HS384", "HS512"))],
 )
 def test_a_secret_is_for_those_that_it_is_long_enough_for(length, algorithms):
-    assert key_of_text("x" * length).algorithms == algorithms
+    assert parse_key("x" * length).algorithms == algorithms
 
 
 @pytest.mark.parametrize(
@@ -47,21 +47,21 @@ def test_a_secret_is_for_those_that_it_is_long_enough_for(length, algorithms):
 )
 def test_what_is_no_key_is_refused_without_being_shown(text, problem):
     with pytest.raises(ConfigError, match=problem) as caught:
-        key_of_text(text)
+        parse_key(text)
     assert "s3cret" not in str(caught.value)
     assert caught.value.__cause__ is None
 
 
 def test_keys_that_are_too_weak_or_of_other_kinds_are_refused():
     with pytest.raises(ConfigError, match="1024 bits; it needs 2048"):
-        key_of_text(public_pem(private_key("short RSA")))
+        parse_key(public_pem(private_key("short RSA")))
     with pytest.raises(ConfigError, match="no PEM"):
-        key_of_text(public_pem(private_key("SECP224R1")))
+        parse_key(public_pem(private_key("SECP224R1")))
     locked = private_key().private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")
     )
     with pytest.raises(ConfigError, match="without a passphrase"):
-        key_of_text(locked.decode())
+        parse_key(locked.decode())
 
 
 def test_a_pem_is_told_from_a_secret():
@@ -71,13 +71,13 @@ def test_a_pem_is_told_from_a_secret():
 
 @pytest.mark.parametrize("kind", ["RSA", "SECP256R1", "Ed25519"])
 def test_a_key_of_a_set_is_the_same(kind):
-    key = key_of_jwk(jwk(private_key(kind), use="sig"))
+    key = parse_jwk(jwk(private_key(kind), use="sig"))
     assert key.algorithms == KINDS[kind]
 
 
 def test_one_that_names_its_algorithm_is_for_no_other():
-    assert key_of_jwk(jwk(private_key(), alg="RS512")).algorithms == ("RS512",)
-    assert key_of_jwk(jwk(private_key(), alg="PS256")).algorithms == ("PS256",)
+    assert parse_jwk(jwk(private_key(), alg="RS512")).algorithms == ("RS512",)
+    assert parse_jwk(jwk(private_key(), alg="PS256")).algorithms == ("PS256",)
 
 
 @pytest.mark.parametrize(
@@ -93,18 +93,18 @@ def test_one_that_names_its_algorithm_is_for_no_other():
     ],
 )
 def test_what_signs_no_tokens_is_left_out(wrong):
-    assert key_of_jwk(wrong) is None
+    assert parse_jwk(wrong) is None
 
 
 def test_a_key_for_encrypting_or_with_a_foreign_algorithm_is_left_out():
-    assert key_of_jwk(jwk(private_key(), use="enc")) is None
+    assert parse_jwk(jwk(private_key(), use="enc")) is None
     for algorithm in ("HS256", "none", "ES256", 5):
-        assert key_of_jwk(jwk(private_key(), alg=algorithm)) is None
-    assert key_of_jwk(jwk(private_key("short RSA"))) is None
+        assert parse_jwk(jwk(private_key(), alg=algorithm)) is None
+    assert parse_jwk(jwk(private_key("short RSA"))) is None
 
 
 async def test_a_fixed_key_is_that_of_every_token():
-    key = key_of_text(SECRET)
+    key = parse_key(SECRET)
     fixed = FixedKey(key)
     assert list(fixed.find_now("any")) == list(await fixed.find(None)) == [key]
     await fixed.aclose()

@@ -15,12 +15,12 @@ from tests.gateway.access.support import (
     token,
 )
 from tidegate.errors import AccessDenied
-from tidegate.gateway.access.keys import FixedKey, key_of_text
+from tidegate.gateway.access.keys import FixedKey, parse_key
 from tidegate.gateway.access.tokens import TokenVerifier, sign
 
 
 def verifier(key=SECRET, **options):
-    return TokenVerifier(FixedKey(key_of_text(key)), **options)
+    return TokenVerifier(FixedKey(parse_key(key)), **options)
 
 
 def refusal(tokens, text):
@@ -56,7 +56,7 @@ async def test_what_the_key_has_signed_is_a_grant(kind, algorithm):
 
 def test_what_was_signed_here_is_valid_here():
     for text in (SECRET, private_pem(private_key("Ed25519"))):
-        key = key_of_text(text)
+        key = parse_key(text)
         assert TokenVerifier(FixedKey(key)).grant_now(sign({"sub": "bob"}, key)).user == "bob"
 
 
@@ -155,11 +155,11 @@ def test_claims_nobody_can_read_are_refused():
 
 
 def test_what_a_withdrawn_key_has_signed_is_not_remembered():
-    keys = FixedKey(key_of_text(SECRET))
+    keys = FixedKey(parse_key(SECRET))
     tokens = TokenVerifier(keys)
     text = token()
     grant = tokens.grant_now(text)
     assert tokens.grant_now(text) is grant
-    keys._keys = (key_of_text("another secret of 32 characters or more"),)
+    keys._keys = (parse_key("another secret of 32 characters or more"),)
     keys.changes += 1
     assert refusal(tokens, text).code == "unauthorized"

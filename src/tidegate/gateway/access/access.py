@@ -16,7 +16,7 @@ from tidegate.gateway.access.api_keys import ApiKeys
 from tidegate.gateway.access.credentials import bearer_of, cookie_of, ticket_of
 from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.access.revocation import Revocations
-from tidegate.gateway.access.webhook import NOT_KNOWN
+from tidegate.gateway.access.webhook import UNAVAILABLE
 from tidegate.stream.input import GRANT, RECHECK, header_of
 
 if TYPE_CHECKING:
@@ -27,16 +27,20 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.webhook import Webhook
 
 __all__ = [
+    "AUTHORIZATION",
     "COOKIE",
     "Access",
     "Authorize",
-    "MayCall",
     "NoCredentials",
+    "OriginCheck",
     "is_own_origin",
     "is_reading",
 ]
 
 _log = logging.getLogger("tidegate.gateway")
+
+AUTHORIZATION: Final = "tidegate.authorization"
+"""The scope key that caches the outcome of verifying a request's credentials."""
 
 COOKIE: Final = "tidegate_token"
 """The default name of the JWT cookie."""
@@ -44,7 +48,7 @@ COOKIE: Final = "tidegate_token"
 Authorize = Callable[[Request, Sequence[str]], Awaitable[Grant | None]]
 """Returns the grant for a request and its channels, or ``None`` if it is unauthenticated."""
 
-MayCall = Callable[[str, str], bool]
+OriginCheck = Callable[[str, str], bool]
 """Returns whether pages from an origin may use a host's cookies."""
 
 _SECONDS: Final = 10.0
@@ -98,7 +102,7 @@ class Access:
         webhook: Webhook | None = None,
         everyone: bool = False,
         cookie: str = COOKIE,
-        may_call: MayCall | None = None,
+        may_call: OriginCheck | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.tickets = tickets
@@ -110,7 +114,7 @@ class Access:
         self._cookie = cookie
         self._may_call = is_own_origin if may_call is None else may_call
         self._clock = clock
-        self._knows_bearers = api_keys is not None and authorize is None and webhook is None
+        self._rejects_unknown_keys = api_keys is not None and authorize is None and webhook is None
         self.revocations = Revocations(clock=clock)
         self.leeway = 0.0 if tokens is None else tokens.leeway
         self.warn_if_open = False
@@ -135,8 +139,8 @@ class Access:
         """
         grant: Grant | None = scope.get(GRANT)
         if grant is None:
-            grant = self._find_now(scope, channels)
-        return None if grant is None else self._given(scope, grant)
+            grant = self._resolve_once(scope, channels)
+        return None if grant is None else self._validate(scope, grant)
 
     async def grant(self, request: Request, channels: Sequence[str] = ()) -> Grant:
         """Return the request's grant. Every external call has a timeout.
@@ -150,11 +154,11 @@ class Access:
             return grant
         token = None if self._tokens is None else bearer_of(scope) or cookie_of(scope, self._cookie)
         if self._tokens is not None and token is not None:
-            return self._given(scope, await self._tokens.grant(token))
+            return self._validate(scope, await self._tokens.grant(token))
         if self._authorize is not None:
-            return self._given(scope, await _asked(self._authorize, request, channels))
+            return self._validate(scope, await _call_authorize(self._authorize, request, channels))
         assert self._webhook is not None  # noqa: S101 - the only remaining async source
-        return self._given(scope, await self._webhook.grant(scope, channels))
+        return self._validate(scope, await self._webhook.grant(scope, channels))
 
     def make_ticket(self, grant: Grant, channels: Sequence[str], ttl: float) -> tuple[str, int]:
         """Return a ticket and its expiry time, which is capped at the grant's.
@@ -165,7 +169,30 @@ class Access:
         ends = int(ends if grant.expires is None else min(ends, grant.expires))
         return self.tickets.make(grant, channels, ends), ends
 
-    def _find_now(self, scope: Scope, channels: Sequence[str] | None) -> Grant | None:
+    def _resolve_once(self, scope: Scope, channels: Sequence[str] | None) -> Grant | None:
+        """Verify the credentials once, however many layers handle the request."""
+        owner, names, outcome = scope.get(AUTHORIZATION, (None, None, None))
+        # A webhook's decision is specific to the channels it was asked about.
+        if owner is self and names in (None, channels):
+            if isinstance(outcome, Grant):
+                return outcome
+            raise outcome()
+        try:
+            grant = self._resolve_now(scope, channels)
+        except AccessDenied as error:
+            # Store a factory: the exception's traceback would form a cycle with the scope.
+            outcome = (
+                NoCredentials
+                if isinstance(error, NoCredentials)
+                else partial(AccessDenied, error.status, error.code, error.error)
+            )
+            scope[AUTHORIZATION] = self, channels, outcome
+            raise
+        if grant is not None:
+            scope[AUTHORIZATION] = self, channels, grant
+        return grant
+
+    def _resolve_now(self, scope: Scope, channels: Sequence[str] | None) -> Grant | None:
         bearer = bearer_of(scope)
         if bearer is not None:
             known = self._api_keys.grant_of(bearer)
@@ -173,7 +200,7 @@ class Access:
                 return known
             if self._tokens is not None:
                 return self._tokens.grant_now(bearer)
-            if self._knows_bearers:
+            if self._rejects_unknown_keys:
                 raise AccessDenied(401, "unauthorized", "the API key is not valid")
         ticket = ticket_of(scope)
         if ticket is not None and is_reading(scope):
@@ -201,7 +228,7 @@ class Access:
             return _EVERYTHING
         raise NoCredentials
 
-    def _given(self, scope: Scope, grant: Grant) -> Grant:
+    def _validate(self, scope: Scope, grant: Grant) -> Grant:
         """Check expiry and revocation now, and again after the request body is read."""
         self._check(grant)
         if scope["method"] not in _READING:
@@ -225,7 +252,7 @@ class Access:
             )
 
 
-async def _asked(authorize: Authorize, request: Request, channels: Sequence[str]) -> Grant:
+async def _call_authorize(authorize: Authorize, request: Request, channels: Sequence[str]) -> Grant:
     """Call the application's ``authorize``, failing closed on any error."""
     try:
         async with asyncio.timeout(_SECONDS):
@@ -234,12 +261,12 @@ async def _asked(authorize: Authorize, request: Request, channels: Sequence[str]
         raise
     except Exception:  # noqa: BLE001 - application code
         _log.exception("authorize failed")
-        raise AccessDenied(503, "access_unavailable", NOT_KNOWN) from None
+        raise AccessDenied(503, "access_unavailable", UNAVAILABLE) from None
     if grant is None:
         raise NoCredentials
     if not isinstance(grant, Grant):
         _log.error("authorize must return a Grant or None, not %s", type(grant).__name__)
-        raise AccessDenied(503, "access_unavailable", NOT_KNOWN)
+        raise AccessDenied(503, "access_unavailable", UNAVAILABLE)
     return grant
 
 

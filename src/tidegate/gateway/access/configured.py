@@ -19,19 +19,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tidegate.config import AccessConfig
-    from tidegate.gateway.access.access import Authorize, MayCall
+    from tidegate.gateway.access.access import Authorize, OriginCheck
     from tidegate.gateway.access.tokens import TokenVerifier
 
-__all__ = ["access_of", "read_jwt_key"]
+__all__ = ["build_access", "read_jwt_key"]
 
 
-def access_of(
+def build_access(
     config: AccessConfig,
     *,
     authorize: Authorize | None = None,
     everyone: bool | None = None,
     secret: str | None = None,
-    may_call: MayCall | None = None,
+    may_call: OriginCheck | None = None,
     clock: Callable[[], float] = time.time,
 ) -> Access:
     """Build `Access` from the ``[access]`` section.
@@ -52,7 +52,7 @@ def access_of(
     key = read_jwt_key(config)
     return Access(
         Tickets(_ticket_key(config, key, secret, everyone=everyone)),
-        tokens=_tokens_of(config, key, clock),
+        tokens=_build_verifier(config, key, clock),
         api_keys=ApiKeys(config.api_keys) if config.api_keys else None,
         authorize=authorize,
         webhook=webhook,
@@ -79,7 +79,7 @@ def read_jwt_key(config: AccessConfig) -> str | None:
         raise ConfigError(f"access.jwt_key_file: {error}") from None
 
 
-def _tokens_of(
+def _build_verifier(
     config: AccessConfig, key: str | None, clock: Callable[[], float]
 ) -> TokenVerifier | None:
     if key is None and config.jwks_url is None:
@@ -89,8 +89,11 @@ def _tokens_of(
         raise ConfigError(f"access: give {setting} or jwks_url, not both")
     try:
         from tidegate.gateway.access import tokens  # noqa: PLC0415 - PyJWT is an extra
-        from tidegate.gateway.access.key_set import KeySet  # noqa: PLC0415
-        from tidegate.gateway.access.keys import FixedKey, parse_key_forms  # noqa: PLC0415
+        from tidegate.gateway.access.keys import (  # noqa: PLC0415
+            FixedKey,
+            KeySet,
+            parse_key_forms,
+        )
     except ModuleNotFoundError as error:
         raise MissingExtra(error.name or "jwt", "server") from None
     keys: FixedKey | KeySet

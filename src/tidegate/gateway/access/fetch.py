@@ -54,7 +54,7 @@ class Fetcher:
         self._httpx = httpx
         self._client: httpx.AsyncClient | None = None
 
-    async def ask(
+    async def request(
         self, method: str, body: Any = None, *, statuses: Container[int] = (200,)
     ) -> tuple[int, bytes]:
         """Send ``body`` as JSON and return the status and body. Redirects are not followed.
@@ -71,12 +71,12 @@ class Fetcher:
             ):
                 if response.status_code not in statuses:
                     raise FetchFailed(f"the response has status {response.status_code}")
-                answer = bytearray()
+                content = bytearray()
                 async for chunk in response.aiter_bytes():
-                    answer += chunk
-                    if len(answer) > self._max_bytes:
+                    content += chunk
+                    if len(content) > self._max_bytes:
                         raise FetchFailed(f"the response has more than {self._max_bytes} bytes")
-                return response.status_code, bytes(answer).removeprefix(codecs.BOM_UTF8)
+                return response.status_code, bytes(content).removeprefix(codecs.BOM_UTF8)
         except TimeoutError:
             raise FetchFailed(f"no response within {self._seconds:g} s") from None
         except self._errors as error:

@@ -2,15 +2,27 @@
 
 from __future__ import annotations
 
+import math
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self
 
 import msgspec
+
+from tidegate.errors import AccessDenied
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-__all__ = ["EVERYTHING", "SESSION", "Grant", "Right", "id_to_text", "matches"]
+__all__ = [
+    "CLAIM",
+    "EVERYTHING",
+    "SESSION",
+    "Grant",
+    "Right",
+    "id_to_text",
+    "matches",
+    "parse_claims",
+]
 
 Right = Literal["subscribe", "publish", "presence"]
 """A permission on a channel or session. All other operations require ``admin``."""
@@ -81,16 +93,18 @@ def matches(pattern: str, name: str, user: str | None) -> bool:
     """Match a name against a `Grant` pattern. ``{sub}`` never matches without a user."""
     if pattern == EVERYTHING:
         return True
-    kind, theirs = _parted(pattern)
+    kind, theirs = _split_pattern(pattern)
     if not name.startswith(kind):
         return False
     ours = name[len(kind) :].split(":")
     if len(theirs) != len(ours) or "/" in ours[0]:
         return False
-    return all(_means(wanted, given, user) for wanted, given in zip(theirs, ours, strict=True))
+    return all(
+        _segment_matches(wanted, given, user) for wanted, given in zip(theirs, ours, strict=True)
+    )
 
 
-def _means(wanted: str, given: str, user: str | None) -> bool:
+def _segment_matches(wanted: str, given: str, user: str | None) -> bool:
     if wanted == "*":
         return True
     if "{sub}" in wanted:
@@ -102,7 +116,75 @@ def _means(wanted: str, given: str, user: str | None) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _parted(pattern: str) -> tuple[str, tuple[str, ...]]:
+def _split_pattern(pattern: str) -> tuple[str, tuple[str, ...]]:
     """Split a pattern into its prefix, up to the slash, and its segments."""
     kind, slash, rest = pattern.rpartition("/")
     return kind + slash, tuple(rest.split(":"))
+
+
+CLAIM: Final = "tidegate"
+"""The permissions claim: ``{"subscribe": […], "publish": […], "presence": […], …}``."""
+
+_Pattern = Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
+_Patterns = Annotated[tuple[_Pattern, ...], msgspec.Meta(max_length=1000)]
+
+
+class _Permissions(msgspec.Struct, forbid_unknown_fields=True):
+    """Unknown fields are rejected because they might be meant as restrictions."""
+
+    subscribe: _Patterns = ()
+    publish: _Patterns = ()
+    presence: _Patterns = ()
+    admin: bool = False
+    tags: dict[str, str] | None = None
+
+
+class _Claims(msgspec.Struct):
+    sub: str | int | None = None
+    jti: str | int | None = None
+    exp: float | None = None
+    nbf: float | None = None
+    tidegate: _Permissions = msgspec.field(default_factory=_Permissions)
+
+
+def parse_claims(
+    claims: Mapping[str, Any], *, now: float, leeway: float = 0.0, token_id: str | None = None
+) -> Grant:
+    """Build a grant from the verified claims of a JWT or webhook.
+
+    Args:
+        claims: the standard ``sub``, ``jti``, ``exp`` and ``nbf``, and `CLAIM`.
+        now: Unix time.
+        leeway: tolerated clock skew in seconds. It also extends the grant, so a client whose stream
+            expired cannot reconnect with the same token.
+        token_id: used if there is no ``jti``.
+
+    Raises:
+        AccessDenied: the claims are expired, not yet valid or malformed.
+    """
+    try:
+        given = msgspec.convert(claims, _Claims)
+    except msgspec.ValidationError as error:
+        raise AccessDenied(401, "unauthorized", f"invalid claims: {error}") from None
+    try:
+        msgspec.json.encode(given)
+    except UnicodeEncodeError:
+        # JSON allows lone surrogates, which responses and logs cannot encode.
+        raise AccessDenied(401, "unauthorized", "invalid claims: malformed Unicode") from None
+    expires = None if given.exp is None else given.exp + leeway
+    # Negated so that NaN is treated as expired.
+    if expires is not None and not expires > now:
+        raise AccessDenied(401, "token_expired", "the credentials have expired; get new ones")
+    if given.nbf is not None and not given.nbf - leeway <= now:
+        raise AccessDenied(401, "unauthorized", "the credentials are not valid yet")
+    permissions = given.tidegate
+    return Grant(
+        user=id_to_text(given.sub) or None,
+        subscribe=permissions.subscribe,
+        publish=permissions.publish,
+        presence=permissions.presence,
+        admin=permissions.admin,
+        tags=permissions.tags or None,
+        expires=None if expires is None or math.isinf(expires) else expires,
+        token_id=id_to_text(given.jti) or token_id,
+    )

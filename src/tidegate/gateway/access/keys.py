@@ -6,13 +6,17 @@ secret to forge tokens.
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import logging
 import re
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import jwt
+import msgspec
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.ec import (
     EllipticCurvePrivateKey,
@@ -29,19 +33,23 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509 import load_der_x509_certificate
 
 from tidegate.config.secrets import looks_like_path, looks_like_url
-from tidegate.errors import ConfigError
+from tidegate.errors import AccessDenied, ConfigError
+from tidegate.gateway.access.fetch import FetchFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
+
+    from tidegate.gateway.access.fetch import Fetcher
 
 __all__ = [
     "MIN_SECRET",
     "FixedKey",
     "Key",
+    "KeySet",
     "Keys",
     "is_pem",
-    "key_of_jwk",
-    "key_of_text",
+    "parse_jwk",
+    "parse_key",
     "parse_key_forms",
 ]
 
@@ -141,13 +149,13 @@ def parse_key_forms(text: str) -> list[Key]:
 
     A secret read from a file often ends in a line break, which the issuer may or may not strip.
     """
-    key, stripped = key_of_text(text), text.strip()
+    key, stripped = parse_key(text), text.strip()
     if is_pem(text) or stripped == text or len(stripped) < MIN_SECRET:
         return [key]
-    return [key_of_text(stripped), key]
+    return [parse_key(stripped), key]
 
 
-def key_of_text(text: str) -> Key:
+def parse_key(text: str) -> Key:
     """Parse a public or private PEM key, or a shared secret.
 
     Raises:
@@ -169,8 +177,8 @@ def key_of_text(text: str) -> Key:
     try:
         if b"PRIVATE KEY-----" in pem:
             private = load_pem_private_key(pem, password=None)
-            return _key_of(private.public_key(), private)
-        return _key_of(load_pem_public_key(pem))
+            return _build_key(private.public_key(), private)
+        return _build_key(load_pem_public_key(pem))
     except ConfigError:
         raise
     except (ValueError, TypeError, UnsupportedAlgorithm):
@@ -213,7 +221,7 @@ def _is_public_key(text: str) -> bool:
     return False
 
 
-def key_of_jwk(jwk: dict[str, Any]) -> Key | None:
+def parse_jwk(jwk: dict[str, Any]) -> Key | None:
     """Parse a JWK, or return ``None`` if it is not a usable signing key.
 
     Symmetric keys are ignored: anyone who can read the JWKS could sign with them.
@@ -228,7 +236,7 @@ def key_of_jwk(jwk: dict[str, Any]) -> Key | None:
         made = jwt.PyJWK(fields, "EdDSA" if jwk["kty"] == "OKP" else None).key
         if isinstance(made, _PRIVATE):
             made = made.public_key()
-        key = _key_of(made)
+        key = _build_key(made)
     except (jwt.PyJWTError, ValueError, TypeError, KeyError, UnsupportedAlgorithm):
         return None
     if named is None:
@@ -240,7 +248,7 @@ def key_of_jwk(jwk: dict[str, Any]) -> Key | None:
     return Key(key.verifying, (named,)) if fits else None
 
 
-def _key_of(public: Any, private: Any = None) -> Key:
+def _build_key(public: Any, private: Any = None) -> Key:
     if isinstance(public, RSAPublicKey):
         if public.key_size < _RSA_BITS:
             raise ConfigError(f"the RSA key has {public.key_size} bits; it needs {_RSA_BITS}")
@@ -250,3 +258,128 @@ def _key_of(public: Any, private: Any = None) -> Key:
     if isinstance(public, EllipticCurvePublicKey) and public.curve.name in _CURVES:
         return Key(public, (_CURVES[public.curve.name],), private)
     raise ValueError("unsupported key type")
+
+
+_log = logging.getLogger("tidegate.gateway")
+
+_FRESH_SECONDS: Final = 600.0
+_STALE_SECONDS: Final = 86400.0
+_PAUSE_SECONDS: Final = 10.0
+_FETCH_BURST: Final = 5
+_MAX_KEYS: Final = 64
+
+
+class _Jwks(msgspec.Struct):
+    keys: list[dict[str, Any]]
+
+
+class KeySet:
+    """Caches the keys of a JWKS URL by ``kid``.
+
+    An unknown ``kid`` triggers a fetch, so a rotated key works from its first token. A token bucket
+    limits fetches to a burst of 5, then one per 10 s, and concurrent lookups share one request.
+    Keys are refreshed in the background. While the URL fails, it is retried at most every 10 s and
+    cached keys stay valid for a day.
+    """
+
+    are_named = True
+
+    def __init__(self, fetcher: Fetcher, *, now: Callable[[], float] = time.monotonic) -> None:
+        self._fetcher = fetcher
+        self._now = now
+        self._keys: dict[str | None, list[Key]] = {}
+        self._fetched = float("-inf")
+        # The time at which the token bucket is full again.
+        self._bucket_full_at = float("-inf")
+        self._task: asyncio.Task[None] | None = None
+        self._body = b""
+        self._fetch_failed = False
+        self.changes = 0
+
+    def find_now(self, key_id: str | None) -> Sequence[Key] | None:
+        """See `Keys.find_now`."""
+        now = self._now()
+        found = self._find(key_id)
+        may_fetch = now >= self._bucket_full_at - (_FETCH_BURST - 1) * _PAUSE_SECONDS
+        if found:
+            if may_fetch and now >= self._fetched + _FRESH_SECONDS:
+                self._fetch()
+            return found
+        if may_fetch or self._task is not None:
+            return None
+        raise self._missing(now)
+
+    async def find(self, key_id: str | None) -> Sequence[Key]:
+        """See `Keys.find`."""
+        found = self.find_now(key_id)
+        if found is None:
+            # Cancelling one waiter must not cancel the shared fetch.
+            await asyncio.shield(self._fetch())
+            found = self._find(key_id)
+        if not found:
+            raise self._missing(self._now())
+        return found
+
+    async def aclose(self) -> None:
+        """Cancel any fetch and close the connections."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        await self._fetcher.aclose()
+
+    def _find(self, key_id: str | None) -> list[Key]:
+        if self._now() >= self._fetched + _STALE_SECONDS:
+            return []
+        if key_id is not None:
+            return self._keys.get(key_id, [])
+        return [key for keys in self._keys.values() for key in keys]
+
+    def _missing(self, now: float) -> AccessDenied:
+        if self._fetch_failed or now >= self._fetched + _STALE_SECONDS:
+            return AccessDenied(
+                503, "access_unavailable", "the issuer's keys are unavailable; retry later"
+            )
+        return AccessDenied(
+            401, "unauthorized", "the token was not signed by any of the issuer's keys"
+        )
+
+    def _fetch(self) -> asyncio.Task[None]:
+        if self._task is None:
+            self._bucket_full_at = max(self._bucket_full_at, self._now()) + _PAUSE_SECONDS
+            self._task = asyncio.get_running_loop().create_task(self._renew(), name="JWKS")
+            self._task.add_done_callback(self._done)
+        return self._task
+
+    def _done(self, _: asyncio.Task[None]) -> None:
+        self._task = None
+
+    async def _renew(self) -> None:
+        try:
+            _, body = await self._fetcher.request("GET")
+            keys = _parse_jwks(body)
+        except FetchFailed as error:
+            _log.warning("cannot fetch keys from access.jwks_url: %s", error)
+            self._bucket_full_at = self._now() + _FETCH_BURST * _PAUSE_SECONDS
+            self._fetch_failed = True
+            return
+        self._fetch_failed = False
+        if body != self._body:
+            self._body = body
+            self.changes += 1
+        self._keys = keys
+        self._fetched = self._now()
+
+
+def _parse_jwks(body: bytes) -> dict[str | None, list[Key]]:
+    try:
+        document = msgspec.json.decode(body, type=_Jwks)
+    except (msgspec.DecodeError, RecursionError):
+        raise FetchFailed("the response is not a JWKS") from None
+    keys: dict[str | None, list[Key]] = {}
+    for jwk in document.keys[:_MAX_KEYS]:
+        key, key_id = parse_jwk(jwk), jwk.get("kid")
+        if key is not None and (key_id is None or isinstance(key_id, str)):
+            keys.setdefault(key_id, []).append(key)
+    if not keys:
+        raise FetchFailed("the response has no usable signing key")
+    return keys

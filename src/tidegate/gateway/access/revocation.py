@@ -31,11 +31,11 @@ class Revocations:
     def __init__(self, size: int = _SIZE, *, clock: Callable[[], float] = time.time) -> None:
         self._size = checked_integer("size", size, 1)
         self._clock = clock
-        self._ends: dict[tuple[str, str], float] = {}
+        self._expiry: dict[tuple[str, str], float] = {}
 
     def __len__(self) -> int:
-        self._forget(self._clock())
-        return len(self._ends)
+        self._prune(self._clock())
+        return len(self._expiry)
 
     def revoke(self, *, token_id: str | None = None, user: str | None = None, until: float) -> None:
         """Revoke credentials. If they are revoked twice, the later ``until`` applies.
@@ -57,26 +57,26 @@ class Revocations:
         """Add ``(kind, id, until)`` entries and return whether any was new or extended."""
         now, changed = self._clock(), False
         for kind, name, until in entries:
-            if until > self._ends.get((kind, name), now):
-                self._ends[kind, name] = until
+            if until > self._expiry.get((kind, name), now):
+                self._expiry[kind, name] = until
                 changed = True
-        if len(self._ends) > self._size:
-            self._forget(now)
-        if (excess := len(self._ends) - self._size) > 0:
+        if len(self._expiry) > self._size:
+            self._prune(now)
+        if (excess := len(self._expiry) - self._size) > 0:
             _log.error(
                 "more than %d revocations: dropping the %d that lapse first. "
                 "Pass until when revoking, or rotate the signing key.",
                 self._size,
                 excess,
             )
-            for key in heapq.nsmallest(excess, self._ends, key=self._ends.__getitem__):
-                del self._ends[key]
+            for key in heapq.nsmallest(excess, self._expiry, key=self._expiry.__getitem__):
+                del self._expiry[key]
         return changed
 
     def entries(self) -> list[tuple[str, str, float]]:
         """Return the revocations in force, as `merge` takes them."""
-        self._forget(self._clock())
-        return [(kind, name, until) for (kind, name), until in self._ends.items()]
+        self._prune(self._clock())
+        return [(kind, name, until) for (kind, name), until in self._expiry.items()]
 
     def is_revoked(self, grant: Grant) -> bool:
         """Return whether the grant's token or user is revoked."""
@@ -84,14 +84,16 @@ class Revocations:
 
     def covers(self, token_id: str | None, user: str | None) -> bool:
         """Return whether the token or the user is revoked."""
-        return bool(self._ends) and (self._holds("token", token_id) or self._holds("user", user))
+        return bool(self._expiry) and (
+            self._contains("token", token_id) or self._contains("user", user)
+        )
 
-    def _holds(self, kind: str, name: str | None) -> bool:
+    def _contains(self, kind: str, name: str | None) -> bool:
         if name is None:
             return False
-        until = self._ends.get((kind, name))
+        until = self._expiry.get((kind, name))
         return until is not None and until > self._clock()
 
-    def _forget(self, now: float) -> None:
-        for key in [key for key, until in self._ends.items() if until <= now]:
-            del self._ends[key]
+    def _prune(self, now: float) -> None:
+        for key in [key for key, until in self._expiry.items() if until <= now]:
+            del self._expiry[key]

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 import jwt
 
 from tidegate.errors import AccessDenied
-from tidegate.gateway.access.claims import grant_of_claims
-from tidegate.gateway.access.remembered import Remembered
+from tidegate.gateway.access.cache import TTLCache
+from tidegate.gateway.access.grant import parse_claims
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 __all__ = ["TokenVerifier", "sign"]
 
 _MAX_LENGTH: Final = 8192
-_REMEMBERED: Final = 2048
+_CACHE_SIZE: Final = 2048
 """Sized for repeated requests and reconnects, not for every open stream."""
 
-_NOT_ONE: Final = "it is not a JSON Web Token"
+_MALFORMED: Final = "it is not a JSON Web Token"
 
-# `grant_of_claims` checks these: it uses the injected clock and accepts numeric ids.
+# `parse_claims` checks these: it uses the injected clock and accepts numeric ids.
 _OPTIONS: Final[Any] = {
     "verify_exp": False,
     "verify_nbf": False,
@@ -68,7 +68,7 @@ class TokenVerifier:
         self._expected: dict[str, Any] = {"issuer": issuer, "audience": audience}
         self.leeway = leeway
         self._clock = clock
-        self._seen: Remembered[tuple[Grant, str | None]] = Remembered(_REMEMBERED)
+        self._cache: TTLCache[tuple[Grant, str | None]] = TTLCache(_CACHE_SIZE)
         self._changes = 0
 
     def grant_now(self, token: str) -> Grant | None:
@@ -80,16 +80,16 @@ class TokenVerifier:
         if self._keys.changes != self._changes:
             # Tokens signed by a withdrawn key must stop working.
             self._changes = self._keys.changes
-            self._seen = Remembered(_REMEMBERED)
+            self._cache = TTLCache(_CACHE_SIZE)
         digest = _digest_of(token)
-        seen = self._seen.get(digest, self._clock())
+        seen = self._cache.get(digest, self._clock())
         if seen is not None:
             # The lookup refreshes stale keys, which is how a withdrawn key is noticed.
             grant, key_id = seen
             return None if self._keys.find_now(key_id) is None else grant
-        key_id = self._key_id_of(token)
+        key_id = self._read_key_id(token)
         keys = self._keys.find_now(key_id)
-        return None if keys is None else self._verified(token, digest, key_id, keys)
+        return None if keys is None else self._verify(token, digest, key_id, keys)
 
     async def grant(self, token: str) -> Grant:
         """Return the token's grant, fetching its key with a timeout if needed.
@@ -100,15 +100,15 @@ class TokenVerifier:
         found = self.grant_now(token)
         if found is not None:
             return found
-        key_id = self._key_id_of(token)
+        key_id = self._read_key_id(token)
         keys = await self._keys.find(key_id)
-        return self._verified(token, _digest_of(token), key_id, keys)
+        return self._verify(token, _digest_of(token), key_id, keys)
 
     async def aclose(self) -> None:
         """Close the key source."""
         await self._keys.aclose()
 
-    def _key_id_of(self, token: str) -> str | None:
+    def _read_key_id(self, token: str) -> str | None:
         if len(token) > _MAX_LENGTH:
             raise AccessDenied(
                 401,
@@ -121,21 +121,19 @@ class TokenVerifier:
         try:
             key_id = jwt.get_unverified_header(token).get("kid")
         except (jwt.PyJWTError, ValueError, TypeError, RecursionError) as error:
-            raise _unfit(error) from None
+            raise _invalid_token(error) from None
         return key_id if isinstance(key_id, str) else None
 
-    def _verified(
-        self, token: str, digest: bytes, key_id: str | None, keys: Sequence[Key]
-    ) -> Grant:
-        claims = self._claims_of(token, keys)
+    def _verify(self, token: str, digest: bytes, key_id: str | None, keys: Sequence[Key]) -> Grant:
+        claims = self._decode_claims(token, keys)
         # Exclude the signature, which has several valid encodings.
         signed = _digest_of(token.rpartition(".")[0]).hex()
-        grant = grant_of_claims(claims, now=self._clock(), leeway=self.leeway, token_id=signed)
+        grant = parse_claims(claims, now=self._clock(), leeway=self.leeway, token_id=signed)
         until = float("inf") if grant.expires is None else grant.expires
-        self._seen.put(digest, (grant, key_id), until)
+        self._cache.put(digest, (grant, key_id), until)
         return grant
 
-    def _claims_of(self, token: str, keys: Sequence[Key]) -> Mapping[str, Any]:
+    def _decode_claims(self, token: str, keys: Sequence[Key]) -> Mapping[str, Any]:
         problem: Exception = jwt.InvalidSignatureError()
         for key in keys:
             try:
@@ -150,7 +148,7 @@ class TokenVerifier:
                 continue
             except (jwt.PyJWTError, ValueError, TypeError, RecursionError) as error:
                 problem = error
-        raise _unfit(problem)
+        raise _invalid_token(problem)
 
 
 def sign(claims: Mapping[str, Any], key: Key) -> str:
@@ -158,9 +156,9 @@ def sign(claims: Mapping[str, Any], key: Key) -> str:
     return jwt.encode(dict(claims), key.signing, algorithm=key.algorithms[0])
 
 
-def _unfit(problem: Exception) -> AccessDenied:
+def _invalid_token(problem: Exception) -> AccessDenied:
     # PyJWT's messages may echo client input.
-    why = next((text for kind, text in _PROBLEMS if isinstance(problem, kind)), _NOT_ONE)
+    why = next((text for kind, text in _PROBLEMS if isinstance(problem, kind)), _MALFORMED)
     return AccessDenied(401, "unauthorized", f"the token is not valid: {why}")
 
 

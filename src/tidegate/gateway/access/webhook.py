@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from tidegate.errors import AccessDenied
-from tidegate.gateway.access.claims import grant_of_claims
+from tidegate.gateway.access.cache import TTLCache
 from tidegate.gateway.access.fetch import FetchFailed
-from tidegate.gateway.access.remembered import Remembered
+from tidegate.gateway.access.grant import parse_claims
 from tidegate.stream.input import header_of
 
 if TYPE_CHECKING:
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.fetch import Fetcher
     from tidegate.gateway.access.grant import Grant
 
-__all__ = ["NOT_KNOWN", "Webhook"]
+__all__ = ["UNAVAILABLE", "Webhook"]
 
 _log = logging.getLogger("tidegate.gateway")
 
-NOT_KNOWN: Final = "authorization is temporarily unavailable; retry later"
+UNAVAILABLE: Final = "authorization is temporarily unavailable; retry later"
 
-_REMEMBERED: Final = 2048
+_CACHE_SIZE: Final = 2048
 
 
 class Webhook:
@@ -43,32 +43,32 @@ class Webhook:
         self._fetcher = fetcher
         self._ttl = ttl
         self._clock = clock
-        self._answers: Remembered[Grant | int] = Remembered(_REMEMBERED)
+        self._cache: TTLCache[Grant | int] = TTLCache(_CACHE_SIZE)
 
     def grant_now(self, scope: Mapping[str, Any], channels: Sequence[str]) -> Grant | None:
         """Return the cached grant, if any. A cached denial raises `AccessDenied`."""
-        known = self._answers.get(_key_of(scope, channels), self._clock())
-        return _refused(known) if isinstance(known, int) else known
+        known = self._cache.get(_cache_key(scope, channels), self._clock())
+        return _raise_denial(known) if isinstance(known, int) else known
 
     async def grant(self, scope: Mapping[str, Any], channels: Sequence[str]) -> Grant:
         """Call the webhook. A denial, failure or timeout raises `AccessDenied`."""
-        question = _borne(scope)
-        asked = {"method": scope["method"], "path": scope["path"], "channels": list(channels)}
+        credentials = _extract_credentials(scope)
+        requested = {"method": scope["method"], "path": scope["path"], "channels": list(channels)}
         try:
-            status, body = await self._fetcher.ask(
-                "POST", {**asked, **question}, statuses=(200, 401, 403)
+            status, body = await self._fetcher.request(
+                "POST", {**requested, **credentials}, statuses=(200, 401, 403)
             )
-            claims = _claims_of(body) if status == 200 else None
+            claims = _parse_claims(body) if status == 200 else None
         except FetchFailed as error:
             _log.warning("the request to access.webhook failed: %s", error)
-            raise AccessDenied(503, "access_unavailable", NOT_KNOWN) from None
+            raise AccessDenied(503, "access_unavailable", UNAVAILABLE) from None
         now = self._clock()
-        key, until = _key_of(scope, channels), now + self._ttl
+        key, until = _cache_key(scope, channels), now + self._ttl
         if claims is None:
-            self._answers.put(key, status, until)
-            return _refused(status)
-        grant = grant_of_claims(claims, now=now)
-        self._answers.put(key, grant, min(until, grant.expires or until))
+            self._cache.put(key, status, until)
+            return _raise_denial(status)
+        grant = parse_claims(claims, now=now)
+        self._cache.put(key, grant, min(until, grant.expires or until))
         return grant
 
     async def aclose(self) -> None:
@@ -76,20 +76,20 @@ class Webhook:
         await self._fetcher.aclose()
 
 
-def _claims_of(body: bytes) -> dict[str, Any]:
+def _parse_claims(body: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(body, type=dict[str, Any])
     except (msgspec.DecodeError, RecursionError):
         raise FetchFailed("the response is not a JSON object of claims") from None
 
 
-def _refused(status: int) -> Grant:
+def _raise_denial(status: int) -> Grant:
     if status == 401:
         raise AccessDenied(401, "unauthorized", "the credentials are not valid")
     raise AccessDenied(403, "access_denied", "the credentials do not allow this request")
 
 
-def _borne(scope: Mapping[str, Any]) -> dict[str, str | None]:
+def _extract_credentials(scope: Mapping[str, Any]) -> dict[str, str | None]:
     # HTTP/2 may split cookies over several header fields.
     cookies = [value.decode("latin-1") for name, value in scope["headers"] if name == b"cookie"]
     return {
@@ -98,7 +98,7 @@ def _borne(scope: Mapping[str, Any]) -> dict[str, str | None]:
     }
 
 
-def _key_of(scope: Mapping[str, Any], channels: Sequence[str]) -> bytes:
-    borne = _borne(scope)
-    asked = [scope["method"], scope["path"], list(channels)]
-    return hashlib.sha256(msgspec.json.encode([borne, asked])).digest()
+def _cache_key(scope: Mapping[str, Any], channels: Sequence[str]) -> bytes:
+    credentials = _extract_credentials(scope)
+    requested = [scope["method"], scope["path"], list(channels)]
+    return hashlib.sha256(msgspec.json.encode([credentials, requested])).digest()

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
+from tidegate.namespace import SNAPSHOT_TTL, HistoryPolicy
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
@@ -36,9 +38,6 @@ HISTORY_LIMIT: Final = 1000
 PAGE_BYTES: Final = 4 * 1024 * 1024
 """A page ends with the event that brings its payloads to this size."""
 
-SNAPSHOT_TTL: Final = 30 * 86_400.0
-"""The default of `HistoryPolicy.snapshot_ttl`."""
-
 
 class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     """What a broker can do.
@@ -50,24 +49,6 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
 
     durable: bool
     shared: bool
-
-
-class HistoryPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """A channel's retention policy. Each publish carries one, and the latest applies.
-
-    Attributes:
-        size: events to retain. With 0, events still get linked positions.
-        ttl: seconds after the last publish until all events are dropped. The epoch and head remain,
-            so a client that missed nothing can still resume.
-        idempotency_ttl: seconds to retain an idempotency key.
-        snapshot_ttl: minimum seconds that an unused channel is kept if it has a stored snapshot or
-            a version. Its epoch and head are kept with them.
-    """
-
-    size: int = 1000
-    ttl: float = 3600.0
-    idempotency_ttl: float = 3600.0
-    snapshot_ttl: float = SNAPSHOT_TTL
 
 
 class PublishRequest(msgspec.Struct, frozen=True, kw_only=True):

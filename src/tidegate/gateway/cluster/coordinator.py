@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.admin_payloads import StreamList, state_of
 from tidegate.gateway.cluster.base import ClusterStores, NodeInfo, RevocationStore
 from tidegate.gateway.cluster.memory import MemoryController, MemoryPresence
 from tidegate.gateway.cluster.messages import (
@@ -22,15 +21,17 @@ from tidegate.gateway.cluster.messages import (
     ListChannels,
     ListStreams,
     Message,
+    ReadStats,
     RecountUsers,
     Reply,
     Revoke,
 )
 from tidegate.gateway.cluster.presence import PresenceTracker
 from tidegate.gateway.cluster.revocations import RevocationSync
+from tidegate.gateway.cluster.stats import NodeStats, read_stats
 from tidegate.gateway.cluster.tasks import Tasks
 from tidegate.gateway.cluster.user_limit import UserLimit
-from tidegate.gateway.payloads import ChannelList, ChannelState
+from tidegate.gateway.listings import ChannelList, ChannelState, StreamList, describe_stream
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.cluster.messages import Request
     from tidegate.gateway.cluster.presence import PresenceOptions
     from tidegate.gateway.node import Node
-    from tidegate.gateway.open_streams import OpenStreams
+    from tidegate.gateway.registry import StreamRegistry
     from tidegate.stream import Drain
 
 __all__ = ["Coordinator", "open_stores"]
@@ -74,7 +75,7 @@ class Coordinator:
         stores: ClusterStores,
         node: Node,
         *,
-        streams: OpenStreams,
+        streams: StreamRegistry,
         access: Access,
         drain: Drain,
         presence: PresenceOptions,
@@ -163,6 +164,11 @@ class Coordinator:
             if first is not state:
                 first.subscribers += state.subscribers
         return ChannelList(list(merged.values()), unreachable)
+
+    async def stats(self) -> tuple[list[NodeStats], list[str]]:
+        """Return every node's counters, and the names of the nodes that did not reply."""
+        replies, unreachable = await self._ask_all(ReadStats())
+        return [reply.stats for reply in replies if reply.stats], unreachable
 
     async def disconnect(self, stream_id: str | None, user: str | None) -> int:
         """Close a stream, or a user's streams, on any node. Return how many were closed."""
@@ -268,7 +274,7 @@ class Coordinator:
             case ListStreams():
                 node = self._node.name if self._shared else None
                 page = streams.page(after=request.after, limit=request.limit)
-                return Reply(len(streams), [state_of(one, node) for one in page])
+                return Reply(len(streams), [describe_stream(one, node) for one in page])
             case ListChannels():
                 return Reply(
                     channels=[
@@ -276,6 +282,15 @@ class Coordinator:
                         for one in self._node.channels()
                     ]
                 )
+            case ReadStats():
+                stats = read_stats(
+                    self._node,
+                    self._id,
+                    since=self._since,
+                    streams=len(streams),
+                    draining=self._drain.draining,
+                )
+                return Reply(stats=stats)
             case Disconnect():
                 if request.user is not None:
                     return Reply(await streams.disconnect(streams.of_user(request.user)))

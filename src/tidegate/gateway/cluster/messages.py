@@ -6,14 +6,18 @@ from typing import Literal
 
 import msgspec
 
-from tidegate.gateway.admin_payloads import StreamState  # noqa: TC001 - msgspec reads the hints
-from tidegate.gateway.payloads import ChannelState  # noqa: TC001
+from tidegate.gateway.cluster.stats import NodeStats  # noqa: TC001
+from tidegate.gateway.listings import (
+    ChannelState,  # noqa: TC001
+    StreamState,  # noqa: TC001 - msgspec reads the hints
+)
 
 __all__ = [
     "Disconnect",
     "ListChannels",
     "ListStreams",
     "Message",
+    "ReadStats",
     "RecountUsers",
     "Reply",
     "Request",
@@ -30,6 +34,10 @@ class ListStreams(msgspec.Struct, tag="streams"):
 
 class ListChannels(msgspec.Struct, tag="channels"):
     """Request the channels that have subscribers on the node."""
+
+
+class ReadStats(msgspec.Struct, tag="stats"):
+    """Request the node's counters."""
 
 
 class Disconnect(msgspec.Struct, tag="disconnect"):
@@ -59,9 +67,10 @@ class Reply(msgspec.Struct, tag="reply", omit_defaults=True):
     count: int = 0
     streams: list[StreamState] = []
     channels: list[ChannelState] = []
+    stats: NodeStats | None = None
 
 
-Request = ListStreams | ListChannels | Disconnect | Revoke
+Request = ListStreams | ListChannels | Disconnect | Revoke | ReadStats
 
 
 class Message(msgspec.Struct):

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.cluster.base import PresenceStore
     from tidegate.gateway.cluster.user_limit import UserLimit
     from tidegate.gateway.namespaces import Namespace, Namespaces
-    from tidegate.gateway.open_streams import OpenStream, OpenStreams
+    from tidegate.gateway.registry import OpenStream, StreamRegistry
 
 __all__ = ["JOIN", "LEAVE", "Callback", "PresenceOptions", "PresenceTracker"]
 
@@ -74,7 +74,7 @@ class PresenceTracker:
         node_id: str,
         store: PresenceStore,
         *,
-        streams: OpenStreams,
+        streams: StreamRegistry,
         namespaces: Namespaces,
         options: PresenceOptions,
         limit: UserLimit | None,

@@ -10,7 +10,7 @@ from tidegate.gateway.cluster.base import SharedRevocationStore
 if TYPE_CHECKING:
     from tidegate.gateway.access.revocation import Revocations
     from tidegate.gateway.cluster.base import Revocation, RevocationStore
-    from tidegate.gateway.open_streams import OpenStreams
+    from tidegate.gateway.registry import StreamRegistry
 
 __all__ = ["RevocationSync"]
 
@@ -18,7 +18,7 @@ __all__ = ["RevocationSync"]
 class RevocationSync:
     """Loads revocations this node missed, and stores again those the store lost."""
 
-    def __init__(self, store: RevocationStore, local: Revocations, streams: OpenStreams) -> None:
+    def __init__(self, store: RevocationStore, local: Revocations, streams: StreamRegistry) -> None:
         self._store = store
         self._poll = store.poll_revocations if isinstance(store, SharedRevocationStore) else None
         self._local = local

@@ -13,10 +13,10 @@ if TYPE_CHECKING:
     from tidegate.gateway.node import Node
     from tidegate.stream import Drain
 
-__all__ = ["GatewayReadings"]
+__all__ = ["GatewayMetrics"]
 
 
-class GatewayReadings:
+class GatewayMetrics:
     """A gateway's metric source; see `tidegate.metrics.Readings`."""
 
     def __init__(self, node: Node, drain: Drain) -> None:

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-__all__ = ["Remembered"]
+__all__ = ["TTLCache"]
 
 T = TypeVar("T")
 
 
-class Remembered(Generic[T]):
+class TTLCache(Generic[T]):
     """Holds up to ``size`` entries and evicts the oldest first."""
 
     def __init__(self, size: int) -> None:

@@ -9,19 +9,16 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from tidegate.channel.names import RESERVED_TYPES
-from tidegate.gateway.admin_payloads import (
+from tidegate.gateway.brokers.base import HISTORY_LIMIT
+from tidegate.gateway.cluster.base import PresencePage
+from tidegate.gateway.http.admin_payloads import (
     DisconnectedAnswer,
     EventStreamList,
     NodeList,
     RevokeBody,
-    StreamList,
 )
-from tidegate.gateway.brokers.base import HISTORY_LIMIT
-from tidegate.gateway.cluster.base import PresencePage
-from tidegate.gateway.payloads import (
+from tidegate.gateway.http.payloads import (
     MAX_TICKET_SECONDS,
-    ChannelList,
-    ChannelState,
     ErrorAnswer,
     HistoryAnswer,
     PublishAnswer,
@@ -34,6 +31,7 @@ from tidegate.gateway.payloads import (
     TicketAnswer,
     TicketBody,
 )
+from tidegate.gateway.listings import ChannelList, ChannelState, StreamList
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -167,10 +165,10 @@ def _components() -> dict[str, Any]:
         assert properties.keys() <= known.keys()  # noqa: S101 - the structs' own names
         for name, schema in properties.items():
             known[name] = _constrained(known[name], schema)
-    components["PublishBody"]["oneOf"] = [_given("channel"), _given("channels")]
-    components["RevokeBody"]["oneOf"] = [_given("tokenId"), _given("user")]
-    components["StreamBody"]["oneOf"] = [_given("channel"), _given("channels")]
-    components["StreamBody"]["not"] = _given("tail", "from")
+    components["PublishBody"]["oneOf"] = [_require("channel"), _require("channels")]
+    components["RevokeBody"]["oneOf"] = [_require("tokenId"), _require("user")]
+    components["StreamBody"]["oneOf"] = [_require("channel"), _require("channels")]
+    components["StreamBody"]["not"] = _require("tail", "from")
     return components
 
 
@@ -182,7 +180,7 @@ def _constrained(known: Mapping[str, Any], schema: Mapping[str, Any]) -> dict[st
     return {"anyOf": [constrained, {"type": "null"}], "default": None}
 
 
-def _given(*names: str) -> dict[str, Any]:
+def _require(*names: str) -> dict[str, Any]:
     """Return a schema that requires these fields to be present and not null."""
     return {
         "required": list(names),
@@ -197,7 +195,7 @@ def _paths() -> dict[str, Any]:
             "get": _operation(
                 "stream",
                 "Open a stream of channels.",
-                _stream_answer(),
+                _stream_response(),
                 parameters=[
                     _parameter(
                         "channel",
@@ -232,7 +230,7 @@ def _paths() -> dict[str, Any]:
             "post": _operation(
                 "streamOfBody",
                 "Open a stream with its parameters in the request body.",
-                _stream_answer(),
+                _stream_response(),
                 body=_ref("StreamBody"),
                 parameters=[
                     _parameter("Last-Event-ID", "The cursor.", {"type": "string"}, where="header")
@@ -244,7 +242,7 @@ def _paths() -> dict[str, Any]:
             "post": _operation(
                 "publish",
                 "Publish one event or several; all are checked before the first is published.",
-                _json_answer("One result for each event and channel.", "PublishAnswer"),
+                _json_response("One result for each event and channel.", "PublishAnswer"),
                 body={
                     "anyOf": [
                         _ref("PublishBody"),
@@ -258,7 +256,7 @@ def _paths() -> dict[str, Any]:
             "get": _operation(
                 "channels",
                 "List the channels that have subscribers on any node.",
-                _json_answer("The channels.", "ChannelList"),
+                _json_response("The channels.", "ChannelList"),
             )
         },
         one: {
@@ -266,7 +264,7 @@ def _paths() -> dict[str, Any]:
             "get": _operation(
                 "channel",
                 "Get a channel's head and subscriber count.",
-                _json_answer("The channel.", "ChannelState"),
+                _json_response("The channel.", "ChannelState"),
                 errors=(400, 503),
             ),
         },
@@ -275,7 +273,7 @@ def _paths() -> dict[str, Any]:
             "get": _operation(
                 "history",
                 "Read a page of a channel's history, oldest first.",
-                _json_answer("The events.", "HistoryAnswer"),
+                _json_response("The events.", "HistoryAnswer"),
                 parameters=[
                     _parameter(
                         "after",
@@ -293,7 +291,7 @@ def _paths() -> dict[str, Any]:
             "delete": _operation(
                 "removeHistory",
                 "Delete a channel's events and snapshot, and start a new epoch.",
-                _json_answer("The empty head of the new epoch.", "RemovedAnswer"),
+                _json_response("The empty head of the new epoch.", "RemovedAnswer"),
                 errors=(400, 503),
             ),
         },
@@ -302,13 +300,13 @@ def _paths() -> dict[str, Any]:
             "get": _operation(
                 "snapshot",
                 "Get a channel's snapshot and the cursor to resume from.",
-                _json_answer("The state.", "SnapshotAnswer"),
+                _json_response("The state.", "SnapshotAnswer"),
                 errors=(400, 404, 500, 503),
             ),
             "put": _operation(
                 "putSnapshot",
                 "Store a channel's full state at a position, by default its head.",
-                _json_answer("The snapshot's position and cursor.", "StoredAnswer"),
+                _json_response("The snapshot's position and cursor.", "StoredAnswer"),
                 body=_ref("SnapshotBody"),
                 errors=(400, 408, 409, 413, 503),
             ),
@@ -318,7 +316,7 @@ def _paths() -> dict[str, Any]:
             "get": _operation(
                 "presence",
                 "List the streams subscribed to a channel on all nodes.",
-                _json_answer("The members.", "PresencePage"),
+                _json_response("The members.", "PresencePage"),
                 parameters=[
                     _parameter("after", "The previous page's next.", {"type": "string"}),
                     _parameter("limit", "The page size.", _LIMIT),
@@ -333,7 +331,7 @@ def _paths() -> dict[str, Any]:
             "post": _operation(
                 "ticket",
                 "Get a ticket for an EventSource, which cannot set headers.",
-                _json_answer("The ticket.", "TicketAnswer"),
+                _json_response("The ticket.", "TicketAnswer"),
                 body=_ref("TicketBody"),
                 errors=(400, 408, 413),
             )
@@ -353,18 +351,18 @@ def _paths() -> dict[str, Any]:
 
 
 def _admin_paths() -> dict[str, Any]:
-    ended = _json_answer("The number of streams closed.", "DisconnectedAnswer")
+    ended = _json_response("The number of streams closed.", "DisconnectedAnswer")
     return {
         "/v1/nodes": {
             "get": _operation(
-                "nodes", "List the live nodes.", _json_answer("The nodes.", "NodeList")
+                "nodes", "List the live nodes.", _json_response("The nodes.", "NodeList")
             )
         },
         "/v1/streams": {
             "get": _operation(
                 "streams",
                 "List the open streams of all nodes, in the order of their ids.",
-                _json_answer("The streams.", "StreamList"),
+                _json_response("The streams.", "StreamList"),
                 parameters=[
                     _parameter("after", "Return streams after this id.", {"type": "string"}),
                     _parameter("limit", "The page size.", _LIMIT),
@@ -403,7 +401,7 @@ def _admin_paths() -> dict[str, Any]:
             "get": _operation(
                 "eventStreams",
                 "List the event bus's durable streams and their consumer groups.",
-                _json_answer("The streams.", "EventStreamList"),
+                _json_response("The streams.", "EventStreamList"),
             )
         },
     }
@@ -412,7 +410,7 @@ def _admin_paths() -> dict[str, Any]:
 def _operation(
     operation_id: str,
     summary: str,
-    answer: Mapping[str, Any],
+    response: Mapping[str, Any],
     *,
     parameters: Iterable[Mapping[str, Any]] = (),
     body: Mapping[str, Any] | None = None,
@@ -428,20 +426,20 @@ def _operation(
         }
     refusals = sorted({*errors, *_DENIALS})
     operation["responses"] = {
-        "200": answer,
-        **{str(status): _json_answer(_ERRORS[status], "ErrorAnswer") for status in refusals},
+        "200": response,
+        **{str(status): _json_response(_ERRORS[status], "ErrorAnswer") for status in refusals},
     }
     return operation
 
 
-def _json_answer(description: str, shape: str) -> dict[str, Any]:
+def _json_response(description: str, shape: str) -> dict[str, Any]:
     return {
         "description": description,
         "content": {"application/json": {"schema": _ref(shape)}},
     }
 
 
-def _stream_answer() -> dict[str, Any]:
+def _stream_response() -> dict[str, Any]:
     return {
         "description": _EVENT_STREAM,
         "headers": {

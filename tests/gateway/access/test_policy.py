@@ -1,12 +1,12 @@
 import pytest
 
 from tidegate.errors import AccessDenied
-from tidegate.gateway.access.door import Door
 from tidegate.gateway.access.grant import Grant
+from tidegate.gateway.access.policy import AccessPolicy
 from tidegate.gateway.namespaces import Namespace, Namespaces
 from tidegate.gateway.subscription import StreamRequest
 
-DOOR = Door(
+DOOR = AccessPolicy(
     None,
     Namespaces(
         [
@@ -47,9 +47,9 @@ def test_a_grant_and_the_options_of_the_namespace_say_what_may_be_done(grant, ri
 
 
 def test_an_anonymous_default_namespace_opens_no_session():
-    door = Door(None, Namespaces([Namespace(anonymous=True)]))
-    assert door.may(Grant(), "subscribe", "a")
-    assert not door.may(Grant(), "subscribe", "session/a")
+    policy = AccessPolicy(None, Namespaces([Namespace(anonymous=True)]))
+    assert policy.may(Grant(), "subscribe", "a")
+    assert not policy.may(Grant(), "subscribe", "session/a")
 
 
 def test_what_may_not_be_done_is_named():
@@ -62,24 +62,24 @@ def test_what_may_not_be_done_is_named():
 
 def test_a_stream_loses_the_channels_that_are_not_for_it():
     asked = StreamRequest(channels=("chat:1", "a", "news:1"))
-    allowed = DOOR.stream_of(asked, ADA)
+    allowed = DOOR.restrict_stream(asked, ADA)
     assert allowed.channels == ("chat:1", "news:1")
     assert allowed.denied == {"a": "access_denied"}
-    assert DOOR.stream_of(asked, Grant.everything()) is asked
+    assert DOOR.restrict_stream(asked, Grant.everything()) is asked
 
 
 def test_the_tags_of_a_grant_are_added_to_those_that_are_asked_for():
     red = Grant(subscribe=("**",), tags={"team": "red"})
     asked = StreamRequest(channels=("a",), tags={"kind": "goal"})
-    assert DOOR.stream_of(asked, red).tags == {"kind": "goal", "team": "red"}
-    assert DOOR.stream_of(StreamRequest(channels=("a",)), red).tags == {"team": "red"}
+    assert DOOR.restrict_stream(asked, red).tags == {"kind": "goal", "team": "red"}
+    assert DOOR.restrict_stream(StreamRequest(channels=("a",)), red).tags == {"team": "red"}
     with pytest.raises(AccessDenied, match="other tags"):
-        DOOR.stream_of(StreamRequest(channels=("a",), tags={"team": "blue"}), red)
+        DOOR.restrict_stream(StreamRequest(channels=("a",), tags={"team": "blue"}), red)
 
 
 def test_who_may_see_a_part_gets_no_state_of_all():
     red = Grant(subscribe=("**",), tags={"team": "red"})
-    assert DOOR.stream_of(StreamRequest(channels=("doc:1", "a")), red).channels == ("a",)
+    assert DOOR.restrict_stream(StreamRequest(channels=("doc:1", "a")), red).channels == ("a",)
     with pytest.raises(AccessDenied, match="only a part"):
-        DOOR.check_whole(red, "a")
-    DOOR.check_whole(ADA, "a")
+        DOOR.check_unfiltered(red, "a")
+    DOOR.check_unfiltered(ADA, "a")

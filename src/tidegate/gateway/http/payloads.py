@@ -32,8 +32,6 @@ __all__ = [
     "MAX_ITEMS",
     "MAX_PUBLISH_BYTES",
     "MAX_TICKET_SECONDS",
-    "ChannelList",
-    "ChannelState",
     "ErrorAnswer",
     "HistoryAnswer",
     "PublishAnswer",
@@ -167,22 +165,6 @@ class PublishAnswer(msgspec.Struct):
     results: list[PublishOutcome]
 
 
-class ChannelState(msgspec.Struct):
-    """A channel's head and subscriber count."""
-
-    channel: str
-    epoch: str
-    position: str
-    subscribers: int
-
-
-class ChannelList(msgspec.Struct, omit_defaults=True):
-    """The channels that have subscribers on any node, and the nodes that did not reply."""
-
-    channels: list[ChannelState]
-    unreachable: list[str] = []
-
-
 class WireEvent(msgspec.Struct, omit_defaults=True):
     """An event's envelope in histories and streams."""
 
@@ -261,24 +243,24 @@ def parse_stream_query(
         cursor,
         tail=None if tail is None else _number("tail", tail, 0, HISTORY_LIMIT),
         from_beginning=start is not None,
-        tags=_tags_of(query.getlist("tags")),
+        tags=_parse_query_tags(query.getlist("tags")),
         max_channels=max_channels,
     )
 
 
 def parse_stream_body(body: bytes, cursor: str | None, *, max_channels: int) -> StreamRequest:
     """Parse the body of ``POST /v1/stream``. A header ``cursor`` overrides the body's."""
-    asked = decoded(_stream, body)
-    if (asked.channel is None) == (asked.channels is None):
+    requested = decoded(_stream, body)
+    if (requested.channel is None) == (requested.channels is None):
         raise BadInput("invalid_body", "give either channel or channels")
-    if asked.tail is not None and not 0 <= asked.tail <= HISTORY_LIMIT:
+    if requested.tail is not None and not 0 <= requested.tail <= HISTORY_LIMIT:
         raise _out_of_range("tail", 0, HISTORY_LIMIT)
     return _request(
-        asked.names,
-        cursor or asked.last_event_id or None,
-        tail=asked.tail,
-        from_beginning=asked.from_ is not None,
-        tags=_given_tags(asked.tags),
+        requested.names,
+        cursor or requested.last_event_id or None,
+        tail=requested.tail,
+        from_beginning=requested.from_ is not None,
+        tags=_parse_body_tags(requested.tags),
         max_channels=max_channels,
     )
 
@@ -313,11 +295,11 @@ def parse_snapshot(body: bytes) -> SnapshotBody:
 
 def parse_ticket(body: bytes, *, max_channels: int) -> TicketBody:
     """Parse a ticket request for channels or ``session/ID`` names."""
-    asked = decoded(_ticket, body)
-    if not 1 <= asked.ttl <= MAX_TICKET_SECONDS:
+    requested = decoded(_ticket, body)
+    if not 1 <= requested.ttl <= MAX_TICKET_SECONDS:
         raise BadInput("invalid_ttl", f"ttl must be 1 to {MAX_TICKET_SECONDS} seconds")
-    asked.channels = _names(asked.channels, max_channels, also=SESSION)
-    return asked
+    requested.channels = _names(requested.channels, max_channels, also=SESSION)
+    return requested
 
 
 def parse_history_query(query: QueryParams) -> tuple[str | None, int]:
@@ -428,7 +410,7 @@ def _check_position(text: str) -> None:
         raise BadInput("invalid_position", f"{shown(text)} is not a valid position")
 
 
-def _tags_of(values: Sequence[str]) -> dict[str, str] | None:
+def _parse_query_tags(values: Sequence[str]) -> dict[str, str] | None:
     """Read ``?tags=k:v``, repeated or separated by commas."""
     tags: dict[str, str] = {}
     for pair in (pair for value in values for pair in value.split(",")):
@@ -437,19 +419,19 @@ def _tags_of(values: Sequence[str]) -> dict[str, str] | None:
             raise BadInput("invalid_tags", f"tags must have the form key:value, not {shown(pair)}")
         if tags.setdefault(key, value) != value:
             raise BadInput("invalid_tags", f"the tag {shown(key)} has two values")
-    return _sound_tags(tags) if tags else None
+    return _validate_tags(tags) if tags else None
 
 
-def _given_tags(tags: Mapping[str, str] | str | list[str] | None) -> dict[str, str] | None:
+def _parse_body_tags(tags: Mapping[str, str] | str | list[str] | None) -> dict[str, str] | None:
     """Parse a body's tags, given as an object or in query syntax."""
     if isinstance(tags, str):
-        return _tags_of([tags])
+        return _parse_query_tags([tags])
     if isinstance(tags, list):
-        return _tags_of(tags)
-    return _sound_tags(tags) if tags else None
+        return _parse_query_tags(tags)
+    return _validate_tags(tags) if tags else None
 
 
-def _sound_tags(tags: Mapping[str, str]) -> dict[str, str]:
+def _validate_tags(tags: Mapping[str, str]) -> dict[str, str]:
     try:
         return checked_tags(tags)
     except InvalidEvent as error:

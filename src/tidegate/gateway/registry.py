@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.revocation import Revocations
     from tidegate.stream.place import PlacedStream
 
-__all__ = ["OpenStream", "OpenStreams"]
+__all__ = ["OpenStream", "StreamRegistry"]
 
 _log = logging.getLogger("tidegate.gateway")
 
-_FAREWELL_SECONDS: Final = 0.5
+_CLOSE_SECONDS: Final = 0.5
 """The time allowed for a closing frame, so that a disconnect finishes within a second."""
 
 _SLICE: Final = 0.002
-_GONE: Final = "your credentials have been revoked"
+_REVOKED_MESSAGE: Final = "your credentials have been revoked"
 
 
 class OpenStream:
@@ -48,7 +48,7 @@ class OpenStream:
     __slots__ = ("_streams", "address", "channels", "since", "stream", "token_id", "user")
 
     def __init__(
-        self, streams: OpenStreams, grant: Grant, address: str, channels: tuple[str, ...]
+        self, streams: StreamRegistry, grant: Grant, address: str, channels: tuple[str, ...]
     ) -> None:
         self._streams = streams
         self.user = grant.user
@@ -78,7 +78,7 @@ class OpenStream:
         self.stream = None
 
 
-class _Leaving:
+class _ClosingBatch:
     """Tracks ``streams`` that are closing, and sets ``over`` when none remain."""
 
     def __init__(self, streams: Iterable[OpenStream]) -> None:
@@ -92,7 +92,7 @@ class _Leaving:
             self.over.set()
 
 
-class OpenStreams:
+class StreamRegistry:
     """Tracks and limits one node's streams. Bound to one event loop.
 
     Disconnected clients receive a reconnect delay of ``retry_ms`` ± 20 %. ``clock`` returns Unix
@@ -120,7 +120,7 @@ class OpenStreams:
         self._now = now
         self._rng = rng
         self._streams: dict[str, OpenStream] = {}
-        self._leaving: list[_Leaving] = []
+        self._closing: list[_ClosingBatch] = []
         self.on_change: Callable[[OpenStream, bool], None] | None = None
         self.user_limit_reached: Callable[[str], bool] | None = None
 
@@ -140,7 +140,7 @@ class OpenStreams:
             OpeningRefused: a limit is reached. Existing streams are never closed to make room.
         """
         if self._is_revoked(stream):
-            raise OpeningDenied(403, REVOKED, _GONE)
+            raise OpeningDenied(403, REVOKED, _REVOKED_MESSAGE)
         reached = self._limits.take(
             stream.user, stream.address, self._now(), self.user_limit_reached
         )
@@ -164,8 +164,8 @@ class OpenStreams:
             self._streams.pop(stream.id, None)
             if self.on_change is not None:
                 self.on_change(stream, False)
-            for leaving in self._leaving:
-                leaving.discard(stream)
+            for closing in self._closing:
+                closing.discard(stream)
         self._limits.release(stream.user, stream.address, began=began)
 
     # -- administration --------------------------------------------------------------------
@@ -195,11 +195,11 @@ class OpenStreams:
 
         Completes within a second. If cancelled, it aborts the remaining streams.
         """
-        return await self._end(streams, self._come_back)
+        return await self._end(streams, self._reconnect_frame)
 
     async def dismiss(self, streams: Iterable[OpenStream]) -> int:
         """Like `disconnect`, but notify the clients that their credentials are revoked."""
-        return await self._end(streams, self._revoked)
+        return await self._end(streams, self._revoked_frame)
 
     async def _end(self, streams: Iterable[OpenStream], last: Callable[[], bytes]) -> int:
         found = [one for one in streams if one.stream is not None]
@@ -208,36 +208,36 @@ class OpenStreams:
         _log.info("disconnecting %d streams", len(found))
         loop = asyncio.get_running_loop()
         until = loop.time() + _SLICE
-        leaving = _Leaving(found)
-        self._leaving.append(leaving)
+        closing = _ClosingBatch(found)
+        self._closing.append(closing)
         try:
-            async with asyncio.timeout(_FAREWELL_SECONDS):
+            async with asyncio.timeout(_CLOSE_SECONDS):
                 for one in found:
                     if one.stream is not None:
-                        one.stream.farewell(last(), _FAREWELL_SECONDS)
+                        one.stream.farewell(last(), _CLOSE_SECONDS)
                     if loop.time() >= until:
                         # Closing thousands of streams must not block the loop.
                         await asyncio.sleep(0)
                         until = loop.time() + _SLICE
-                await leaving.over.wait()
+                await closing.over.wait()
         except TimeoutError:
-            _log.debug("aborting %d streams that did not close in time", len(leaving.streams))
+            _log.debug("aborting %d streams that did not close in time", len(closing.streams))
         finally:
-            self._leaving.remove(leaving)
-            for one in leaving.streams:
+            self._closing.remove(closing)
+            for one in closing.streams:
                 if one.stream is not None:
                     one.stream.cut()
         return len(found)
 
     def _dismiss(self, stream: OpenStream) -> None:
         if stream.stream is not None:
-            stream.stream.farewell(self._revoked(), _FAREWELL_SECONDS)
+            stream.stream.farewell(self._revoked_frame(), _CLOSE_SECONDS)
 
     def _is_revoked(self, stream: OpenStream) -> bool:
         return self._revocations.covers(stream.token_id, stream.user)
 
-    def _come_back(self) -> bytes:
+    def _reconnect_frame(self) -> bytes:
         return farewells.come_back(jittered(0.8 * self._retry_ms, 1.2 * self._retry_ms, self._rng))
 
-    def _revoked(self) -> bytes:
+    def _revoked_frame(self) -> bytes:
         return farewells.revoked(int(self._clock() * 1000))

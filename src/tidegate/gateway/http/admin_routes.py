@@ -6,12 +6,12 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
-from tidegate.gateway.admin_payloads import (
+from tidegate.gateway.http.admin_payloads import (
     DisconnectedAnswer,
     NodeList,
+    describe_event_streams,
     parse_revocation,
     parse_streams_query,
-    states_of_events,
 )
 from tidegate.stream.answers import error_answer, json_answer
 from tidegate.stream.input import shown
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-    from tidegate.gateway.gateway import Gateway
+    from tidegate.gateway.service import GatewayService
 
     Endpoint = Callable[[Request], Awaitable[Response]]
 
@@ -48,7 +48,7 @@ class AdminRoutes:
 
     def __init__(
         self,
-        gateway: Gateway,
+        gateway: GatewayService,
         *,
         check: Callable[[Request], Awaitable[None]],
         body: Callable[[Request], Awaitable[bytes]],
@@ -89,9 +89,9 @@ class AdminRoutes:
 
     async def _revoke(self, request: Request) -> Response:
         await self._check(request)
-        asked = parse_revocation(await self._body(request))
+        requested = parse_revocation(await self._body(request))
         count = await self._gateway.revoke(
-            token_id=asked.token_id, user=asked.user, until=asked.until
+            token_id=requested.token_id, user=requested.user, until=requested.until
         )
         return json_answer(DisconnectedAnswer(count))
 
@@ -99,7 +99,7 @@ class AdminRoutes:
         await self._check(request)
         try:
             async with asyncio.timeout(_INSPECTION_SECONDS):
-                return json_answer(await states_of_events(self._gateway.stream_inspector))
+                return json_answer(await describe_event_streams(self._gateway.stream_inspector))
         except Exception:  # noqa: BLE001 - whatever a transport raises
             _log.exception("cannot read the event streams")
             error = "the event streams are temporarily unavailable; see the server's log"

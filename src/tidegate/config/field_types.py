@@ -15,32 +15,32 @@ if TYPE_CHECKING:
 
 __all__ = [
     "MAX_SECONDS",
-    "Kind",
+    "FieldType",
     "boolean",
     "choice",
     "duration",
+    "integer",
     "networks",
     "string",
     "strings",
-    "whole",
 ]
 
 MAX_SECONDS: Final = 3650 * 86400
 """The longest duration: ten years."""
 
-_MAX_WHOLE: Final = 2**53 - 1
+_MAX_INTEGER: Final = 2**53 - 1
 _UNITS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "": 1}
 # Not \d, which can match non-ASCII digits that int() accepts.
 _NUMBER: Final = r"[0-9]{1,12}(?:\.[0-9]{1,9})?"
 # Also accepts Go-style durations such as 1h30m0s.
 _DURATION = re.compile(rf"{_NUMBER}|(?:{_NUMBER}(?:ms|s|m|h|d)){{1,5}}", re.ASCII)
 _PART = re.compile(rf"({_NUMBER})(ms|s|m|h|d|)", re.ASCII)
-_WHOLE = re.compile(r"[0-9]{1,18}", re.ASCII)
-_TRUTHS: Final = {"true": True, "1": True, "false": False, "0": False}
+_INTEGER = re.compile(r"[0-9]{1,18}", re.ASCII)
+_BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class FieldType:
     """The type of a setting.
 
     Attributes:
@@ -58,18 +58,18 @@ class Kind:
     from_environ: bool = False
 
 
-def boolean() -> Kind:
+def boolean() -> FieldType:
     """A boolean; also 1 or 0 in the environment."""
-    return Kind(
+    return FieldType(
         "true or false",
         lambda value: value if isinstance(value, bool) else None,
-        lambda text: _TRUTHS.get(text.lower()),
+        lambda text: _BOOLEANS.get(text.lower()),
     )
 
 
-def whole(low: int, high: int | None = None) -> Kind:
+def integer(low: int, high: int | None = None) -> FieldType:
     """An integer from ``low`` to ``high``."""
-    top = _MAX_WHOLE if high is None else high
+    top = _MAX_INTEGER if high is None else high
 
     def check(value: Any) -> int | None:
         if not isinstance(value, int) or isinstance(value, bool):
@@ -77,14 +77,14 @@ def whole(low: int, high: int | None = None) -> Kind:
         return value if low <= value <= top else None
 
     bounds = f"of at least {low}" if high is None else f"from {low} to {high}"
-    return Kind(
+    return FieldType(
         f"an integer {bounds}",
         check,
-        lambda text: int(text) if _WHOLE.fullmatch(text) else None,
+        lambda text: int(text) if _INTEGER.fullmatch(text) else None,
     )
 
 
-def duration(*, zero: bool = False) -> Kind:
+def duration(*, zero: bool = False) -> FieldType:
     """A positive duration, normalized to seconds. ``zero`` also allows 0."""
 
     def check(value: Any) -> float | None:
@@ -97,30 +97,32 @@ def duration(*, zero: bool = False) -> Kind:
         return float(seconds)
 
     least = "0 or more" if zero else "more than 0"
-    return Kind(f'seconds, or a string such as "15s", "10m", "1h" or "2d", {least}', check)
+    return FieldType(f'seconds, or a string such as "15s", "10m", "1h" or "2d", {least}', check)
 
 
-def choice(*names: str) -> Kind:
+def choice(*names: str) -> FieldType:
     """One of several words."""
-    return Kind(
+    return FieldType(
         " or ".join(f'"{name}"' for name in names),
         lambda value: value if isinstance(value, str) and value in names else None,
     )
 
 
-def string(allowed: str, pattern: str, *, secret: bool = False, from_environ: bool = False) -> Kind:
+def string(
+    allowed: str, pattern: str, *, secret: bool = False, from_environ: bool = False
+) -> FieldType:
     """A string that fully matches ``pattern``."""
     form = re.compile(pattern, re.ASCII)
 
     def check(value: Any) -> str | None:
         return value if isinstance(value, str) and form.fullmatch(value) else None
 
-    return Kind(allowed, check, secret=secret, from_environ=from_environ)
+    return FieldType(allowed, check, secret=secret, from_environ=from_environ)
 
 
 def strings(
     allowed: str, pattern: str, *, secret: bool = False, from_environ: bool = False
-) -> Kind:
+) -> FieldType:
     """A list of strings that match ``pattern``; comma-separated in the environment."""
     one = string(allowed, pattern)
 
@@ -129,10 +131,10 @@ def strings(
             return None
         return tuple(value)
 
-    return Kind(allowed, check, _parts, secret=secret, from_environ=from_environ)
+    return FieldType(allowed, check, _parts, secret=secret, from_environ=from_environ)
 
 
-def networks() -> Kind:
+def networks() -> FieldType:
     """A list of networks or addresses; comma-separated in the environment."""
 
     def check(value: Any) -> tuple[str, ...] | None:
@@ -143,7 +145,7 @@ def networks() -> Kind:
         except ValueError:
             return None
 
-    return Kind('a list of networks or addresses such as "10.0.0.0/8"', check, _parts)
+    return FieldType('a list of networks or addresses such as "10.0.0.0/8"', check, _parts)
 
 
 def _text(value: Any) -> str:

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import math
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from tidegate.gateway.cluster.base import NodeInfo  # noqa: TC001 - msgspec reads the hints
-from tidegate.gateway.payloads import one_of, page_limit
+from tidegate.gateway.http.payloads import one_of, page_limit
 from tidegate.stream.input import BadInput, decoded
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from starlette.datastructures import QueryParams
 
-    from tidegate.gateway.open_streams import OpenStream
+    from tidegate.gateway.listings import StreamInspector
 
 __all__ = [
     "DisconnectedAnswer",
@@ -25,25 +22,10 @@ __all__ = [
     "EventStreamState",
     "NodeList",
     "RevokeBody",
-    "StreamInspector",
-    "StreamList",
-    "StreamState",
+    "describe_event_streams",
     "parse_revocation",
     "parse_streams_query",
-    "state_of",
-    "states_of_events",
 ]
-
-
-class StreamInspector(Protocol):
-    """Lists the event bus's durable streams; see `EventBus.stream_inspector`."""
-
-    @property
-    def enabled(self) -> bool:
-        """Whether a stream transport is configured."""
-
-    async def streams(self) -> Sequence[Any]:
-        """List the streams in the JSON shape of `EventStreamState`."""
 
 
 class EventGroupState(msgspec.Struct):
@@ -70,30 +52,6 @@ class EventStreamList(msgspec.Struct):
 
     enabled: bool
     streams: list[EventStreamState]
-
-
-class StreamState(msgspec.Struct, omit_defaults=True):
-    """An open stream.
-
-    ``since`` is Unix time. A session is listed as session/ID. ``node`` is set if the broker is
-    shared.
-    """
-
-    id: str
-    user: str | None
-    address: str
-    channels: list[str]
-    since: float
-    node: str | None = None
-
-
-class StreamList(msgspec.Struct, omit_defaults=True):
-    """A page of streams, their total, the next page's cursor, and nodes that did not reply."""
-
-    streams: list[StreamState]
-    count: int
-    next: str | None
-    unreachable: list[str] = []
 
 
 class NodeList(msgspec.Struct):
@@ -126,23 +84,17 @@ def parse_streams_query(query: QueryParams) -> tuple[str, int]:
 
 def parse_revocation(body: bytes) -> RevokeBody:
     """Parse a revocation, or raise `BadInput`."""
-    asked = decoded(_revoke, body)
-    if (asked.token_id is None) == (asked.user is None):
+    requested = decoded(_revoke, body)
+    if (requested.token_id is None) == (requested.user is None):
         raise BadInput("invalid_body", "give either tokenId or user")
-    if not (asked.token_id or asked.user):
+    if not (requested.token_id or requested.user):
         raise BadInput("invalid_body", "tokenId or user must not be empty")
-    return asked
+    return requested
 
 
-async def states_of_events(inspector: StreamInspector | None) -> EventStreamList:
+async def describe_event_streams(inspector: StreamInspector | None) -> EventStreamList:
     """Describe the event bus's durable streams."""
     if inspector is None or not inspector.enabled:
         return EventStreamList(enabled=False, streams=[])
     streams = msgspec.convert(await inspector.streams(), list[EventStreamState])
     return EventStreamList(enabled=True, streams=streams)
-
-
-def state_of(stream: OpenStream, node: str | None = None) -> StreamState:
-    """Describe an open stream."""
-    since = math.floor(stream.since * 1000) / 1000
-    return StreamState(stream.id, stream.user, stream.address, list(stream.channels), since, node)

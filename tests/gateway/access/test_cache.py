@@ -1,8 +1,8 @@
-from tidegate.gateway.access.remembered import Remembered
+from tidegate.gateway.access.cache import TTLCache
 
 
 def test_a_value_is_there_until_its_end():
-    memory = Remembered(10)
+    memory = TTLCache(10)
     memory.put("a", 1, until=5.0)
     assert memory.get("a", 4.9) == 1
     assert memory.get("b", 0) is None
@@ -11,7 +11,7 @@ def test_a_value_is_there_until_its_end():
 
 
 def test_when_it_is_full_the_oldest_goes():
-    memory = Remembered(2)
+    memory = TTLCache(2)
     for name in ("a", "b", "a", "c"):
         memory.put(name, name, until=1)
     assert [memory.get(name, 0) for name in "abc"] == ["a", None, "c"]

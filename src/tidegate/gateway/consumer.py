@@ -13,7 +13,7 @@ from bisect import bisect_right
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from tidegate.gateway.backlog import Entry, MissedEntry
+from tidegate.gateway.backlog import Entry, ReplayEntry
 from tidegate.gateway.continuity import find
 from tidegate.gateway.frames import channel_snapshot, replay_complete, state_resync_required
 
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
     from tidegate.channel.frames import ResyncReason
     from tidegate.gateway.brokers.base import HistoryPage, Snapshot
-    from tidegate.gateway.frames import EventFrame, Place
+    from tidegate.gateway.frames import ChannelPosition, EventFrame
     from tidegate.gateway.local import LocalChannel
     from tidegate.gateway.subscription import Subscription
 
-__all__ = ["Member", "Need", "Want"]
+__all__ = ["ChannelConsumer", "PendingRead", "StartMode"]
 
 _position: Final = attrgetter("position")
 
 
-class Want(enum.Enum):
+class StartMode(enum.Enum):
     """Where a stream starts in a channel."""
 
     LIVE = "live"
@@ -41,7 +41,7 @@ class Want(enum.Enum):
     INVALID = "invalid"
 
 
-class Need(enum.Enum):
+class PendingRead(enum.Enum):
     """The read that a consumer is waiting for."""
 
     FRESH = "fresh"
@@ -60,7 +60,7 @@ class Need(enum.Enum):
     """The channel's snapshot."""
 
 
-class Member:
+class ChannelConsumer:
     """One stream's state in one channel. Bound to the event loop; never suspends.
 
     Args:
@@ -82,11 +82,12 @@ class Member:
 
     __slots__ = (
         "_candidates",
+        "_client_position",
         "_controls",
         "_decided",
         "_fallback",
         "_fresh",
-        "_given",
+        "_in_initial_replay",
         "_page",
         "_page_bytes",
         "_page_next",
@@ -95,15 +96,14 @@ class Member:
         "_replayed",
         "_seen",
         "_snapshot",
-        "_tells_complete",
-        "_want",
+        "_start_mode",
         "catching_up",
         "channel",
         "count",
         "index",
         "last_entry",
         "live",
-        "need",
+        "pending_read",
         "place",
         "queued",
         "recovered",
@@ -116,7 +116,7 @@ class Member:
         subscription: Subscription,
         channel: LocalChannel,
         index: int,
-        want: Want,
+        start_mode: StartMode,
         *,
         count: int = 0,
         candidates: Sequence[tuple[str, str]] = (),
@@ -126,89 +126,93 @@ class Member:
         self.index = index
         self.count = count
         self.queued = 0
-        self.last_entry: Entry | None = None
-        self.place: Place | None = None
-        self.start: Place | None = None
+        self.last_entry: Entry[ChannelConsumer] | None = None
+        self.place: ChannelPosition | None = None
+        self.start: ChannelPosition | None = None
         self.recovered = False
         self.live = False
         self.catching_up = False
-        self.need: Need | None = None
-        self._want = want
+        self.pending_read: PendingRead | None = None
+        self._start_mode = start_mode
         self._candidates = candidates
         self._decided = False
-        self._seen: Place | None = None
-        self._given = ""
+        self._seen: ChannelPosition | None = None
+        self._client_position = ""
         self._fresh = False
-        self._controls: Sequence[Entry] = ()
+        self._controls: Sequence[Entry[ChannelConsumer]] = ()
         self._page: Sequence[EventFrame] = ()
         self._page_next = 0
         self._page_bytes = 0
         self._parked = False
         self._reason: ResyncReason | None = None
         self._replayed = 0
-        self._tells_complete = want is not Want.LIVE
+        self._in_initial_replay = start_mode is not StartMode.LIVE
         # A snapshot to send if history links to it, and the state to restore if not.
         self._snapshot: Snapshot | None = None
-        self._fallback: tuple[Place, Sequence[EventFrame], int] | None = None
+        self._fallback: tuple[ChannelPosition, Sequence[EventFrame], int] | None = None
 
     @property
     def pullable(self) -> bool:
         """Whether `pull` has something to do."""
         if self._controls:
             return True
-        return self._decided and not self.live and self.need is None and not self._parked
+        return self._decided and not self.live and self.pending_read is None and not self._parked
 
     @property
     def linked(self) -> bool:
         """Whether every event is delivered, with no filtering or conflation."""
         return self.channel.options.linked and not self.subscription.tags
 
-    def twin(self, subscription: Subscription) -> Member:
+    def clone(self, subscription: Subscription) -> ChannelConsumer:
         """Copy this consumer's position and mode for another stream."""
-        twin = Member(subscription, self.channel, self.index, Want.LIVE)
-        twin.place, twin.start, twin.recovered = self.place, self.start, self.recovered
-        twin._seen = self._seen
-        twin._decided = True
-        if self in self.channel.members:
-            self.channel.add(twin)
-            twin.live = self.live
-        return twin
+        clone = ChannelConsumer(subscription, self.channel, self.index, StartMode.LIVE)
+        clone.place, clone.start, clone.recovered = self.place, self.start, self.recovered
+        clone._seen = self._seen
+        clone._decided = True
+        if self in self.channel.consumers:
+            self.channel.add(clone)
+            clone.live = self.live
+        return clone
 
-    def quietly(self) -> None:
+    def omit_replay_complete(self) -> None:
         """Omit ``replay_complete``, for a stream that continues another one."""
-        self._tells_complete = False
+        self._in_initial_replay = False
 
     # -- starting --------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Resolve the start position once the broker subscription is ready."""
         channel = self.channel
-        want = self._want
-        if want is Want.LIVE:
+        start_mode = self._start_mode
+        if start_mode is StartMode.LIVE:
             self._start_at(channel.head_place(), recovered=False)
-        elif want is Want.INVALID:
-            self._lost("cursor_invalid", channel.unknown_place())
-        elif want is Want.RESUME:
+        elif start_mode is StartMode.INVALID:
+            self._start_with_resync("cursor_invalid", channel.unknown_place())
+        elif start_mode is StartMode.RESUME:
             self._resume()
         else:
-            self._ask(Need.TAIL if want is Want.TAIL else Need.BEGINNING)
+            self._request_read(
+                PendingRead.TAIL if start_mode is StartMode.TAIL else PendingRead.BEGINNING
+            )
 
     def _resume(self) -> None:
         channel = self.channel
         if channel.stale:
             # A stale ring cannot validate a cursor.
-            self._ask(Need.FRESH)
+            self._request_read(PendingRead.FRESH)
             return
         ours = next((p for e, p in self._candidates if e == channel.epoch_hash), None)
         if ours is None and not self._fresh:
             # This node may not have seen the new epoch yet.
-            self._ask(Need.FRESH)
+            self._request_read(PendingRead.FRESH)
             return
         if ours is None:
-            epoch_hash, self._given = self._candidates[0]
-            self._lost("epoch_reset", channel.foreign_place(epoch_hash, self._given))
+            epoch_hash, self._client_position = self._candidates[0]
+            self._start_with_resync(
+                "epoch_reset", channel.foreign_place(epoch_hash, self._client_position)
+            )
             return
-        self._given = ours
+        self._client_position = ours
         self._seen = channel.place(ours)
         self.start = self.place = self._seen
         chain = channel.chain
@@ -217,28 +221,28 @@ class Member:
                 self._start_in_ring(self._seen)
             else:
                 self.count = 1
-                self._ask(Need.TAIL)
+                self._request_read(PendingRead.TAIL)
         elif chain.holds(ours) and chain.count_after(ours) <= channel.options.history_size:
             self._start_in_ring(self._seen)
         elif chain.holds(ours) or ours < chain.base:
-            self._ask(Need.PAGE)
+            self._request_read(PendingRead.PAGE)
         else:
             # This node may be behind, so catch up before rejecting the position.
-            self._ask(Need.FRESH)
+            self._request_read(PendingRead.FRESH)
 
-    def _start_at(self, place: Place, *, recovered: bool) -> None:
+    def _start_at(self, place: ChannelPosition, *, recovered: bool) -> None:
         self._seen = place
         if self.start is None:
             self.start = self.place = place
         self.recovered = recovered
         self._decide()
 
-    def _start_in_ring(self, place: Place) -> None:
+    def _start_in_ring(self, place: ChannelPosition) -> None:
         """Resume from the ring without reading from the broker."""
         self.channel.counts.ring_reads += 1
         self._start_at(place, recovered=True)
 
-    def _lost(self, reason: ResyncReason, place: Place) -> None:
+    def _start_with_resync(self, reason: ResyncReason, place: ChannelPosition) -> None:
         """Handle an unusable position: send a resync, then all retained events."""
         # Keep the unusable position, so a client that disconnects right after `stream_open` still
         # gets the resync when it reconnects.
@@ -251,13 +255,15 @@ class Member:
         """Mark the start position as resolved. ``lost`` is the resync reason, if any."""
         if not self._decided:
             self._decided = True
-            if self._tells_complete and (self._want is Want.RESUME or self._want is Want.INVALID):
+            if self._in_initial_replay and (
+                self._start_mode is StartMode.RESUME or self._start_mode is StartMode.INVALID
+            ):
                 self.subscription.resumed(lost)
             self.subscription.decided()
 
     # -- pull mode -------------------------------------------------------------------------
 
-    def pull(self) -> Entry | None:
+    def pull(self) -> Entry[ChannelConsumer] | None:
         """Return the next catch-up frame, or ``None`` if live or waiting for a read."""
         while not self._controls and self.pullable:
             frame = self._next()
@@ -266,7 +272,7 @@ class Member:
             if self.subscription.wants(frame):
                 self._replayed += 1
                 # Only the initial catch-up is a replay; later ones are delivery lag.
-                kind = MissedEntry if self._tells_complete else Entry
+                kind = ReplayEntry if self._in_initial_replay else Entry
                 return kind(self, frame, frame.place)
             self.subscription.move(self, frame.place)
         if not self._controls:
@@ -300,7 +306,7 @@ class Member:
         if ours and chain.holds(seen.position):
             following = chain.next_after(seen.position)
             if following is None:
-                self._join()
+                self._go_live()
             else:
                 if self._conflates:
                     following = self._newest(following)
@@ -308,19 +314,19 @@ class Member:
             return following
         # Either the ring is behind and needs a refresh, or it has moved past this consumer.
         if not behind:
-            self._ask(Need.FRESH)
+            self._request_read(PendingRead.FRESH)
         elif self.channel.options.recovery == "all" and (
             cached := self.channel.cached_page(seen.position)
         ):
             self._set_page(*cached)
         else:
-            self._ask_for_more()
+            self._request_more()
         return None
 
     @property
     def _conflates(self) -> bool:
         """Whether to skip to the newest event. The initial replay is never conflated."""
-        return not self._tells_complete and self.channel.options.slow == "conflate"
+        return not self._in_initial_replay and self.channel.options.slow == "conflate"
 
     def _newest(self, frame: EventFrame) -> EventFrame:
         """Return the ring's newest event that passes the filter, or else its newest event."""
@@ -332,18 +338,18 @@ class Member:
             later = chain.next_after(later.position)
         return frame
 
-    def _ask_for_more(self) -> None:
+    def _request_more(self) -> None:
         """Request the next page, or only the newest event with ``recovery="latest"``."""
         if self.channel.options.recovery == "latest" and self._snapshot is None:
             self.count = 1
-            self._ask(Need.TAIL)
+            self._request_read(PendingRead.TAIL)
         else:
-            self._ask(Need.PAGE)
+            self._request_read(PendingRead.PAGE)
 
-    def _join(self) -> None:
+    def _go_live(self) -> None:
         self.live = True
-        if self._tells_complete:
-            self._tells_complete = False
+        if self._in_initial_replay:
+            self._in_initial_replay = False
             assert self._seen is not None  # noqa: S101 - decided
             frame = replay_complete(
                 self.subscription.now_ms(),
@@ -351,47 +357,47 @@ class Member:
                 replayed=self._replayed,
                 last=self._seen.position,
             )
-            self._tell(Entry(self, frame, self._seen))
+            self._queue_control(Entry(self, frame, self._seen))
 
-    def _tell(self, entry: Entry) -> None:
+    def _queue_control(self, entry: Entry[ChannelConsumer]) -> None:
         # Control frames are rare, and an empty deque would double a consumer's size.
         self._controls = [*self._controls, entry]
 
-    def step_back(self, head: Place) -> None:
+    def switch_to_pull(self, head: ChannelPosition) -> None:
         """Pull the events after ``head``, because pushing them would overflow the backlog."""
         if self.live:
             self.catching_up = True
             self._leave_live(head)
-            self.subscription.pulls(self)
+            self.subscription.start_pulling(self)
             self.subscription.wake()
 
-    def _leave_live(self, seen: Place) -> None:
+    def _leave_live(self, seen: ChannelPosition) -> None:
         self.live = False
         self._seen = seen
 
     # -- read results ----------------------------------------------------------------------
 
-    def _ask(self, need: Need) -> None:
-        self.need = need
+    def _request_read(self, pending_read: PendingRead) -> None:
+        self.pending_read = pending_read
         self.channel.wait(self)
 
-    def _served(self) -> None:
-        self.need = None
+    def _finish_read(self) -> None:
+        self.pending_read = None
         self.catching_up = False
-        self.channel.serve(self)
+        self.channel.stop_waiting(self)
 
-    def answer_fresh(self) -> None:
+    def on_refreshed(self) -> None:
         """Continue after the ring has reached the broker's head."""
         chain, seen = self.channel.chain, self._seen
-        self._served()
+        self._finish_read()
         self._fresh = True
         if seen is None:
             self._resume()
         elif self._decided:
             if seen.epoch != chain.epoch:
-                self._ask(Need.PAGE)
+                self._request_read(PendingRead.PAGE)
             elif not chain.holds(seen.position):
-                self._ask_for_more()
+                self._request_more()
         elif (
             seen.epoch == chain.epoch
             and chain.holds(seen.position)
@@ -399,22 +405,22 @@ class Member:
         ):
             self._start_in_ring(seen)
         else:
-            self._ask(Need.PAGE)
+            self._request_read(PendingRead.PAGE)
         self.subscription.wake()
 
-    def asks_after(self) -> tuple[str, str]:
+    def read_position(self) -> tuple[str, str]:
         """Return the epoch and position after which to read."""
         assert self._seen is not None  # noqa: S101 - set before requesting a page
         return self._seen.epoch, self._seen.position
 
-    def answer_page(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
+    def on_page(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
         """Handle a page read after the request. Keep waiting if it ends too early."""
         seen = self._seen
         assert seen is not None  # noqa: S101 - set before requesting a page
         found = find(page, seen.position) if page.epoch == seen.epoch else "epoch_reset"
         if found is None:
             return
-        self._served()
+        self._finish_read()
         if isinstance(found, int):
             self._linked(frames, found)
         elif self._fallback is not None:
@@ -434,16 +440,16 @@ class Member:
 
     def _linked(self, frames: Sequence[EventFrame], index: int) -> None:
         if self._snapshot is not None:
-            self._tell_snapshot(self._snapshot)
+            self._queue_snapshot(self._snapshot)
             self._fallback = self._snapshot = None
         elif not self._decided:
             self.recovered = True
             self._decide()
         self._set_page(frames, index)
 
-    def answer_beginning(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
+    def on_first_page(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
         """Start or resync from the oldest page."""
-        self._served()
+        self._finish_read()
         prev = frames[0].prev if frames else page.head.position
         start = self.channel.place(prev, page.epoch)
         if self._reason is not None:
@@ -454,7 +460,7 @@ class Member:
             self._set_page(frames, 0)
         self.subscription.wake()
 
-    def answer_tail(
+    def on_tail(
         self, page: HistoryPage, frames: Sequence[EventFrame], prevs: Sequence[str]
     ) -> None:
         """Start from the newest `count` events, or as many as exist.
@@ -464,20 +470,22 @@ class Member:
             frames: its events, oldest first.
             prevs: the ``prev`` of each event read, newest first.
         """
-        self._served()
+        self._finish_read()
         wanted = min(self.count, len(prevs))
         # For a tail longer than one page, only the start position is known.
         frames = frames[len(frames) - wanted :] if wanted <= len(frames) else ()
         prev = prevs[wanted - 1] if wanted else page.head.position
         start = self.channel.place(prev, page.epoch)
-        if self._want is Want.RESUME or self._decided:
-            self._answer_latest(page, frames, start)
+        if self._start_mode is StartMode.RESUME or self._decided:
+            self._resume_latest(page, frames, start)
         else:
             self._start_at(start, recovered=False)
             self._set_page(frames, 0)
         self.subscription.wake()
 
-    def _answer_latest(self, page: HistoryPage, frames: Sequence[EventFrame], start: Place) -> None:
+    def _resume_latest(
+        self, page: HistoryPage, frames: Sequence[EventFrame], start: ChannelPosition
+    ) -> None:
         seen = self._seen
         assert seen is not None  # noqa: S101 - resumed
         newest = page.head.position
@@ -516,10 +524,10 @@ class Member:
 
     def _start_over(self, reason: ResyncReason) -> None:
         self._reason = reason
-        self._ask(Need.BEGINNING)
+        self._request_read(PendingRead.BEGINNING)
 
     def _resync(
-        self, reason: ResyncReason, start: Place, page: Sequence[EventFrame], index: int
+        self, reason: ResyncReason, start: ChannelPosition, page: Sequence[EventFrame], index: int
     ) -> None:
         """Send a resync frame, then the snapshot, if any, and the retained events."""
         assert self._seen is not None  # noqa: S101 - decided
@@ -532,14 +540,14 @@ class Member:
             start=start,
         )
         self.channel.counts.resyncs[reason] += 1
-        self._tell(Entry(self, frame, start))
+        self._queue_control(Entry(self, frame, start))
         self._seen = start
         self._set_page(page, index)
         if self.channel.options.snapshot is not None:
-            self._ask(Need.SNAPSHOT)
+            self._request_read(PendingRead.SNAPSHOT)
 
     def resync_live(
-        self, reason: ResyncReason, last: str, head: Place, earliest: str | None
+        self, reason: ResyncReason, last: str, head: ChannelPosition, earliest: str | None
     ) -> None:
         """Queue a resync frame and continue from the channel's new head."""
         frame = state_resync_required(
@@ -554,38 +562,38 @@ class Member:
         self.subscription.backlog.force(Entry(self, frame, head))
         if self.channel.options.snapshot is not None:
             self._leave_live(head)
-            self.subscription.pulls(self)
-            self._ask(Need.SNAPSHOT)
+            self.subscription.start_pulling(self)
+            self._request_read(PendingRead.SNAPSHOT)
         self.subscription.wake()
 
-    def frames_dropped(self, place: Place) -> Entry:
+    def frames_dropped(self, place: ChannelPosition) -> Entry[ChannelConsumer]:
         """Build the resync frame for a dequeued gap marker that ends at ``place``."""
         assert self.place is not None  # noqa: S101 - live
         chain = self.channel.chain
         is_here = place.epoch == chain.epoch and chain.holds(place.position)
-        survivor = chain.next_after(place.position) if is_here else None
+        earliest = chain.next_after(place.position) if is_here else None
         frame = state_resync_required(
             self.subscription.now_ms(),
             channel=self.channel.name,
             reason="frames_dropped",
             last=self.place.position,
-            earliest=None if survivor is None else survivor.position,
+            earliest=None if earliest is None else earliest.position,
             start=place,
         )
         self.channel.counts.resyncs["frames_dropped"] += 1
         if self.channel.options.snapshot is not None and self.live:
             self.subscription.backlog.purge(self)
             self._leave_live(place)
-            self.subscription.pulls(self)
-            self._ask(Need.SNAPSHOT)
+            self.subscription.start_pulling(self)
+            self._request_read(PendingRead.SNAPSHOT)
         return Entry(self, frame, place)
 
-    def answer_snapshot(self, snapshot: Snapshot | None) -> None:
+    def on_snapshot(self, snapshot: Snapshot | None) -> None:
         """Send the fetched snapshot only if the following events link to it.
 
         The client treats a snapshot as the end of its resync, so a gap after it would go unnoticed.
         """
-        self._served()
+        self._finish_read()
         seen, chain = self._seen, self.channel.chain
         assert seen is not None  # noqa: S101 - resynced
         self.subscription.wake()
@@ -593,13 +601,13 @@ class Member:
             return
         index = bisect_right(self._page, snapshot.position, key=_position)
         if snapshot.position == seen.position:
-            self._tell_snapshot(snapshot)
+            self._queue_snapshot(snapshot)
         elif index and self._page[index - 1].position == snapshot.position:
-            self._tell_snapshot(snapshot)
+            self._queue_snapshot(snapshot)
             self._seen = self._page[index - 1].place
             self._page_next = index
         elif chain.epoch == snapshot.epoch and chain.holds(snapshot.position):
-            self._tell_snapshot(snapshot)
+            self._queue_snapshot(snapshot)
             self._seen = self.channel.place(snapshot.position)
             self._set_page((), 0)
         else:
@@ -607,20 +615,20 @@ class Member:
             self._snapshot = snapshot
             self._seen = self.channel.place(snapshot.position, snapshot.epoch)
             self._set_page((), 0)
-            self._ask(Need.PAGE)
+            self._request_read(PendingRead.PAGE)
 
-    def _tell_snapshot(self, snapshot: Snapshot) -> None:
+    def _queue_snapshot(self, snapshot: Snapshot) -> None:
         frame = channel_snapshot(
             self.subscription.now_ms(), channel=self.channel.name, snapshot=snapshot
         )
         place = self.channel.place(snapshot.position, snapshot.epoch)
-        self._tell(Entry(self, frame, place))
+        self._queue_control(Entry(self, frame, place))
 
     # -- closing ---------------------------------------------------------------------------
 
     def end(self) -> None:
         """Release the buffers and leave the channel."""
-        self.need = None
+        self.pending_read = None
         self._controls = ()
         self._set_page((), 0)
         self.channel.leave(self)

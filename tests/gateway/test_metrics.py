@@ -1,5 +1,5 @@
 from tests.gateway.support import hub
-from tidegate.gateway.readings import GatewayReadings
+from tidegate.gateway.metrics import GatewayMetrics
 from tidegate.metrics import METRICS
 from tidegate.stream import Drain
 
@@ -7,12 +7,12 @@ from tidegate.stream import Drain
 async def test_a_gateway_knows_every_metric():
     async with hub() as h:
         expected = {name for name in METRICS if not name.startswith("outbox_")}
-        assert set(GatewayReadings(h.node, Drain())()) == expected
+        assert set(GatewayMetrics(h.node, Drain())()) == expected
 
 
 async def test_each_reading_looks_at_every_backlog_once():
     async with hub() as h:
-        read = GatewayReadings(h.node, Drain())
+        read = GatewayMetrics(h.node, Drain())
         idle, slow = await h.joined("a"), await h.joined("b")
         slow.take()
         idle.take()
@@ -29,4 +29,4 @@ async def test_events_taken_inside_the_process_are_deliveries():
         stream = await h.joined("a")
         await h.publish("a", 1, 2)
         assert len(stream.take()) == 3
-        assert GatewayReadings(h.node, Drain())()["deliveries"] == 2
+        assert GatewayMetrics(h.node, Drain())()["deliveries"] == 2

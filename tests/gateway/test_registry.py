@@ -15,7 +15,7 @@ from tidegate.gateway import Gateway
 from tidegate.gateway.access import Grant
 from tidegate.gateway.access.revocation import Revocations
 from tidegate.gateway.limits import StreamLimits
-from tidegate.gateway.open_streams import OpenStream, OpenStreams
+from tidegate.gateway.registry import OpenStream, StreamRegistry
 from tidegate.stream.detach import DetachedSocket
 from tidegate.stream.input import GRANT
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
@@ -49,7 +49,7 @@ class Stream:
 
 def streams_of(revocations=None, **limits):
     known = Revocations() if revocations is None else revocations
-    return OpenStreams(StreamLimits(**limits), known, rng=lambda: 0.5)
+    return StreamRegistry(StreamLimits(**limits), known, rng=lambda: 0.5)
 
 
 def opened(streams, name, *, user=None, token_id=None, **options):

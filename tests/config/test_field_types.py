@@ -4,21 +4,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.config.kinds import (
+from tidegate.config.field_types import (
     MAX_SECONDS,
     boolean,
     choice,
     duration,
+    integer,
     networks,
     string,
     strings,
-    whole,
 )
 
 KINDS = [
     boolean(),
-    whole(1, 10),
-    whole(0),
+    integer(1, 10),
+    integer(0),
     duration(),
     duration(zero=True),
     choice("a", "b"),
@@ -122,12 +122,12 @@ def test_zero_where_it_is_allowed():
 
 @pytest.mark.parametrize(("given", "number"), [(1, 1), (10, 10), (0, None), (11, None)])
 def test_bounds_of_whole_numbers_belong_to_them(given, number):
-    assert whole(1, 10).check(given) == number
+    assert integer(1, 10).check(given) == number
 
 
 @pytest.mark.parametrize("given", [True, False, 1.0, "1", None, [1], 2**53])
 def test_what_is_no_whole_number(given):
-    assert whole(0).check(given) is None
+    assert integer(0).check(given) is None
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_what_is_no_whole_number(given):
     ],
 )
 def test_whole_numbers_as_text(text, number):
-    assert whole(0).from_text(text) == number
+    assert integer(0).from_text(text) == number
 
 
 @pytest.mark.parametrize(

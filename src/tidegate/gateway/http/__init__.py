@@ -1,0 +1,3 @@
+"""The gateway's HTTP API."""
+
+__all__: list[str] = []

@@ -1,0 +1,80 @@
+"""Descriptions of channels and streams, shared by the service, cluster messages and HTTP."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, Protocol
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.gateway.registry import OpenStream
+
+
+__all__ = [
+    "ChannelList",
+    "ChannelState",
+    "StreamInspector",
+    "StreamList",
+    "StreamState",
+    "describe_stream",
+]
+
+
+class ChannelState(msgspec.Struct):
+    """A channel's head and subscriber count."""
+
+    channel: str
+    epoch: str
+    position: str
+    subscribers: int
+
+
+class ChannelList(msgspec.Struct, omit_defaults=True):
+    """The channels that have subscribers on any node, and the nodes that did not reply."""
+
+    channels: list[ChannelState]
+    unreachable: list[str] = []
+
+
+class StreamState(msgspec.Struct, omit_defaults=True):
+    """An open stream.
+
+    ``since`` is Unix time. A session is listed as session/ID. ``node`` is set if the broker is
+    shared.
+    """
+
+    id: str
+    user: str | None
+    address: str
+    channels: list[str]
+    since: float
+    node: str | None = None
+
+
+class StreamList(msgspec.Struct, omit_defaults=True):
+    """A page of streams, their total, the next page's cursor, and nodes that did not reply."""
+
+    streams: list[StreamState]
+    count: int
+    next: str | None
+    unreachable: list[str] = []
+
+
+class StreamInspector(Protocol):
+    """Lists the event bus's durable streams; see `EventBus.stream_inspector`."""
+
+    @property
+    def enabled(self) -> bool:
+        """Whether a stream transport is configured."""
+
+    async def streams(self) -> Sequence[Any]:
+        """List the streams in the JSON shape of `EventStreamState`."""
+
+
+def describe_stream(stream: OpenStream, node: str | None = None) -> StreamState:
+    """Describe an open stream."""
+    since = math.floor(stream.since * 1000) / 1000
+    return StreamState(stream.id, stream.user, stream.address, list(stream.channels), since, node)

@@ -1,0 +1,501 @@
+"""The gateway's operations and lifecycle, independent of HTTP routing."""
+
+from __future__ import annotations
+
+import logging
+import math
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from tidegate.channel.budget import history_budget
+from tidegate.channel.event import encode_json
+from tidegate.channel.options import checked_integer
+from tidegate.errors import BrokerUnavailable, ConfigError, InvalidEvent
+from tidegate.gateway.access.grant import id_to_text
+from tidegate.gateway.brokers.base import PublishError
+from tidegate.gateway.brokers.urls import broker_from_url
+from tidegate.gateway.cluster.coordinator import Coordinator, open_stores
+from tidegate.gateway.cluster.presence import PresenceOptions
+from tidegate.gateway.cursor import MAX_SLOTS
+from tidegate.gateway.listings import ChannelState
+from tidegate.gateway.names import checked_name
+from tidegate.gateway.namespaces import Namespaces
+from tidegate.gateway.node import Node
+from tidegate.gateway.publishing import (
+    Pacer,
+    Publishable,
+    checked_tags,
+    encode_event,
+    publish_all,
+    published,
+)
+from tidegate.gateway.registry import StreamRegistry
+from tidegate.gateway.snapshots import strip_line_breaks
+from tidegate.gateway.streams import StreamSubscription
+from tidegate.gateway.subscription import StreamRequest
+from tidegate.stream import Drain
+from tidegate.stream.engine import engine_of_loop
+from tidegate.workers import warn_if_several_workers
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from uuid import UUID
+
+    from tidegate.gateway.access.access import Access
+    from tidegate.gateway.brokers.base import (
+        Broker,
+        Head,
+        HistoryPage,
+        PublishRequest,
+        PublishResult,
+        Snapshot,
+    )
+    from tidegate.gateway.cluster.base import PresencePage
+    from tidegate.gateway.cluster.presence import Callback
+    from tidegate.gateway.limits import StreamLimits
+    from tidegate.gateway.listings import StreamInspector
+    from tidegate.gateway.namespaces import Namespace
+    from tidegate.gateway.publishing import Published
+    from tidegate.metrics import Metrics, Readings
+
+
+__all__ = ["GatewayService"]
+
+_log = logging.getLogger("tidegate.gateway")
+
+_DRAIN_SECONDS: Final = 10.0
+
+_MIB: Final = 1024 * 1024
+
+
+class GatewayService:
+    """Publishing, subscriptions and administration. `Gateway` documents the arguments."""
+
+    def __init__(
+        self,
+        broker: str | Broker,
+        *,
+        access: Access,
+        namespaces: Iterable[Namespace],
+        node: str | None,
+        retry_ms: int,
+        drain: Drain | None,
+        drain_seconds: float | None,
+        max_event_bytes: int,
+        limits: StreamLimits,
+        max_backlog_bytes: int,
+        max_history_bytes: int | None,
+        unsubscribe_delay: float,
+        open_to_all: bool,
+        stream_inspector: StreamInspector | None,
+        presence_ttl: float,
+        on_channel_occupied: Callback | None,
+        on_channel_vacated: Callback | None,
+        on_user_offline: Callback | None,
+        clock: Callable[[], float],
+        rng: Callable[[], float],
+    ) -> None:
+        checked_integer("max_event_bytes", max_event_bytes, 1)
+        if drain_seconds is not None and drain_seconds < 0:
+            raise ValueError(f"drain_seconds must not be negative, not {drain_seconds}")
+        if not 0 < presence_ttl < math.inf:
+            raise ValueError(f"presence_ttl must be positive, in seconds, not {presence_ttl}")
+        self.access = access
+        self._broker = broker_from_url(broker) if isinstance(broker, str) else broker
+        self.namespaces = Namespaces(namespaces, open_to_all=open_to_all)
+        self.node = Node(
+            self._broker,
+            self.namespaces,
+            name=node,
+            unsubscribe_delay=unsubscribe_delay,
+            clock=clock,
+            rng=rng,
+        )
+        self.stream_inspector = stream_inspector
+        self._owns_drain = drain is None
+        if drain is None:
+            shared = self._broker.capabilities.shared
+            if drain_seconds is None:
+                drain_seconds = _DRAIN_SECONDS if shared else 0.0
+            drain = Drain(
+                seconds=drain_seconds, retry_ms=retry_ms, alone=not shared, rng=rng, clock=clock
+            )
+        self.drain = drain
+        self.revocations = self.access.revocations
+        self.open_streams = StreamRegistry(
+            limits, self.revocations, retry_ms=retry_ms, clock=clock, rng=rng
+        )
+        self._per_user = limits.per_user
+        self._presence = PresenceOptions(
+            ttl=presence_ttl,
+            publish=self.publish_many,
+            on_channel_occupied=on_channel_occupied,
+            on_channel_vacated=on_channel_vacated,
+            on_user_offline=on_user_offline,
+        )
+        self._max_backlog_bytes = checked_integer("max_backlog_bytes", max_backlog_bytes, 1)
+        if max_history_bytes is not None:
+            checked_integer("max_history_bytes", max_history_bytes, 1)
+        self._max_history_bytes = max_history_bytes
+        self._max_event_bytes = max_event_bytes
+        self._clock = clock
+        self._pacer = Pacer()
+        self._stack: AsyncExitStack | None = None
+        self._entered = False
+        self._running = False
+
+    def metrics(self, *others: Readings) -> Metrics:
+        """Create a Prometheus collector that is also a route endpoint.
+
+        Args:
+            others: additional metric sources, such as ``sessions.readings``.
+
+        Raises:
+            MissingExtra: prometheus-client is not installed.
+        """
+        # Lazy, because prometheus-client is optional.
+        from tidegate.gateway.metrics import GatewayMetrics  # noqa: PLC0415
+        from tidegate.metrics import Metrics  # noqa: PLC0415
+
+        return Metrics(GatewayMetrics(self.node, self.drain), *others)
+
+    # -- lifecycle -------------------------------------------------------------------------
+
+    async def __aenter__(self) -> Self:
+        """Start.
+
+        Raises:
+            BrokerUnavailable: the broker cannot be started.
+        """
+        if self._entered:
+            raise RuntimeError("this Gateway was entered before and is still running")
+        if not self._broker.capabilities.shared:
+            warn_if_several_workers(
+                _log, "the Gateway's broker", 'Use Gateway("redis://...") or run one worker.'
+            )
+        self._entered = True
+        self._pacer = Pacer()
+        async with AsyncExitStack() as stack:
+            stack.callback(self._mark_stopped)
+            stack.push_async_callback(self._broker.stop)
+            stack.push_async_callback(self.node.stop)
+            await stack.enter_async_context(self.access)
+            await self.node.start()
+            self._cluster = Coordinator(
+                await stack.enter_async_context(open_stores(self._broker)),
+                self.node,
+                streams=self.open_streams,
+                access=self.access,
+                drain=self.drain,
+                presence=self._presence,
+                per_user=self._per_user,
+                shared=self._broker.capabilities.shared,
+                since=self._clock(),
+            )
+            await stack.enter_async_context(self._cluster.run())
+            if self._owns_drain:
+                await stack.enter_async_context(self.drain)
+            engine_of_loop().pressure.max_backlog_bytes = self._max_backlog_bytes
+            if self._max_history_bytes is not None:
+                history_budget.max_bytes = self._max_history_bytes
+            self._running = True
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._stack is not None  # noqa: S101 - entered
+        await self._stack.aclose()
+
+    def _mark_stopped(self) -> None:
+        self._entered = self._running = False
+
+    def _check_running(self) -> None:
+        if not self._running:
+            if self._stack is not None:
+                raise RuntimeError("this Gateway has been stopped; enter it again before using it")
+            raise RuntimeError("enter the Gateway first: async with gateway, in the lifespan")
+
+    # -- publishing ------------------------------------------------------------------------
+
+    async def publish(
+        self,
+        channel: str,
+        type: str,  # noqa: A002 - the name of the field on the wire
+        data: Any = None,
+        *,
+        idempotency_key: str | None = None,
+        version: int | None = None,
+        tags: Mapping[str, str] | None = None,
+        meta: dict[str, Any] | None = None,
+    ) -> Published:
+        """Publish an event and wait until the broker has stored it.
+
+        A channel's events are stored in call order. A cancelled call may still publish. See
+        `Publishable` for the arguments.
+
+        Raises:
+            InvalidChannelName: ``channel`` is invalid.
+            UnknownNamespace: its namespace is not configured.
+            InvalidEvent: the event is invalid; the code identifies the field.
+            BrokerUnavailable: the event may or may not have been stored.
+        """
+        event = Publishable(
+            channel=channel,
+            type=type,
+            data=data,
+            idempotency_key=idempotency_key,
+            version=version,
+            tags=tags,
+            meta=meta,
+        )
+        (result,) = await self.publish_encoded(self.encode(event))
+        return published(result)
+
+    async def publish_many(
+        self, events: Iterable[Publishable]
+    ) -> list[Published | BrokerUnavailable]:
+        """Validate all events, then publish them in order. Invalid input raises as in `publish`.
+
+        Returns:
+            One result per event: `BrokerUnavailable` if storing it was not confirmed.
+        """
+        requests = [request for event in events for request in self.encode(event)]
+        results = await self.publish_encoded(requests)
+        return [
+            BrokerUnavailable(result.error)
+            if isinstance(result, PublishError)
+            else published(result)
+            for result in results
+        ]
+
+    def encode(
+        self, event: Publishable, channels: Sequence[str] | None = None
+    ) -> list[PublishRequest]:
+        """Validate and encode an event for its channel or ``channels``; see `encode_event`."""
+        return encode_event(
+            event,
+            self.namespaces,
+            now_ms=int(self._clock() * 1000),
+            max_event_bytes=self._max_event_bytes,
+            channels=channels,
+        )
+
+    async def publish_encoded(
+        self, requests: Sequence[PublishRequest]
+    ) -> list[PublishResult | PublishError]:
+        """Publish requests from `encode` and return their results in order."""
+        self._check_running()
+        results = await publish_all(
+            self._broker, requests, pacer=self._pacer, prepare=self.node.expecting(requests)
+        )
+        self.node.counts.published(results)
+        return results
+
+    # -- subscribing -----------------------------------------------------------------------
+
+    def subscribe(
+        self,
+        *channels: str,
+        cursor: str | None = None,
+        tail: int | None = None,
+        from_beginning: bool = False,
+        tags: Mapping[str, str] | None = None,
+        max_queued: int = 256,
+        max_queued_bytes: int = 2 * _MIB,
+    ) -> StreamSubscription:
+        """Create a subscription to use with ``async with`` or pass to `EventStream`.
+
+        Args:
+            channels: the channel names.
+            cursor: resume from this cursor of an earlier subscription or stream.
+            tail: start channels that are not in the cursor with this many recent events.
+            from_beginning: start those channels with the oldest retained event.
+            tags: deliver only events that have all these tags.
+            max_queued: the backlog limit in live events.
+            max_queued_bytes: the backlog limit in bytes.
+
+        Raises:
+            InvalidChannelName: a name is invalid.
+            InvalidEvent: the tags are invalid.
+            ValueError: no channel, more than 200, a negative number, or both ``tail`` and
+                ``from_beginning``.
+        """
+        names = tuple(dict.fromkeys(checked_name(name) for name in channels))
+        if not 1 <= len(names) <= MAX_SLOTS:
+            raise ValueError(f"a subscription needs 1 to {MAX_SLOTS} channels, not {len(names)}")
+        if tail is not None:
+            checked_integer("tail", tail, 0)
+            if from_beginning:
+                raise ValueError("give either tail or from_beginning")
+        return self.subscription_of(
+            StreamRequest(
+                channels=names,
+                cursor=cursor or None,
+                tail=tail,
+                from_beginning=from_beginning,
+                tags=checked_tags(tags) if tags else None,
+                max_queued=checked_integer("max_queued", max_queued, 1),
+                max_queued_bytes=checked_integer("max_queued_bytes", max_queued_bytes, 1),
+            )
+        )
+
+    def subscription_of(
+        self, request: StreamRequest, *, knows_cursor: bool = False
+    ) -> StreamSubscription:
+        """Create a subscription from a validated request; see `StreamSubscription`."""
+        self._check_running()
+        return StreamSubscription(self.node, request, drain=self.drain, knows_cursor=knows_cursor)
+
+    # -- connected clients -----------------------------------------------------------------
+
+    @property
+    def cluster(self) -> Coordinator:
+        """Lists the ``nodes()``, ``streams()`` and ``channels()`` of the whole cluster."""
+        self._check_running()
+        return self._cluster
+
+    async def presence(self, name: str, *, after: str = "", limit: int = 100) -> PresencePage:
+        """List the streams subscribed to a channel on all nodes. Raises as `channel` does.
+
+        Args:
+            name: the channel.
+            after: the previous page's ``next``.
+            limit: the page size; 0 returns only the totals.
+
+        Raises:
+            ConfigError: the channel's namespace does not track presence.
+        """
+        self._check(name)
+        checked_integer("limit", limit, 0)
+        options = self.namespaces.of(name)
+        if not (options.presence or options.join_leave):
+            raise ConfigError(f"presence is off for {name}. Set presence = true in its namespace.")
+        page = await self._cluster.stores.presence.page(name, after, limit and limit + 1)
+        if len(page.members) > limit:
+            page.members.pop()
+            page.next = page.members[-1].key
+        return page
+
+    async def disconnect(
+        self, *, stream_id: str | None = None, user: str | int | UUID | None = None
+    ) -> int:
+        """Close a stream, or all streams of a user, on any node. The clients may resume.
+
+        Returns:
+            The number of streams closed.
+
+        Raises:
+            BrokerUnavailable: the other nodes cannot be contacted.
+        """
+        if (stream_id is None) == (user is None):
+            raise ValueError("give either stream_id or user")
+        return await self._cluster.disconnect(stream_id, id_to_text(user)) if self._running else 0
+
+    async def revoke(
+        self,
+        *,
+        token_id: str | int | UUID | None = None,
+        user: str | int | UUID | None = None,
+        until: float | None = None,
+    ) -> int:
+        """Revoke a token or a user on all nodes, and close their streams.
+
+        A durable broker stores the revocation. One made before the start is stored on start.
+
+        Args:
+            token_id: the token's ``jti``.
+            user: instead, a user to refuse whatever credentials they present.
+            until: the Unix time at which the credentials expire; ``leeway`` is added to it.
+                ``None`` makes the revocation permanent.
+
+        Returns:
+            The number of streams closed.
+
+        Raises:
+            BrokerUnavailable: the revocation applies on this node, which keeps trying to store it.
+        """
+        if (token_id is None) == (user is None):
+            raise ValueError("give either token_id or user")
+        kind, name = ("user", str(user)) if token_id is None else ("token", str(token_id))
+        until = math.inf if until is None else until + self.access.leeway
+        if self._running:
+            return await self._cluster.revoke(kind, name, until)
+        self.revocations.merge([(kind, name, until)])
+        return 0
+
+    # -- channels --------------------------------------------------------------------------
+
+    def channels(self) -> list[ChannelState]:
+        """List this node's subscribed channels with their locally known heads."""
+        self._check_running()
+        return [
+            ChannelState(one.name, one.chain.epoch, one.chain.head, one.streams)
+            for one in self.node.channels()
+        ]
+
+    async def channel(self, name: str) -> ChannelState:
+        """Return a channel's head and its subscriber count on this node.
+
+        Raises:
+            InvalidChannelName: ``name`` is invalid.
+            UnknownNamespace: its namespace is not configured.
+            BrokerUnavailable: the broker is unreachable.
+        """
+        self._check(name)
+        head = (await self._broker.heads([name]))[name]
+        here = next((one for one in self.node.channels() if one.name == name), None)
+        return ChannelState(name, head.epoch, head.position, here.streams if here else 0)
+
+    async def history(
+        self, name: str, *, after: str | None = None, limit: int = 100
+    ) -> HistoryPage:
+        """Read up to ``limit`` events after a position, oldest first.
+
+        Large events may shorten the page. Raises as `channel` does.
+        """
+        self._check(name)
+        checked_integer("limit", limit, 0)
+        return await self._broker.history(name, after=after or None, limit=limit)
+
+    async def remove_history(self, name: str) -> Head:
+        """Delete a channel's events and snapshot, start a new epoch and notify its streams.
+
+        Raises as `channel` does.
+        """
+        self._check(name)
+        return await self._broker.remove_history(name)
+
+    async def put_snapshot(self, name: str, state: Any, position: str | None = None) -> Snapshot:
+        """Store a channel's full state. Raises as `channel` does.
+
+        Args:
+            name: the channel.
+            state: any JSON-serializable value.
+            position: the last event reflected in the state; the head by default.
+
+        Raises:
+            InvalidEvent: ``invalid_data``: the state is not JSON-serializable.
+            SnapshotAhead: the channel has not reached the position, or a newer snapshot exists.
+        """
+        self._check(name)
+        try:
+            encoded = strip_line_breaks(encode_json(state))
+        except ValueError as error:
+            raise InvalidEvent("invalid_data", f"the state is not JSON: {error}") from error
+        if position is None:
+            position = (await self._broker.heads([name]))[name].position
+        return await self._broker.put_snapshot(name, encoded, position)
+
+    async def get_snapshot(self, name: str) -> Snapshot | None:
+        """Return a channel's snapshot, if any, from the source its namespace configures.
+
+        Raises as `channel` does, and propagates the snapshot provider's exceptions.
+        """
+        self._check(name)
+        if self.namespaces.of(name).snapshot is None:
+            return await self._broker.get_snapshot(name)
+        return await self.node.snapshot_of(name)
+
+    def _check(self, name: str) -> None:
+        self.namespaces.of(checked_name(name))
+        self._check_running()
