@@ -152,7 +152,7 @@ def _write_in(folders: Sequence[Path], name: str, text: str) -> tuple[Path, int]
         with suppress(OSError):
             folder.mkdir(mode=0o700, exist_ok=True)
             if _is_ours(folder):
-                _sweep(folder)
+                _remove_stale(folder)
                 return folder / name, _write(folder / name, text)
     _log.warning(
         "no PID file can be written in %s: tidegate drain will not find this server",
@@ -176,7 +176,7 @@ def _write(path: Path, text: str) -> int:
     return descriptor
 
 
-def _sweep(folder: Path) -> None:
+def _remove_stale(folder: Path) -> None:
     for path in folder.glob("*.pid"):
         with suppress(OSError), path.open("rb") as file:
             if not _is_locked(file.fileno()):

@@ -14,7 +14,7 @@ from tidegate.gateway.streams import StreamSubscription, denial
 from tidegate.gateway.subscription import StreamRequest
 from tidegate.sse import Decoder
 from tidegate.stream import Drain, EventStream, WireSource
-from tidegate.stream.delivery import _BLOCKED_SECONDS
+from tidegate.stream.asgi_writer import _BLOCKED_SECONDS
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
 
 

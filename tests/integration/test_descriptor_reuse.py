@@ -11,7 +11,7 @@ import pytest
 from tests.servers import eventually
 from tests.stream.engine.pairs import BOTH_WRITES, Client, feed_of, filled, turns_until
 from tidegate.stream.detach import DetachedSocket
-from tidegate.stream.engine import Engine, group, sweep
+from tidegate.stream.engine import Engine, connection, group
 
 STREAMS = 300
 
@@ -47,7 +47,7 @@ async def test_a_descriptor_that_is_used_again_never_gets_a_strangers_event(
     monkeypatch, write_each, joins
 ):
     """Every leave and every join is in the middle of a sweep."""
-    monkeypatch.setattr(sweep, "write_each", write_each)
+    monkeypatch.setattr(connection, "write_each", write_each)
     monkeypatch.setattr(group, "_REST", 0.0)
     rng = random.Random(4)
     looks = itertools.count()

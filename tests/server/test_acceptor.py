@@ -9,8 +9,8 @@ import pytest
 
 from tests.server.two_ways import listener, request, serving
 from tests.servers import eventually
-from tidegate.server.acceptor import Acceptor
-from tidegate.stream.descriptors import StreamRoom
+from tidegate.stream._uvicorn.acceptor import Acceptor
+from tidegate.stream.descriptors import FdBudget
 
 HEALTH = request("/healthz")
 
@@ -63,7 +63,7 @@ async def test_who_goes_without_a_word_leaves_nothing(served, how):
 
 
 async def test_who_stays_silent_is_closed_in_the_end():
-    async with serving(patience=0.05) as served:
+    async with serving(idle_timeout=0.05) as served:
         reader, _ = await served.connect()
         assert await reader.read() == b""
         assert served.acceptor.silent == 0
@@ -140,7 +140,7 @@ class Full:
 
 
 async def test_without_a_descriptor_it_waits_and_says_so(served, monkeypatch, caplog):
-    monkeypatch.setattr("tidegate.server.acceptor._FULL_SECONDS", 0.05)
+    monkeypatch.setattr("tidegate.stream._uvicorn.acceptor._FULL_SECONDS", 0.05)
     with listener() as sock:
         async with Acceptor(Full(sock), served.server, served.fast_path):
             reader, writer = await asyncio.open_connection(*sock.getsockname())
@@ -152,9 +152,9 @@ async def test_without_a_descriptor_it_waits_and_says_so(served, monkeypatch, ca
 
 
 async def test_what_is_left_of_descriptors_is_for_those_who_speak(served):
-    room = StreamRoom(lambda: 3 - acceptor.silent, reserve=0)
+    fd_budget = FdBudget(lambda: 3 - acceptor.silent, reserve=0)
     with listener() as sock:
-        async with Acceptor(sock, served.server, served.fast_path, room=room) as acceptor:
+        async with Acceptor(sock, served.server, served.fast_path, fd_budget=fd_budget) as acceptor:
             connected = [await asyncio.open_connection(*sock.getsockname()) for _ in range(5)]
             await eventually(connected[1][0].at_eof)
             connected[4][1].write(HEALTH)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.server import ServerSettings, create_app
-from tidegate.server.tokens import COOKIE
+from tidegate.server.guard import COOKIE
 
 
 class Served:

@@ -2,7 +2,7 @@ import logging
 
 import pytest
 
-from tidegate.server.digest import EvictionDigest
+from tidegate.server.logs import EvictionDigest
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.server.two_ways import answer_of
 from tidegate.server import ServerSettings, create_app
-from tidegate.server.direct import DirectStreams
+from tidegate.server.fast_path import DirectStreams
 
 STREAM = "/v1/stream"
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.server.two_ways import answer_of, request, serving
 from tests.servers import eventually
-from tidegate.server.fast_protocol import FastProtocol
+from tidegate.stream._uvicorn.fast_protocol import FastProtocol
 
 TOKEN = "a-token-of-many-characters"
 EVENT = {"channel": "room", "type": "m", "data": {"n": 1}}
@@ -319,7 +319,7 @@ async def test_an_endpoint_that_fails_is_logged_and_answered_with_500(served, ca
 
 
 async def test_who_does_not_read_his_answers_is_cut_in_the_end(served, monkeypatch):
-    monkeypatch.setattr("tidegate.server.fast_protocol._UNREAD_SECONDS", 0.05)
+    monkeypatch.setattr("tidegate.stream._uvicorn.fast_protocol._UNREAD_SECONDS", 0.05)
     slow, reader, _ = await held_up(served)
     (connection,) = [one for one in served.server.server_state.connections if one._answering]
     # As the transport says when more waits for the client than it should.

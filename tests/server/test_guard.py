@@ -3,8 +3,7 @@ import pytest
 from starlette.responses import PlainTextResponse
 
 from tidegate.server import ServerSettings
-from tidegate.server.guard import Guard
-from tidegate.server.tokens import COOKIE, TokenCheck
+from tidegate.server.guard import COOKIE, Guard, TokenCheck
 
 
 async def inner(scope, receive, send):

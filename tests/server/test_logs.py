@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tidegate.server.logs import JsonFormatter, SparingHandler, TextFormatter
+from tidegate.server.logs import JsonFormatter, RateLimitedHandler, TextFormatter
 
 EVIL = "a\r\nERROR tidegate.server: forged\x1b[2J\x85\u2028\u202e\ud800é"
 
@@ -75,7 +75,7 @@ class Clock:
 
 def test_a_message_is_written_ten_times_a_minute_and_then_counted():
     written, clock = io.StringIO(), Clock()
-    handler = SparingHandler(written, clock=clock)
+    handler = RateLimitedHandler(written, clock=clock)
     for number in range(25):
         handler.emit(record("client %d", number))
     handler.emit(record("another"))
@@ -91,7 +91,7 @@ def test_a_message_is_written_ten_times_a_minute_and_then_counted():
 
 def test_what_is_for_debugging_is_written_always():
     written = io.StringIO()
-    handler = SparingHandler(written)
+    handler = RateLimitedHandler(written)
     for _ in range(25):
         handler.emit(record("d", level=logging.DEBUG))
     assert written.getvalue() == "d\n" * 25

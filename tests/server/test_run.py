@@ -11,7 +11,7 @@ from starlette.applications import Starlette
 from tests.servers import open_stream, read_to_end, read_until, serve_process, wait_until
 from tidegate.errors import BrokerUnavailable, MissingExtra, ServeError
 from tidegate.server import ServerSettings, serve
-from tidegate.server.run import _bind, _Startable
+from tidegate.server.run import _bind, _QuietApp
 
 
 @pytest.fixture
@@ -350,7 +350,7 @@ async def test_a_request_that_outlives_the_shutdown_is_answered_without_a_traceb
         sent.append(message)
 
     scope = {"type": "http", "path": "/v1/publish", "method": "POST", "headers": []}
-    task = asyncio.create_task(_Startable(hangs)(scope, None, send))
+    task = asyncio.create_task(_QuietApp(hangs)(scope, None, send))
     await asyncio.sleep(0)
     # As uvicorn does when its time is over.
     task.cancel()

@@ -51,7 +51,7 @@ def test_files_that_cannot_be_used_are_named(files, tmp_path, spoil):
 
 def test_http_2_without_its_package_says_what_to_install(files, monkeypatch):
     monkeypatch.setitem(sys.modules, "zttp", None)
-    for name in ("tidegate.server.http2", "uvicorn.protocols.http.zttp_h2_impl"):
+    for name in ("tidegate.stream._uvicorn.http2", "uvicorn.protocols.http.zttp_h2_impl"):
         monkeypatch.delitem(sys.modules, name, raising=False)
     with pytest.raises(MissingExtra, match=r"zttp .* pip install 'tidegate\[http2\]'"):
         tls_options(ServerSettings(**files, http2=True))

@@ -1,6 +1,6 @@
 import pytest
 
-from tidegate.server.tokens import COOKIE, TokenCheck
+from tidegate.server.guard import COOKIE, TokenCheck
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager, suppress
 import uvicorn
 
 from tidegate.server import ServerSettings, create_app
-from tidegate.server.acceptor import Acceptor
 from tidegate.server.run import uvicorn_config
+from tidegate.stream._uvicorn.acceptor import Acceptor
 
 __all__ = ["Counted", "Served", "answer_of", "request", "serving"]
 
@@ -32,8 +32,8 @@ class Counted:
         self.called += call is not None
         return call
 
-    def knows(self, data):
-        return self._fast_path.knows(data)
+    def is_stream(self, data):
+        return self._fast_path.is_stream(data)
 
     def begin(self, data, **options):
         begun = self._fast_path.begin(data, **options)
@@ -106,7 +106,7 @@ def listener():
 
 
 @asynccontextmanager
-async def serving(*, patience=30.0, **options):
+async def serving(*, idle_timeout=30.0, **options):
     """Serve an application for a while."""
     ours, plain = listener(), listener()
     options = {"port": ours.getsockname()[1], "dev": True, **options}
@@ -121,7 +121,7 @@ async def serving(*, patience=30.0, **options):
     await server.on_tick(0)
     fast_path = Counted(app.state.fast_path)
     try:
-        async with Acceptor(ours, server, fast_path, patience=patience) as acceptor:
+        async with Acceptor(ours, server, fast_path, idle_timeout=idle_timeout) as acceptor:
             served = Served(app, server, acceptor, fast_path, plain)
             try:
                 yield served

@@ -7,7 +7,7 @@ from tidegate.sessions.payloads import (
     parse_publish,
     parse_snapshot,
 )
-from tidegate.stream.input import BadInput
+from tidegate.stream.requests import BadInput
 
 
 def code(parse, *args):

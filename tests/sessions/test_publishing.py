@@ -2,7 +2,7 @@ import asyncio
 
 from tidegate.channel import Channel
 from tidegate.sessions.payloads import PublishItem
-from tidegate.sessions.publishing import publish_all
+from tidegate.sessions.routes import publish_all
 
 
 async def test_events_are_published_in_order_with_their_originator():

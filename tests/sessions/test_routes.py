@@ -169,8 +169,8 @@ async def test_a_body_over_one_mebibyte_is_refused_also_in_chunks(client, sessio
 
 
 async def test_a_body_that_does_not_come_is_refused(sessions, monkeypatch):
-    monkeypatch.setattr("tidegate.stream.bodies._SECONDS", 0.01)
-    monkeypatch.setattr("tidegate.stream.bodies.read_body.__defaults__", (0.01,))
+    monkeypatch.setattr("tidegate.stream.requests._SECONDS", 0.01)
+    monkeypatch.setattr("tidegate.stream.requests.read_body.__defaults__", (0.01,))
     sessions.create("a")
     exchange = Exchange(path="/session/a/events", method="POST")
     exchange._messages.get_nowait()

@@ -129,9 +129,16 @@ async def test_a_failure_is_logged_published_and_raised_to_everyone_who_waits(
     assert "secret" in caplog.text
 
 
-async def test_a_failure_that_nobody_waits_for_is_no_warning(runs, channel):
+async def test_an_unawaited_failure_is_logged_once_without_an_asyncio_warning(
+    runs, channel, caplog
+):
     run = runs.start("s", channel, Source(0, KeyError()).numbers())
     await eventually(lambda: run.done)
+    # asyncio reports "exception was never retrieved" only for a task that ends with one.
+    assert run.task.exception() is None
+    (logged,) = caplog.records
+    assert (logged.name, logged.levelname) == ("tidegate.sessions", "ERROR")
+    assert logged.exc_info[1] is run.error
 
 
 async def test_a_cancelled_run_closes_its_generator_and_says_so(runs, channel):

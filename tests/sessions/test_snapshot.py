@@ -1,7 +1,7 @@
 import pytest
 
 from tidegate.errors import SnapshotConflict
-from tidegate.sessions.snapshot import Loaded, Snapshot, accept_snapshot, load
+from tidegate.sessions.session import Loaded, Snapshot, accept_snapshot, load
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 from tests.servers import serve_command
 from tidegate.stream import descriptors
-from tidegate.stream.descriptors import DescriptorCount, StreamRoom, descriptors_left
+from tidegate.stream.descriptors import DescriptorCount, FdBudget, descriptors_left
 
 
 def limited(code, limits="ulimit -n 300; ulimit -Sn 100"):
@@ -159,7 +159,7 @@ class Left:
 
 def test_streams_have_room_until_the_reserve_is_reached_and_again_when_some_have_gone():
     left = Left(1000)
-    room = StreamRoom(left, reserve=64)
+    room = FdBudget(left, reserve=64)
     taken = 0
     while room.take():
         taken += 1
@@ -176,7 +176,7 @@ def test_streams_have_room_until_the_reserve_is_reached_and_again_when_some_have
 
 def test_who_takes_two_for_each_stream_stays_above_nothing():
     left = Left(1000)
-    room = StreamRoom(left, reserve=64)
+    room = FdBudget(left, reserve=64)
     while room.take():
         left.left -= 2
     assert 60 <= left.left <= 64
@@ -184,6 +184,6 @@ def test_who_takes_two_for_each_stream_stays_above_nothing():
 
 def test_without_a_limit_there_is_always_room():
     left = Left(None)
-    room = StreamRoom(left)
+    room = FdBudget(left)
     assert all(room.take() for _ in range(1000))
     assert left.asked <= 4

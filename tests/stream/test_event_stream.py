@@ -643,11 +643,11 @@ def test_a_stalled_client_is_warned_then_cut_and_others_are_not(way):
         leave_detach(request, way)
         return EventStream(channel, request, max_queued=64)
 
-    async def patient(request):
+    async def graceful(request):
         leave_detach(request, way)
         return EventStream(channel, request, max_queued=2**40)
 
-    app = Starlette(routes=[Route("/strict", strict), Route("/patient", patient)])
+    app = Starlette(routes=[Route("/strict", strict), Route("/patient", graceful)])
     with (
         serve_app(app) as url,
         open_stream(url.address, "/strict", receive_buffer=4096) as stalled,

@@ -23,9 +23,10 @@ from tests.servers import (
     wait_until,
 )
 from tests.stream.takers import BY_ASGI, WRITTEN, Taker, ask, parted, turns
-from tidegate.stream import handover
+from tidegate.stream import DetachProtocol
+from tidegate.stream._uvicorn import protocol as handover
+from tidegate.stream._uvicorn.protocol import SEND_BUFFER
 from tidegate.stream.detach import detach_of
-from tidegate.stream.handover import SEND_BUFFER
 from tidegate.stream.transport import transport_of
 
 LOOPS = pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
@@ -470,7 +471,7 @@ def test_without_epoll_it_stays(monkeypatch):
     assert taker.prepared == [False]
 
 
-@pytest.mark.parametrize("names", ["_OF_PROTOCOL", "_OF_CYCLE"])
+@pytest.mark.parametrize("names", ["_PROTOCOL_ATTRIBUTES", "_CYCLE_ATTRIBUTES"])
 def test_a_uvicorn_that_has_not_got_what_is_needed_is_told_once(names, monkeypatch, caplog):
     monkeypatch.setattr(handover, names, (*getattr(handover, names), "no_such_thing"))
     handover._warn_once.cache_clear()
@@ -602,3 +603,9 @@ def test_websockets_go_on_through_the_watched_transport():
         # A text of two bytes, masked with zeros.
         client.sendall(b"\x81\x82\0\0\0\0hi")
         assert b"\x81\x02HI" in read_until(client, b"HI")
+
+
+@pytest.fixture(autouse=True)
+def self_checked():
+    """Cache the self-check before a test injects faults that would fail it."""
+    assert handover.can_detach(DetachProtocol)

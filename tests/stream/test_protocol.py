@@ -1,10 +1,9 @@
 import asyncio
+import errno
 import json
 import socket
 import subprocess
 import sys
-from contextlib import suppress
-from pathlib import Path
 
 import httpx
 import pytest
@@ -21,7 +20,6 @@ from tests.stream.takers import BY_ASGI, Taker, ask
 from tidegate.channel import Channel
 from tidegate.stream import DetachProtocol, EventStream
 from tidegate.stream.detach import detach_of
-from tidegate.stream.protocol import _TESTED, _is_tested
 from tidegate.stream.transport import transport_of
 
 LOOPS = pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
@@ -89,8 +87,9 @@ def test_a_reset_reaches_a_client_that_never_reads(loop):
             url.call(app.proceed.set)
             wait_until(lambda: url.call(app.transport["buffered"]))
             url.call(app.transport["reset"])
-            with pytest.raises(ConnectionResetError):
-                read_to_end(client)
+            wait_until(
+                lambda: client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
+            )
         wait_until(lambda: not url.server.server_state.connections)
         url.call(app.transport["reset"])
 
@@ -170,7 +169,7 @@ def test_after_a_flush_the_connection_serves_further_requests(loop):
 
 
 @LOOPS
-def test_a_unix_socket_is_reset_too(loop, tmp_path):
+def test_a_reset_truncates_the_response_on_a_unix_socket(loop, tmp_path):
     app = App()
     path = str(tmp_path / "s")
     listener = socket.socket(socket.AF_UNIX)
@@ -183,8 +182,9 @@ def test_a_unix_socket_is_reset_too(loop, tmp_path):
         client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         read_until(client, b"begin")
         url.call(app.transport["reset"])
-        with suppress(ConnectionResetError):
-            read_to_end(client)
+        # Unix sockets have no RST: only the missing last chunk distinguishes an abort.
+        assert b"0\r\n\r\n" not in read_to_end(client)
+        url.call(app.proceed.set)
         client.close()
 
 
@@ -195,30 +195,8 @@ def test_nothing_of_uvicorns_own_protocol_is_changed():
     assert "_reset" not in vars(HttpToolsProtocol)
 
 
-@pytest.mark.parametrize("version", ["0.39.9", "0.59.0", "1.0", "odd"])
-def test_an_untested_version_is_told_once(version, caplog):
-    _is_tested.cache_clear()
-    assert not _is_tested(version)
-    assert not _is_tested(version)
-    assert len(caplog.records) == 1
-    assert version in caplog.text
-    _is_tested.cache_clear()
-
-
-@pytest.mark.parametrize("version", ["0.40.0", "0.58.0"])
-def test_a_tested_version_is_silent(version, caplog):
-    assert _is_tested(version)
-    assert caplog.records == []
-
-
-def test_the_docs_name_the_tested_versions():
-    page = Path(__file__).parents[2] / "docs/detach.md"
-    oldest, newest = (f"{major}.{minor}" for major, minor in _TESTED)
-    assert f"tested with uvicorn {oldest} to {newest}." in page.read_text(encoding="utf-8")
-
-
-def test_under_an_untested_version_streams_go_through_asgi(monkeypatch):
-    monkeypatch.setattr("tidegate.stream.protocol._is_tested", lambda version: False)
+def test_after_a_failed_self_check_streams_go_through_asgi(monkeypatch):
+    monkeypatch.setattr("tidegate.stream._uvicorn.protocol.can_detach", lambda protocol: False)
     taker = Taker()
     with serve_app(taker) as url:
         assert BY_ASGI in ask(url)
@@ -227,7 +205,7 @@ def test_under_an_untested_version_streams_go_through_asgi(monkeypatch):
 
 
 def test_what_a_client_sends_behind_a_stream_through_asgi_is_bounded_too(monkeypatch):
-    monkeypatch.setattr("tidegate.stream.protocol._is_tested", lambda version: False)
+    monkeypatch.setattr("tidegate.stream._uvicorn.protocol.can_detach", lambda protocol: False)
     channel = Channel("c")
 
     async def app(scope, receive, send):
@@ -239,10 +217,9 @@ def test_what_a_client_sends_behind_a_stream_through_asgi_is_bounded_too(monkeyp
         client.sendall(b"x" * 60_000)
         url.call(lambda: channel.publish("n"))
         read_until(client, b"event: n")
-        with suppress(OSError):
-            client.sendall(b"x" * 10_000)
-            while client.recv(65536):
-                pass
+        client.sendall(b"x" * 10_000)
+        with pytest.raises(ConnectionResetError):
+            read_to_end(client)
         wait_until(lambda: url.call(channel.statistics).subscribers == 0)
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.stream.driver import make_scope
 from tidegate.sse import Decoder
-from tidegate.stream.refusal import accepts_event_stream, refuse, retry_after
+from tidegate.stream.responses import accepts_event_stream, refuse, retry_after
 
 
 @pytest.mark.parametrize(

@@ -20,23 +20,27 @@ from tidegate.gateway import Gateway
 from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.limits import StreamLimits
-from tidegate.server.digest import DIGEST_SECONDS, EvictionDigest
-from tidegate.server.direct import DirectStreams
 from tidegate.server.event_routes import build_event_routes
 from tidegate.server.events import ServerEvents
-from tidegate.server.fast_path import FastPath
-from tidegate.server.guard import METRICS_PATH, Guard, may_call
+from tidegate.server.fast_path import DirectStreams, FastPath
+from tidegate.server.guard import COOKIE, METRICS_PATH, Guard, TokenCheck, may_call
+from tidegate.server.logs import DIGEST_SECONDS, EvictionDigest
 from tidegate.server.pages import index_page, login_page
-from tidegate.server.session_rights import may_see
-from tidegate.server.tokens import COOKIE, TokenCheck
+from tidegate.server.session_access import may_see
 from tidegate.server.worker_metrics import WorkerMetrics
 from tidegate.sessions import Sessions
-from tidegate.sessions.repeated import Repeated
+from tidegate.sessions.periodic import PeriodicTask
 from tidegate.stream import EXPOSED_HEADERS, STATE_KEY
-from tidegate.stream.answers import by_method, error_answer, json_answer, json_errors
-from tidegate.stream.bodies import BodyError, body_error_answer, read_body
 from tidegate.stream.cursor import MAX_QUEUED_RANGE
-from tidegate.stream.input import GRANT, BadInput, decoded
+from tidegate.stream.requests import (
+    GRANT,
+    BadInput,
+    BodyError,
+    body_error_response,
+    decoded,
+    read_body,
+)
+from tidegate.stream.responses import by_method, error_response, json_errors, json_response
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -128,7 +132,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         scrapes = nullcontext() if all_metrics is None else all_metrics.serve(app.state.worker)
         # In this order: the streams end before the sessions do, and before the broker stops.
         async with (
-            Repeated(digest, DIGEST_SECONDS),
+            PeriodicTask(digest, DIGEST_SECONDS),
             sessions if settings.workers == 1 else nullcontext(),
             events.run(gateway),
             scrapes,
@@ -173,7 +177,7 @@ def _disable(session_routes: list[Route]) -> list[Route]:
 
     async def unavailable(_: Request) -> Response:
         # Not a 5xx status, which clients would retry.
-        return error_answer(
+        return error_response(
             409,
             "sessions_unavailable",
             "sessions are local to one process, and this server runs several workers; "
@@ -182,7 +186,7 @@ def _disable(session_routes: list[Route]) -> list[Route]:
 
     async def capabilities(_: Request) -> Response:
         features = ("slow_client_warning", *_GATEWAY_FEATURES)
-        return json_answer(
+        return json_response(
             {"v": 1, "features": features, "limits": {"maxQueued": MAX_QUEUED_RANGE}}
         )
 
@@ -201,16 +205,16 @@ def _routes(gateway: Gateway, drain: Drain, token: TokenCheck | None) -> list[Ro
         return index_page()
 
     async def healthz(_: Request) -> Response:
-        return json_answer({"status": "alive"})
+        return json_response({"status": "alive"})
 
     async def readyz(_: Request) -> Response:
         if drain.draining:
-            return error_answer(503, "draining", "the server is shutting down")
+            return error_response(503, "draining", "the server is shutting down")
         if not gateway.node.healthy:
-            return error_answer(
+            return error_response(
                 503, "broker_unavailable", "the broker is unreachable or cannot write"
             )
-        return json_answer({"status": "ready"})
+        return json_response({"status": "ready"})
 
     async def login_form(_: Request) -> Response:
         return login_page()
@@ -238,14 +242,14 @@ async def _log_in(request: Request, token: TokenCheck) -> Response:
     try:
         given = decoded(msgspec.json.Decoder(_Login), await read_body(request, _LOGIN_BYTES)).token
     except BadInput:
-        return error_answer(400, "invalid_body", 'the body must be {"token": "..."}')
+        return error_response(400, "invalid_body", 'the body must be {"token": "..."}')
     except BodyError as error:
-        return body_error_answer(error)
+        return body_error_response(error)
     except ClientDisconnect:
         # Nobody is there to read it.
         return Response(status_code=400)
     if not token.is_token(given):
-        return error_answer(401, "unauthorized", "that is not the token")
+        return error_response(401, "unauthorized", "that is not the token")
     response = Response(status_code=204)
     response.set_cookie(
         COOKIE,
@@ -267,7 +271,7 @@ class _Cors(CORSMiddleware):
             return answer
         # It names what is not allowed: the origin, the method, the headers.
         sentence = f"a page of another origin may not do that: {bytes(answer.body).decode()}"
-        return error_answer(403, "origin_not_allowed", sentence, {"vary": answer.headers["vary"]})
+        return error_response(403, "origin_not_allowed", sentence, {"vary": answer.headers["vary"]})
 
 
 def _cors(settings: ServerSettings) -> dict[str, Any] | None:

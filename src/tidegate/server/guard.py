@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import hmac
 import re
 from typing import TYPE_CHECKING, Final
 
@@ -9,9 +11,9 @@ from tidegate.gateway.access.access import is_reading
 from tidegate.gateway.access.credentials import bearer_of, ticket_of
 from tidegate.gateway.access.grant import Grant
 from tidegate.server.hosts import host_of, is_loopback, is_origin, same_host
-from tidegate.server.session_rights import SessionRights
-from tidegate.stream.answers import error_answer
-from tidegate.stream.input import GRANT, header_of
+from tidegate.server.session_access import SessionAuthorizer
+from tidegate.stream.requests import GRANT, header_of
+from tidegate.stream.responses import error_response
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -19,9 +21,16 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.access.access import Access
     from tidegate.server.settings import ServerSettings
-    from tidegate.server.tokens import TokenCheck
 
-__all__ = ["GATEWAY_PATH", "METRICS_PATH", "OPEN_PATHS", "Guard", "may_call"]
+__all__ = [
+    "COOKIE",
+    "GATEWAY_PATH",
+    "METRICS_PATH",
+    "OPEN_PATHS",
+    "Guard",
+    "TokenCheck",
+    "may_call",
+]
 
 OPEN_PATHS: Final = frozenset({"/healthz", "/readyz", "/login"})
 """What needs no token."""
@@ -35,6 +44,11 @@ METRICS_PATH: Final = "/metrics"
 _EVERYTHING: Final = Grant.everything()
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+
+COOKIE: Final = "tidegate_login"
+"""The name of the cookie that ``POST /login`` sets."""
+
+_BEARER = re.compile(r"bearer +([^ ]+) *", re.IGNORECASE | re.ASCII)
 
 
 class Guard:
@@ -73,7 +87,7 @@ class Guard:
         self._open_paths = OPEN_PATHS | ({METRICS_PATH} if settings.open_metrics else set())
         self._sessions = None
         if access is not None and settings.is_guarded:
-            self._sessions = SessionRights(access, settings.refusal)
+            self._sessions = SessionAuthorizer(access, settings.refusal)
         # The last Host that was found to be ours: nearly all who call say the same.
         self._host: str | None = None
         self._named_hosts = {
@@ -88,7 +102,7 @@ class Guard:
             await self._app(scope, receive, send)
             return
         refusal = self.refusal(scope)
-        if refusal is None and self._sessions is not None and self._asks(scope):
+        if refusal is None and self._sessions is not None and self._needs_authorization(scope):
             refusal = await self._sessions.refusal_of(scope, receive)
         await (self._app if refusal is None else refusal)(scope, receive, send)
 
@@ -99,19 +113,19 @@ class Guard:
         """
         if _CONTROL.search(scope["path"]) is not None:
             # A route's expression passes over a line's end behind it, and no check here does.
-            return error_answer(400, "invalid_path", "a path has no control characters")
+            return error_response(400, "invalid_path", "a path has no control characters")
         host = header_of(scope, b"host")
         # Without Host it is no browser, and nobody's name was rebound.
         if self._on_loopback and host is not None and not self._is_ours(host):
-            return error_answer(
+            return error_response(
                 403,
                 "host_not_allowed",
                 "this server is bound to loopback and answers to this machine's own names; call "
                 f"http://127.0.0.1:{scope['server'][1]}, or name the origin of the proxy in "
                 "front with --allow-origin",
             )
-        if self._closed and _is_gateways(scope["path"]):
-            return error_answer(
+        if self._closed and _is_gateway_path(scope["path"]):
+            return error_response(
                 401,
                 "unauthorized",
                 "nobody may use the channels of this server until it is started with --token TOKEN "
@@ -136,7 +150,7 @@ class Guard:
             with_ticket = ticket_of(scope) is not None and is_reading(scope)
             if self._sessions is not None and (self._has_access or with_ticket):
                 return None
-            return error_answer(
+            return error_response(
                 401,
                 "unauthorized",
                 "this server needs its token: Authorization: Bearer TOKEN, "
@@ -148,10 +162,10 @@ class Guard:
         scope[GRANT] = _EVERYTHING
         return None
 
-    def _asks(self, scope: Scope) -> bool:
+    def _needs_authorization(self, scope: Scope) -> bool:
         """Tell whether it is still to be found out what a client may do, and not by the gateway."""
         path = scope["path"]
-        return GRANT not in scope and path not in self._open_paths and not _is_gateways(path)
+        return GRANT not in scope and path not in self._open_paths and not _is_gateway_path(path)
 
     def _is_ours(self, host: str) -> bool:
         if host == self._host:
@@ -172,13 +186,51 @@ def may_call(settings: ServerSettings, origin: str, host: str) -> bool:
     return is_loopback(host_of(origin.partition("://")[2]) or "")
 
 
-def _is_gateways(path: str) -> bool:
+def _is_gateway_path(path: str) -> bool:
     return path == GATEWAY_PATH or path.startswith(f"{GATEWAY_PATH}/")
 
 
 def _origin_denied() -> Response:
-    return error_answer(
+    return error_response(
         403,
         "origin_not_allowed",
         "a page of another origin may not do that; name its origin with --allow-origin",
     )
+
+
+class TokenCheck:
+    """Compares what clients present with the token, in constant time.
+
+    Args:
+        token: the server's token.
+    """
+
+    def __init__(self, token: str) -> None:
+        self._digest = _digest(token)
+        # Derived: whoever reads the cookie has not got the token. The same after a
+        # restart: nobody needs to log in again.
+        self.cookie = hmac.new(token.encode(), b"tidegate login cookie 1", "sha256").hexdigest()
+
+    def is_token(self, text: str) -> bool:
+        """Tell whether ``text`` is the token."""
+        return hmac.compare_digest(_digest(text), self._digest)
+
+    def is_bearer(self, authorization: str) -> bool:
+        """Tell whether an ``Authorization`` header bears the token."""
+        bearer = _BEARER.fullmatch(authorization)
+        return bearer is not None and self.is_token(bearer[1])
+
+    def is_cookie(self, header: str) -> bool:
+        """Tell whether a ``Cookie`` header holds the cookie that `cookie` is the value of."""
+        # Not by http.cookies: it gives up at the first odd name, and cookies of this
+        # machine's other servers, whatever their port, come along with ours.
+        pairs = (part.strip().partition("=") for part in header.split(";"))
+        return any(
+            name == COOKIE and hmac.compare_digest(value.encode(), self.cookie.encode())
+            for name, _, value in pairs
+        )
+
+
+def _digest(text: str) -> bytes:
+    # Compared as digests: the time taken says nothing about the length either.
+    return hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()

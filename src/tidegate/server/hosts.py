@@ -12,13 +12,13 @@ __all__ = ["host_of", "is_loopback", "is_origin", "same_host"]
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    Told = TypeVar("Told")
+    T = TypeVar("T")
 
 _PORTS: Final = {"http": 80, "https": 443}
 _SHORT: Final = 256
 
 
-def _remembered(function: Callable[..., Told]) -> Callable[..., Told]:
+def _cached(function: Callable[..., T]) -> Callable[..., T]:
     """Remember what a pure function of texts said: every request asks about the same few.
 
     Reading a host and an origin takes 15 µs. Long texts are nobody's and are not kept.
@@ -26,13 +26,13 @@ def _remembered(function: Callable[..., Told]) -> Callable[..., Told]:
     cached = lru_cache(maxsize=512)(function)
 
     @wraps(function)
-    def remembering(*texts: str) -> Told:
+    def wrapper(*texts: str) -> T:
         return (cached if sum(map(len, texts)) <= _SHORT else function)(*texts)
 
-    return remembering
+    return wrapper
 
 
-@_remembered
+@_cached
 def is_loopback(host: str) -> bool:
     """Tell whether a host name or address can only mean this machine."""
     name = host.lower().rstrip(".")
@@ -44,7 +44,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-@_remembered
+@_cached
 def host_of(header: str) -> str | None:
     """Return the host of a ``Host`` header, without port and brackets; ``None`` if broken."""
     try:
@@ -55,7 +55,7 @@ def host_of(header: str) -> str | None:
     return parts.hostname if parts.username is None and not parts.path else None
 
 
-@_remembered
+@_cached
 def is_origin(text: str) -> bool:
     """Tell whether ``text`` is an origin as browsers write it, such as ``https://a.example``."""
     try:
@@ -69,7 +69,7 @@ def is_origin(text: str) -> bool:
     return text == f"{parts.scheme}://{host}" + ("" if port is None else f":{port}")
 
 
-@_remembered
+@_cached
 def same_host(origin: str, host: str) -> bool:
     """Tell whether a page of ``origin`` came from the server that is called ``host``.
 

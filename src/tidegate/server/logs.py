@@ -13,13 +13,15 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Literal, TextIO
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
 __all__ = [
+    "DIGEST_SECONDS",
+    "EvictionDigest",
     "JsonFormatter",
     "LogFormat",
     "LogLevel",
-    "SparingHandler",
+    "RateLimitedHandler",
     "TextFormatter",
     "log_to",
 ]
@@ -34,6 +36,11 @@ _SECONDS: Final = 60.0
 _TIMES: Final = 10
 _MAX_KNOWN: Final = 1000
 _OWN_FIELDS: Final = frozenset(vars(logging.makeLogRecord({}))) | {"asctime", "message"}
+
+_log = logging.getLogger("tidegate.server")
+
+DIGEST_SECONDS: Final = 60.0
+"""How often to call an `EvictionDigest`."""
 
 
 class TextFormatter(logging.Formatter):
@@ -75,7 +82,7 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(line, default=repr)
 
 
-class SparingHandler(logging.StreamHandler[TextIO]):
+class RateLimitedHandler(logging.StreamHandler[TextIO]):
     """Writes a message at most ten times a minute, whoever causes it, and then how often it came.
 
     Messages are the same if they differ in their arguments alone. The number is told with the
@@ -102,13 +109,16 @@ class SparingHandler(logging.StreamHandler[TextIO]):
             times, self._times = self._times, {}
             for (name, level, message), said in times.items():
                 if said > _TIMES:
-                    super().emit(_again(name, level, message, said - _TIMES))
+                    super().emit(_suppression_record(name, level, message, said - _TIMES))
         if record.levelno > logging.DEBUG:
             key = (record.name, record.levelno, str(record.msg))
             self._times[key] = said = self._times.get(key, 0) + 1
             if said > _TIMES:
                 return
         super().emit(record)
+
+
+SparingHandler = RateLimitedHandler  # temporary alias
 
 
 def log_to(handler: logging.Handler, shape: LogFormat, level: LogLevel) -> None:
@@ -126,7 +136,7 @@ def log_to(handler: logging.Handler, shape: LogFormat, level: LogLevel) -> None:
     logging.getLogger("tidegate").setLevel(number)
 
 
-def _again(name: str, level: int, message: str, times: int) -> logging.LogRecord:
+def _suppression_record(name: str, level: int, message: str, times: int) -> logging.LogRecord:
     text = "said %d times more in the last minute: %s"
     return logging.LogRecord(name, level, "", 0, text, (times, message), None)
 
@@ -146,3 +156,34 @@ def _visible(text: str) -> str:
     return "".join(
         one if one.isprintable() else one.encode("unicode_escape").decode("ascii") for one in text
     )
+
+
+class EvictionDigest:
+    """Tells, when it is called, who was evicted since the last call; nothing if nobody was.
+
+    Args:
+        evictions: return how many there have been since the start, by reason.
+    """
+
+    def __init__(self, *evictions: Callable[[], Mapping[str, int]]) -> None:
+        self._evictions = evictions
+        self._reported: dict[str, int] = {}
+
+    def __call__(self) -> None:
+        """Tell it."""
+        now: dict[str, int] = {}
+        for read in self._evictions:
+            for reason, times in read().items():
+                now[reason] = now.get(reason, 0) + times
+        new = {reason: times - self._reported.get(reason, 0) for reason, times in now.items()}
+        self._reported = now
+        total = sum(new.values())
+        if total:
+            ranked = sorted(new.items(), key=lambda one: -one[1])
+            _log.warning(
+                "%d %s evicted in the last minute: %s",
+                total,
+                "client was" if total == 1 else "clients were",
+                ", ".join(f"{reason} {times}" for reason, times in ranked if times),
+                extra={"evictions": {reason: times for reason, times in ranked if times}},
+            )

@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 import threading
-from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -19,14 +19,16 @@ import uvicorn
 from tidegate.errors import MissingExtra, ServeError, TidegateError
 from tidegate.gateway.addresses import LOOPBACK
 from tidegate.pid_file import held_pid_file
-from tidegate.server.acceptor import HAS_EPOLL, Acceptor
 from tidegate.server.app import create_app
 from tidegate.server.supervisor import Supervisor
 from tidegate.server.tls import tls_options
 from tidegate.stream import DetachProtocol
-from tidegate.stream.answers import interrupted_answer
+from tidegate.stream._uvicorn.acceptor import HAS_EPOLL
+from tidegate.stream._uvicorn.protocol import SEND_BUFFER
+from tidegate.stream._uvicorn.self_check import can_detach
+from tidegate.stream._uvicorn.server import Server
 from tidegate.stream.descriptors import raise_limit
-from tidegate.stream.handover import SEND_BUFFER
+from tidegate.stream.responses import interrupted_response
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,7 +36,6 @@ if TYPE_CHECKING:
     from starlette.applications import Starlette
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-    from tidegate.server.fast_path import FastPath
     from tidegate.server.settings import ServerSettings
 
 __all__ = ["serve", "uvicorn_config"]
@@ -44,9 +45,6 @@ _log = logging.getLogger("tidegate.server")
 _BACKLOG: Final = 2048
 _STOP_SECONDS: Final = 5
 _SPARE_SECONDS: Final = 5
-_DATE_SECONDS: Final = 1.0
-_HANDSHAKE_SECONDS: Final = 10.0
-"""How long a client may take to agree on an encryption; asyncio has patience for a minute."""
 _NOT_STARTED: Final = 3
 _START_FAILED: Final = "lifespan.startup.failed"
 _FAILED: Final = {_START_FAILED, "lifespan.shutdown.failed"}
@@ -80,6 +78,7 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
     except ImportError as error:
         raise MissingExtra("uvloop", "server") from error
     raise_limit()
+    can_detach(DetachProtocol)  # warns at startup; workers inherit the cached result
     application = create_app(settings)
     encryption = tls_options(settings)
     drain = getattr(application.state, "drain", None)
@@ -97,7 +96,7 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
             raise ServeError(f"--pid-file cannot be written: {error}") from None
         stack.enter_context(listener)
         run = partial(_run, application, settings, listener, encryption)
-        on_ready = partial(announce or _say, f"Tidegate serves {url}")
+        on_ready = partial(announce or _print_ready, f"Tidegate serves {url}")
         if settings.workers == 1:
             return run(on_ready)
         supervisor = os.getpid()
@@ -124,15 +123,15 @@ def _run(
     supervisor: int | None = None,
 ) -> int:
     """Serve in this process and return its exit status."""
-    app = _Startable(application)
+    app = _QuietApp(application)
     config = uvicorn_config(app, trusted_proxies=settings.gateway.trusted_proxies, **encryption)
     # The fast path reads and writes the socket directly, so it cannot use TLS.
     possible = HAS_EPOLL and not encryption
     fast_path = getattr(application.state, "fast_path", None) if possible else None
-    server = _Server(config, fast_path, on_started, supervisor)
+    server = Server(config, fast_path, on_started, supervisor)
     with ExitStack() as stack:
         stack.enter_context(_stopped_by_signals(server))
-        stack.enter_context(app.speaks_for_itself())
+        stack.enter_context(app.hide_startup_noise())
         stack.callback(gc.unfreeze)
         try:
             server.run([listener])
@@ -175,98 +174,7 @@ def uvicorn_config(
     )
 
 
-class _Server(uvicorn.Server):
-    """uvicorn's server behind a `Acceptor`; it tells when it can be reached."""
-
-    def __init__(
-        self,
-        config: uvicorn.Config,
-        fast_path: FastPath | None,
-        on_started: Callable[[], object],
-        supervisor: int | None = None,
-    ) -> None:
-        super().__init__(config)
-        self._supervisor = supervisor
-        self._fast_path = fast_path
-        self._on_started = on_started
-        self._acceptors = AsyncExitStack()
-        self.failure: Exception | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._exit = asyncio.Event()
-
-    @property
-    def should_exit(self) -> bool:
-        """Whether the server is to end; may be set by a signal handler."""
-        return self._should_exit
-
-    @should_exit.setter
-    def should_exit(self, value: bool) -> None:
-        self._should_exit = value
-        loop = getattr(self, "_loop", None)
-        if value and loop is not None and not loop.is_closed():
-            loop.call_soon_threadsafe(self._exit.set)
-
-    async def main_loop(self) -> None:
-        """Wait for the end. uvicorn looks ten times a second, which takes half a percent."""
-        self._loop = asyncio.get_running_loop()
-        # It writes the date when it counts a ten.
-        while not await self.on_tick(0):
-            if self._supervisor not in {None, os.getppid()}:
-                _log.error("the supervisor process has died; draining this worker")
-                self._supervisor = None
-                signal.raise_signal(signal.SIGTERM)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_DATE_SECONDS):
-                    await self._exit.wait()
-
-    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        fast_path = self._fast_path
-        await super().startup([])
-        if not self.started:
-            return
-        for listener in sockets or []:
-            if fast_path is None:
-                await self._listen(listener)
-            else:
-                await self._acceptors.enter_async_context(Acceptor(listener, self, fast_path))
-        # All that was loaded stays. Looked through again whenever some thousand streams have come,
-        # it would stop the server for 25 ms each time.
-        gc.collect()
-        gc.freeze()
-        try:
-            self._on_started()
-        except Exception as error:  # noqa: BLE001 - `serve` raises it
-            self.failure = error
-            # Not at once: uvicorn would not end the application's lifespan.
-            asyncio.get_running_loop().call_soon(setattr, self, "should_exit", True)
-
-    async def _listen(self, listener: socket.socket) -> None:
-        """Accept connections as uvicorn does, with less patience."""
-        config = self.config
-        protocol: Any = config.http_protocol_class
-
-        def create_protocol() -> asyncio.Protocol:
-            made: asyncio.Protocol = protocol(
-                config=config, server_state=self.server_state, app_state=self.lifespan.state
-            )
-            return made
-
-        seconds = None if config.ssl is None else _HANDSHAKE_SECONDS
-        server = await asyncio.get_running_loop().create_server(
-            create_protocol,
-            sock=listener,
-            ssl=config.ssl,
-            ssl_handshake_timeout=seconds,
-            backlog=config.backlog,
-        )
-        self.servers.append(server)
-
-    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        await self._acceptors.aclose()
-        await super().shutdown(sockets)
-
-
-class _Startable:
+class _QuietApp:
     """The application; what is the user's to mend at its start is kept, not logged.
 
     uvicorn writes the traceback of whatever ends a lifespan, a second Ctrl-C too.
@@ -278,7 +186,7 @@ class _Startable:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "lifespan":
-            await self._answer(scope, receive, send)
+            await self._respond(scope, receive, send)
             return
         failed: Message | None = None
 
@@ -305,7 +213,7 @@ class _Startable:
             if failed is not None:
                 await send(failed)
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
         began = False
 
         async def watched(message: Message) -> None:
@@ -320,21 +228,21 @@ class _Startable:
             # traceback and answer 500.
             _log.warning("a request did not end before the shutdown: %s", ascii(scope.get("path")))
             if not began and scope["type"] == "http":
-                await interrupted_answer()(scope, receive, send)
+                await interrupted_response()(scope, receive, send)
 
     @contextmanager
-    def speaks_for_itself(self) -> Iterator[None]:
+    def hide_startup_noise(self) -> Iterator[None]:
         """Keep uvicorn's word about a start that failed from the log: it says nothing."""
 
-        def has_news(_: logging.LogRecord) -> bool:
+        def should_log(_: logging.LogRecord) -> bool:
             return self.failure is None
 
         log = logging.getLogger("uvicorn.error")
-        log.addFilter(has_news)
+        log.addFilter(should_log)
         try:
             yield
         finally:
-            log.removeFilter(has_news)
+            log.removeFilter(should_log)
 
 
 @contextmanager
@@ -379,11 +287,11 @@ def _bind(settings: ServerSettings) -> socket.socket:
         listener.setblocking(False)
     except OSError as error:
         listener.close()
-        raise ServeError(_why_not(host, port, error)) from None
+        raise ServeError(_describe_bind_error(host, port, error)) from None
     return listener
 
 
-def _why_not(host: str, port: int, error: OSError) -> str:
+def _describe_bind_error(host: str, port: int, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return (
             f"port {port} of {host} is in use; stop what listens there, "
@@ -398,5 +306,5 @@ def _url(host: str, port: int, scheme: str) -> str:
     return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
-def _say(line: str) -> None:
+def _print_ready(line: str) -> None:
     print(line, flush=True)  # noqa: T201 - the one line that the server says

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from tidegate.config import Config
     from tidegate.gateway.namespaces import Namespace
-    from tidegate.stream.refusal import RefusalForm
+    from tidegate.stream.responses import RefusalForm
 
 __all__ = ["ServerSettings"]
 

@@ -41,7 +41,7 @@ def tls_options(settings: ServerSettings) -> dict[str, Any]:
     }
     if settings.http2:
         try:
-            from tidegate.server.http2 import TlsProtocol  # noqa: PLC0415 - an extra of its own
+            from tidegate.stream._uvicorn.http2 import TlsProtocol  # noqa: PLC0415 - an extra of its own
         except ModuleNotFoundError as error:
             raise MissingExtra("zttp", "http2") from error
         options["http"] = TlsProtocol

@@ -9,10 +9,10 @@ try:
 except ImportError as error:
     raise MissingExtra("starlette", "server") from error
 
-from tidegate.sessions.registry import Sessions, SnapshotProvider
+from tidegate.sessions.app import Sessions
+from tidegate.sessions.registry import SnapshotProvider
 from tidegate.sessions.run import Run
-from tidegate.sessions.session import Session
-from tidegate.sessions.snapshot import Loaded, Snapshot
+from tidegate.sessions.session import Loaded, Session, Snapshot
 
 __all__ = ["Loaded", "Run", "Session", "Sessions", "Snapshot", "SnapshotProvider"]
 

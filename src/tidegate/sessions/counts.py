@@ -17,7 +17,7 @@ __all__ = ["SessionCounts"]
 
 _log = logging.getLogger("tidegate.sessions")
 
-_OF_ONE_CLIENT: Final = frozenset({"slow_client_warning", "client_evicted"})
+_PER_CLIENT_KINDS: Final = frozenset({"slow_client_warning", "client_evicted"})
 
 
 class SessionCounts:
@@ -55,7 +55,7 @@ class SessionCounts:
             reason = data["reason"]
             self.evictions[reason] = self.evictions.get(reason, 0) + 1
         if callback is None:
-            level = logging.DEBUG if kind in _OF_ONE_CLIENT else logging.WARNING
+            level = logging.DEBUG if kind in _PER_CLIENT_KINDS else logging.WARNING
             _log.log(level, "session %s: %s %r", session_id, kind, data)
         else:
             callback(session_id, kind, data)

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from tidegate.channel.names import event_type_problem
-from tidegate.stream.input import BadInput, check_depth, decoded, shown
+from tidegate.stream.requests import BadInput, check_depth, decoded, shown
 
 __all__ = [
     "CreateBody",

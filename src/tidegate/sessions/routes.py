@@ -26,23 +26,28 @@ from tidegate.sessions.payloads import (
     parse_publish,
     parse_snapshot,
 )
-from tidegate.sessions.publishing import publish_all
 from tidegate.stream import EventStream
-from tidegate.stream.answers import by_method, error_answer, json_answer, json_errors
-from tidegate.stream.bodies import BodyError, body_error_answer, read_body
 from tidegate.stream.cursor import MAX_QUEUED_RANGE, parse_max_queued
-from tidegate.stream.input import GRANT, BadInput
-from tidegate.stream.refusal import retry_after
+from tidegate.stream.requests import GRANT, BadInput, BodyError, body_error_response, read_body
+from tidegate.stream.responses import (
+    by_method,
+    error_response,
+    json_errors,
+    json_response,
+    retry_after,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from starlette.types import Receive, Scope, Send
 
-    from tidegate.sessions.registry import Sessions
+    from tidegate.channel import Channel
+    from tidegate.sessions.payloads import PublishItem
+    from tidegate.sessions.registry import SessionRegistry
     from tidegate.sessions.session import Session
 
-__all__ = ["FEATURES", "Authorize", "SessionRoutes", "StreamOptions"]
+__all__ = ["FEATURES", "Authorize", "SessionRoutes", "StreamOptions", "publish_all"]
 
 Authorize = Callable[[Request], bool | Awaitable[bool]]
 """Decides whether a request to a session route is allowed."""
@@ -58,11 +63,15 @@ _log = logging.getLogger("tidegate.sessions")
 _SHOWN: Final = 128
 _LOAD_SECONDS: Final = 30.0
 
+_SLICE: Final = 64
+
 
 class _SessionStream(EventStream):
     """A session's stream: the session's idle time does not begin before it ends."""
 
-    def __init__(self, sessions: Sessions, session: Session, *args: Any, **options: Any) -> None:
+    def __init__(
+        self, sessions: SessionRegistry, session: Session, *args: Any, **options: Any
+    ) -> None:
         super().__init__(session, *args, **options)
         self._sessions = sessions
         self._session = session
@@ -92,7 +101,7 @@ class SessionRoutes:
 
     def __init__(
         self,
-        sessions: Sessions,
+        sessions: SessionRegistry,
         *,
         authorize: Authorize | None,
         allow_unauthenticated: bool,
@@ -112,7 +121,7 @@ class SessionRoutes:
         self._stream_options = stream_options
         self._options_of = options_of
         self._rng = rng
-        answered = self._answered
+        answered = self._wrap_endpoint
         one = "/session/{session_id}"
         table: dict[str, dict[str, Callable[[Request], Awaitable[Response]]]] = {
             "/session": {"GET": self._list, "POST": self._create},
@@ -133,7 +142,7 @@ class SessionRoutes:
         """Answer a request."""
         await self._app(scope, receive, send)
 
-    def _answered(
+    def _wrap_endpoint(
         self, endpoint: Callable[[Request], Awaitable[Response]]
     ) -> Callable[[Request], Awaitable[Response]]:
         """Turn what an endpoint raises on purpose into an answer."""
@@ -141,24 +150,24 @@ class SessionRoutes:
         async def answer(request: Request) -> Response:
             try:
                 if not await self._is_allowed(request):
-                    return error_answer(403, "forbidden", "this request is not authorized")
+                    return error_response(403, "forbidden", "this request is not authorized")
                 return await endpoint(request)
             except BadInput as bad:
-                return error_answer(400, bad.code, bad.error)
+                return error_response(400, bad.code, bad.error)
             except InvalidSessionId as bad:
-                return error_answer(400, "invalid_session_id", str(bad))
+                return error_response(400, "invalid_session_id", str(bad))
             except SessionNotFound as missing:
                 clipped = SessionNotFound(missing.session_id[:_SHOWN])
                 shown = ascii(clipped.session_id)[1:-1]
-                return error_answer(404, "session_not_found", str(clipped), sessionId=shown)
+                return error_response(404, "session_not_found", str(clipped), sessionId=shown)
             except SnapshotConflict as conflict:
-                return error_answer(409, "snapshot_conflict", str(conflict))
+                return error_response(409, "snapshot_conflict", str(conflict))
             except SessionLimitExceeded as limit:
-                return error_answer(429, "session_limit", str(limit), retry_after(self._rng))
+                return error_response(429, "session_limit", str(limit), retry_after(self._rng))
             except AccessDenied as denied:
-                return error_answer(denied.status, denied.code, denied.error)
+                return error_response(denied.status, denied.code, denied.error)
             except BodyError as error:
-                return body_error_answer(error, rng=self._rng)
+                return body_error_response(error, rng=self._rng)
             except ClientDisconnect:
                 # Nobody is there to read it.
                 return Response(status_code=400)
@@ -188,7 +197,7 @@ class SessionRoutes:
         sessions = self._sessions.list()
         if self._visible is not None:
             sessions = [one for one in sessions if self._visible(request, one.id)]
-        return json_answer({"sessions": [_summary(s) for s in sessions]})
+        return json_response({"sessions": [_summary(s) for s in sessions]})
 
     async def _create(self, request: Request) -> Response:
         wanted = parse_create(await self._body(request)).session_id
@@ -200,8 +209,8 @@ class SessionRoutes:
             "lastEventId": session.channel.last_event_id,
         }
         if attached:
-            return json_answer({**answer, "attached": True})
-        return json_answer(answer, 201)
+            return json_response({**answer, "attached": True})
+        return json_response(answer, 201)
 
     async def _delete(self, request: Request) -> Response:
         self._sessions.delete(request.path_params["session_id"])
@@ -228,7 +237,7 @@ class SessionRoutes:
         last_event_id = await publish_all(session.channel, items, client_id)
         if last_event_id is None:
             raise SessionNotFound(session.id)
-        return json_answer({"lastEventId": last_event_id}, 202)
+        return json_response({"lastEventId": last_event_id}, 202)
 
     async def _put_snapshot(self, request: Request) -> Response:
         session = self._session(request)
@@ -243,7 +252,7 @@ class SessionRoutes:
         try:
             async with asyncio.timeout(_LOAD_SECONDS):
                 loaded = await self._sessions.load(session)
-            return json_answer(
+            return json_response(
                 {
                     "sessionId": session.id,
                     "state": loaded.state,
@@ -255,7 +264,7 @@ class SessionRoutes:
         except TimeoutError:
             _log.warning("the state of session %s did not come in time", session.id)
             error = "the session's state could not be computed in time; try again"
-            return error_answer(503, "load_timeout", error, retry_after(self._rng))
+            return error_response(503, "load_timeout", error, retry_after(self._rng))
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
@@ -264,7 +273,7 @@ class SessionRoutes:
             _log.exception("the state of session %s could not be loaded", session.id)
         except Exception:  # noqa: BLE001 - the provider is a user's code
             _log.exception("the state of session %s could not be loaded", session.id)
-        return error_answer(500, "load_failed", "the session's state could not be loaded")
+        return error_response(500, "load_failed", "the session's state could not be loaded")
 
     async def _capabilities(self, _: Request) -> Response:
         limits = {
@@ -272,7 +281,7 @@ class SessionRoutes:
             "ringSize": self._sessions.ring_size,
             "maxSubscribers": self._sessions.max_subscribers,
         }
-        return json_answer({"v": 1, "features": self._features, "limits": limits})
+        return json_response({"v": 1, "features": self._features, "limits": limits})
 
 
 def _summary(session: Session) -> dict[str, object]:
@@ -283,3 +292,33 @@ def _summary(session: Session) -> dict[str, object]:
         "subscribers": session.channel.statistics().subscribers,
         "running": len(session.runs),
     }
+
+
+async def publish_all(
+    channel: Channel, items: Sequence[PublishItem], originator_client_id: str | None
+) -> int | None:
+    """Publish events in order.
+
+    After every 64 of them readers get their turn: a long array would otherwise overflow
+    the backlog of every client, however fast.
+
+    Args:
+        channel: where.
+        items: what.
+        originator_client_id: who says so.
+
+    Returns:
+        The last one's id, or the channel's last if there are no items; ``None`` when the
+        channel was closed before the last could be published.
+    """
+    last_event_id = channel.last_event_id
+    for number, item in enumerate(items, 1):
+        event = channel.publish(
+            item.type, item.data, meta=item.meta, originator_client_id=originator_client_id
+        )
+        if event is None or event.id is None:
+            return None
+        last_event_id = event.id
+        if number % _SLICE == 0:
+            await asyncio.sleep(0)
+    return last_event_id

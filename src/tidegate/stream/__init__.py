@@ -17,10 +17,10 @@ except ImportError as error:
 from tidegate.stream.drain import STATE_KEY, Drain
 from tidegate.stream.event_stream import EXPOSED_HEADERS, EventStream
 from tidegate.stream.opening import StreamSource, WireSource
-from tidegate.stream.refusal import refuse
+from tidegate.stream.responses import refuse
 
 if TYPE_CHECKING:
-    from tidegate.stream.protocol import DetachProtocol
+    from tidegate.stream._uvicorn.protocol import DetachProtocol
 
 __all__ = [
     "EXPOSED_HEADERS",
@@ -40,7 +40,7 @@ def __getattr__(name: str) -> Any:
     # Not above: streams run under any ASGI server, also where uvicorn is not installed.
     if name == "DetachProtocol":
         try:
-            from tidegate.stream.protocol import DetachProtocol  # noqa: PLC0415
+            from tidegate.stream._uvicorn.protocol import DetachProtocol  # noqa: PLC0415
         except ImportError as error:
             raise MissingExtra("uvicorn with httptools", "server") from error
         return DetachProtocol

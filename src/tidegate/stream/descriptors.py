@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["RESERVE", "DescriptorCount", "StreamRoom", "descriptors_left", "raise_limit"]
+__all__ = ["RESERVE", "DescriptorCount", "FdBudget", "descriptors_left", "raise_limit"]
 
 _log = logging.getLogger("tidegate.stream")
 
@@ -22,7 +22,7 @@ RESERVE: Final = 64
 # Counting by listing takes a part of the time that is no more than one in so many.
 _PAUSE: Final = 100
 _FEW: Final = 4096
-_LOOK_AFTER: Final = 256
+_RECOUNT_AFTER: Final = 256
 
 
 def raise_limit() -> int | None:
@@ -122,7 +122,7 @@ def descriptors_left() -> int | None:
     return max(0, soft - count)
 
 
-class StreamRoom:
+class FdBudget:
     """Tells whether the process has a descriptor for one stream more. It belongs to one thread.
 
     It looks again when half of what was left the last time has been given: a stream may need two
@@ -148,8 +148,8 @@ class StreamRoom:
             left = self._left()
             if left is not None and left <= self._reserve:
                 return False
-            self._granted = _LOOK_AFTER
+            self._granted = _RECOUNT_AFTER
             if left is not None:
-                self._granted = min(_LOOK_AFTER, (left - self._reserve + 1) // 2)
+                self._granted = min(_RECOUNT_AFTER, (left - self._reserve + 1) // 2)
         self._granted -= 1
         return True

@@ -10,24 +10,29 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from tidegate.channel.frames import stream_error
 from tidegate.stream.frames import control_bytes, retry_bytes
-from tidegate.stream.returning import wait_of
 from tidegate.stream.signals import SignalChain, chain_of_loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-__all__ = ["STATE_KEY", "Drain", "DrainableStream", "drain_of"]
+__all__ = ["STATE_KEY", "Drain", "DrainableStream", "drain_of", "reconnect_delay_ms"]
 
 STATE_KEY: Final = "tidegate.drain"
 """Where a lifespan puts its drain for streams to find: ``yield {"tidegate.drain": drain}``."""
 
 _log = logging.getLogger("tidegate.stream")
 
-_FAREWELL_SECONDS: Final = 1.0
+_CLOSE_SECONDS: Final = 1.0
 _SETTLE_SECONDS: Final = 0.5
 _SLICE: Final = 0.002
 _PAUSE: Final = 0.01
 """Streams whose time comes within so many seconds end together."""
+
+_MAX_RATE: Final = 1000.0
+"""Clients a second that are asked back: half of what a node lets in."""
+
+_MAX_SPREAD: Final = 10.0
+"""Seconds by which the last client waits longer than the first, where it need not be more."""
 
 
 class DrainableStream(Protocol):
@@ -74,20 +79,20 @@ class Drain:
         seconds: float = 0.0,
         retry_ms: int = 3000,
         alone: bool = True,
-        farewell_seconds: float = _FAREWELL_SECONDS,
+        farewell_seconds: float = _CLOSE_SECONDS,
         rng: Callable[[], float] = random.random,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._seconds = seconds
         self._retry_ms = retry_ms
         self._alone = alone
-        self._farewell_seconds = farewell_seconds
+        self._close_seconds = farewell_seconds
         self._rng = rng
         self._clock = clock
         self._streams: dict[DrainableStream, None] = {}
         self._count = 0
         self._draining = False
-        self._under_way: asyncio.Future[None] | None = None
+        self._in_progress: asyncio.Future[None] | None = None
         self._empty: asyncio.Future[None] | None = None
         self._chain: SignalChain | None = None
 
@@ -134,14 +139,14 @@ class Drain:
         call waits for the same end.
         """
         self._draining = True
-        while self._under_way is not None:
-            await asyncio.wait([self._under_way])
-        self._under_way = asyncio.get_running_loop().create_future()
+        while self._in_progress is not None:
+            await asyncio.wait([self._in_progress])
+        self._in_progress = asyncio.get_running_loop().create_future()
         try:
             await self._end_all()
         finally:
-            self._under_way.set_result(None)
-            self._under_way = None
+            self._in_progress.set_result(None)
+            self._in_progress = None
 
     async def _end_all(self) -> None:
         loop = asyncio.get_running_loop()
@@ -161,9 +166,9 @@ class Drain:
                 # Thousands of farewells are not to hold up all else.
                 await asyncio.sleep(0)
                 until = loop.time() + _SLICE
-            farewell = self._farewell((number + self._rng()) / len(streams))
-            stream.farewell(farewell, self._farewell_seconds)
-        if not await self._all_ended(self._farewell_seconds):
+            farewell = self._closing_frame((number + self._rng()) / len(streams))
+            stream.farewell(farewell, self._close_seconds)
+        if not await self._all_ended(self._close_seconds):
             self.cut()
             if not await self._all_ended(_SETTLE_SECONDS):
                 _log.warning("streams that did not end in time: %d", len(self._streams))
@@ -191,10 +196,10 @@ class Drain:
 
     def end(self, stream: DrainableStream) -> None:
         """End a stream that came while the drain was under way."""
-        stream.farewell(self._farewell(self._rng()), self._farewell_seconds)
+        stream.farewell(self._closing_frame(self._rng()), self._close_seconds)
 
-    def _farewell(self, place: float) -> bytes:
-        retry = wait_of(
+    def _closing_frame(self, place: float) -> bytes:
+        retry = reconnect_delay_ms(
             place,
             self._count,
             seconds=self._seconds,
@@ -221,3 +226,34 @@ def drain_of(scope: Mapping[str, Any]) -> Drain | None:
     """Return the drain that the application's lifespan put into its state, or ``None``."""
     found = (scope.get("state") or {}).get(STATE_KEY)
     return found if isinstance(found, Drain) else None
+
+
+def reconnect_delay_ms(
+    place: float, count: int, *, seconds: float, retry_ms: float, alone: bool
+) -> float:
+    """Return how long a client is to wait, so that all of them come back at a flat rate.
+
+    The streams end one after the other over ``seconds`` = D: the one at place p, from 0 to 1 in
+    their order, at D·p. A wait drawn without regard to p would make the time of return the sum of
+    two independent uniform numbers: for equal spans a triangle, whose peak is twice the average.
+    So the wait grows with p as well: it is a + b·p, and the client returns at
+
+        D·p + a + b·p = a + (D + b)·p,
+
+    which is uniform from a to a + D + b, since p is uniform from 0 to 1.
+
+    Args:
+        place: p.
+        count: how many streams there are; with very many, b grows until no more than 1,000 of them
+            return in a second.
+        seconds: over which they end.
+        retry_ms: what clients wait at other times. a is 80 % of it, and b at least 40 %.
+        alone: there is no other node: nobody is to return before this one is done, so a is longer
+            by D.
+
+    Returns:
+        Milliseconds.
+    """
+    first = 0.8 * retry_ms + (1000 * seconds if alone else 0.0)
+    spread = max(min(seconds, _MAX_SPREAD), count / _MAX_RATE - seconds)
+    return first + max(1000 * spread, 0.4 * retry_ms) * place

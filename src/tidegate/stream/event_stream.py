@@ -15,17 +15,16 @@ from starlette.datastructures import QueryParams
 from starlette.responses import Response
 
 from tidegate.channel import Channel
+from tidegate.stream.asgi_writer import AsgiWriter
 from tidegate.stream.cursor import Cursor, given_cursor, parse_cursor
-from tidegate.stream.delivery import Delivery
-from tidegate.stream.descriptors import StreamRoom
+from tidegate.stream.descriptors import FdBudget
 from tidegate.stream.detach import detach_of
 from tidegate.stream.drain import Drain, drain_of
-from tidegate.stream.engine import SharedFeed, engine_of_loop
-from tidegate.stream.farewells import come_back, token_expired
-from tidegate.stream.frames import jittered, retry_bytes
-from tidegate.stream.input import raw_header
+from tidegate.stream.engine import Engine, SharedFeed, engine_of_loop
+from tidegate.stream.frames import jittered, retry_bytes, token_expired_bytes
 from tidegate.stream.opening import ChannelOpener, OpeningDenied, OpeningRefused, WireOpener
-from tidegate.stream.refusal import SSE_HEADERS, RefusalForm, deny, refuse
+from tidegate.stream.requests import raw_header
+from tidegate.stream.responses import SSE_HEADERS, RefusalForm, deny, refuse
 from tidegate.stream.transport import transport_of
 
 if TYPE_CHECKING:
@@ -36,9 +35,9 @@ if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
 
     from tidegate.channel.frames import StreamErrorKind
+    from tidegate.stream.admission import AdmissionSlot
     from tidegate.stream.detach import DetachedSocket, DetachExtension
     from tidegate.stream.opening import Opened, Opener, StreamSource, WireSource
-    from tidegate.stream.place import StreamPlace
 
 __all__ = [
     "EXPOSED_HEADERS",
@@ -65,10 +64,10 @@ _log = logging.getLogger("tidegate.stream")
 _LAST_SECONDS: Final = 5.0
 _LONGEST: Final = 3650 * 86400.0
 _SSE_HEADERS: Final = [(name.encode(), value.encode()) for name, value in SSE_HEADERS.items()]
-_TOLD_LATER: Final = ("tidegate-stream-id", "last-event-id")
+_LATE_HEADERS: Final = ("tidegate-stream-id", "last-event-id")
 """Headers that say what is not known before the client is subscribed."""
 _FULL: Final = "the server has as many streams as its limit of open files allows; come back later"
-_room: Final = StreamRoom()
+_fd_budget: Final = FdBudget()
 _DRAINING: Final = "the server is shutting down; come back later"
 
 
@@ -140,7 +139,7 @@ class EventStream(Response):
         refusal: RefusalForm = "auto",
         max_age: float | None = None,
         expires: float | None = None,
-        place: StreamPlace | None = None,
+        place: AdmissionSlot | None = None,
         background: BackgroundTask | None = None,
         rng: Callable[[], float] = random.random,
         clock: Callable[[], float] = time.time,
@@ -155,7 +154,7 @@ class EventStream(Response):
         self._refusal = refusal
         self._max_age = None if max_age is None else max_age * jittered(0.9, 1.1, rng)
         self._expires = expires
-        self._place = place
+        self._slot = place
         self._rng = rng
         self._clock = clock
         self.stream_id = ""
@@ -165,7 +164,7 @@ class EventStream(Response):
         own = self._opener.headers
         if headers:
             theirs = {name.lower(): value for name, value in headers.items()}
-            for name in _TOLD_LATER:
+            for name in _LATE_HEADERS:
                 theirs.pop(name, None)
             self.init_headers({**theirs, **SSE_HEADERS, **own})
         else:
@@ -180,26 +179,26 @@ class EventStream(Response):
         drain = drain_of(scope) if self._drain is None else self._drain
         if drain is not None and drain.draining:
             await self._refuse(scope, "draining", _DRAINING)(scope, receive, send)
-        elif (refusal := self._take_place(scope)) is not None:
+        elif (refusal := self._acquire_slot(scope)) is not None:
             await refusal(scope, receive, send)
-        elif await self._stream_in_place(scope, receive, send, drain):
+        elif await self._stream_with_slot(scope, receive, send, drain):
             # It goes on without us.
             return
         if self.background is not None:
             await self.background()
 
-    def _take_place(self, scope: Scope) -> Response | None:
+    def _acquire_slot(self, scope: Scope) -> Response | None:
         """Take the stream's place, or return what its client is told."""
-        if self._place is not None:
+        if self._slot is not None:
             try:
-                self._place.take()
+                self._slot.take()
             except OpeningRefused as refused:
                 return self._refuse(scope, refused.kind, refused.error)
             except OpeningDenied as denied:
                 return self._deny(scope, denied)
         return None
 
-    async def _stream_in_place(
+    async def _stream_with_slot(
         self, scope: Scope, receive: Receive, send: Send, drain: Drain | None
     ) -> bool:
         """Do as `_stream` does, and free the place at the end, unless the engine will."""
@@ -212,15 +211,15 @@ class EventStream(Response):
             else:
                 handed_over = await self._stream(scope, receive, send, drain)
         finally:
-            if self._place is not None and not handed_over:
-                self._place.ended()
+            if self._slot is not None and not handed_over:
+                self._slot.ended()
         return handed_over
 
     async def _stream(
         self, scope: Scope, receive: Receive, send: Send, drain: Drain | None
     ) -> bool:
         """Write the stream; or hand it over to the engine, and return ``True``."""
-        if not _room.take():
+        if not _fd_budget.take():
             await self._refuse(scope, "stream_limit", _FULL)(scope, receive, send)
             return False
         try:
@@ -280,16 +279,20 @@ class EventStream(Response):
             usual, which finds out. Nothing is left behind.
         """
         drain = drain_of(scope) if self._drain is None else self._drain
-        if (drain is not None and drain.draining) or scope["method"] != "GET" or not _room.take():
+        if (
+            (drain is not None and drain.draining)
+            or scope["method"] != "GET"
+            or not _fd_budget.take()
+        ):
             return None
-        if self._take_place(scope) is not None:
+        if self._acquire_slot(scope) is not None:
             return None
         opened = None
         try:
             opened = self._opener.open_now()
         finally:
-            if opened is None and self._place is not None:
-                self._place.ended()
+            if opened is None and self._slot is not None:
+                self._slot.ended()
         if opened is not None:
             self._begins(opened)
         return opened
@@ -334,11 +337,11 @@ class EventStream(Response):
         drain: Drain | None,
         head: bytes = b"",
     ) -> None:
-        seconds, with_token = self._life()
+        seconds, with_token = self._lifetime()
         group = opened.group
         # Looking for the loop's takes 1 µs.
-        engine = engine_of_loop() if group is None else group.engine
-        record = engine.add(
+        engine = engine_of_loop() if group is None else cast("Engine", group.engine)
+        connection = engine.add(
             taken,
             opened.feed,
             group=group,
@@ -348,7 +351,7 @@ class EventStream(Response):
             write_timeout=self._write_timeout,
             name=self.stream_id,
             drain=drain,
-            place=self._place,
+            place=self._slot,
             max_age=seconds,
             with_token=with_token,
             # Told when it is over for its age; a number of its own takes 32 bytes.
@@ -358,10 +361,10 @@ class EventStream(Response):
         transport = transport_of(scope)
         if transport is not None:
             # Whoever wants to cut this connection finds it there still.
-            transport["reset"] = record.cut
+            transport["reset"] = connection.cut
         if drain is not None and drain.draining:
             # It has begun meanwhile and does not know of this stream.
-            drain.end(record)
+            drain.end(connection)
 
     def _at_end(self, taken: DetachedSocket) -> Callable[[], None] | None:
         """Return what starts the work that is to be done behind the stream, if there is any."""
@@ -382,7 +385,7 @@ class EventStream(Response):
         retry: bytes,
     ) -> None:
         """Write the stream through ``send``."""
-        delivery = Delivery(
+        asgi_writer = AsgiWriter(
             shared,
             send,
             transport=transport_of(scope),
@@ -393,36 +396,36 @@ class EventStream(Response):
         )
         loop = asyncio.get_running_loop()
         old = None
-        seconds, with_token = self._life()
+        seconds, with_token = self._lifetime()
         if seconds is not None:
-            old = loop.call_later(seconds, self._say_farewell, delivery, with_token)
-        if self._place is not None:
-            self._place.began(delivery)
+            old = loop.call_later(seconds, self._start_closing, asgi_writer, with_token)
+        if self._slot is not None:
+            self._slot.began(asgi_writer)
         if drain is not None:
-            drain.add(delivery)
+            drain.add(asgi_writer)
             if drain.draining:
                 # It has begun while the socket could not be taken.
-                drain.end(delivery)
+                drain.end(asgi_writer)
         # The stream is written in a task of its own, and the request's listens. The other way round
         # each event would wake, beneath this one, the dozen coroutines of the application and its
         # middleware: 40 µs a delivery to 1,000 streams instead of 31.
-        writer = loop.create_task(delivery.run(start, retry))
+        writer = loop.create_task(asgi_writer.run(start, retry))
         try:
-            await _listen_until(writer, receive, delivery)
+            await _listen_until(writer, receive, asgi_writer)
         finally:
             # All that matters first, and without a suspension point: under cancellation
             # the await below may not get its turn.
             _log.debug("stream %s ends: %s", self.stream_id, shared.statistics())
             shared.abort()
             if drain is not None:
-                drain.discard(delivery)
+                drain.discard(asgi_writer)
             if old is not None:
                 old.cancel()
             writer.cancel()
             await asyncio.wait([writer])
         writer.result()
 
-    def _life(self) -> tuple[float | None, bool]:
+    def _lifetime(self) -> tuple[float | None, bool]:
         """Return how many seconds the stream may last from now on, and why it ends then.
 
         That is true if the client's credentials end, and false if the stream is old.
@@ -434,10 +437,14 @@ class EventStream(Response):
             return self._max_age, False
         return left, True
 
-    def _say_farewell(self, delivery: Delivery, with_token: bool) -> None:
+    def _start_closing(self, asgi_writer: AsgiWriter, with_token: bool) -> None:
         retry = self._retry()
-        last = token_expired(retry, int(self._clock() * 1000)) if with_token else come_back(retry)
-        delivery.farewell(last, _LAST_SECONDS)
+        last = (
+            token_expired_bytes(retry, int(self._clock() * 1000))
+            if with_token
+            else retry_bytes(retry)
+        )
+        asgi_writer.farewell(last, _LAST_SECONDS)
 
     def _retry(self) -> float:
         """Draw how long the client is to wait before it comes back."""
@@ -528,7 +535,9 @@ def _opener(
     )
 
 
-async def _listen_until(writer: asyncio.Task[None], receive: Receive, delivery: Delivery) -> None:
+async def _listen_until(
+    writer: asyncio.Task[None], receive: Receive, asgi_writer: AsgiWriter
+) -> None:
     """Listen to the client until the writer of its stream has ended."""
     loop = asyncio.get_running_loop()
     listening = True
@@ -542,17 +551,17 @@ async def _listen_until(writer: asyncio.Task[None], receive: Receive, delivery: 
         async with asyncio.timeout(None) as scope:
             writer.add_done_callback(stop)
             try:
-                await _listen(receive, delivery)
+                await _listen(receive, asgi_writer)
             finally:
                 listening = False
     await asyncio.wait([writer])
 
 
-async def _listen(receive: Receive, delivery: Delivery) -> None:
+async def _listen(receive: Receive, asgi_writer: AsgiWriter) -> None:
     """Wait for the client to go. Whatever else it sends is of no interest."""
     try:
         while (await receive())["type"] != "http.disconnect":
             pass
     except Exception:  # noqa: BLE001 - a server that cannot say whether the client is there
         _log.debug("receive() failed; the client counts as gone", exc_info=True)
-    delivery.gone()
+    asgi_writer.gone()

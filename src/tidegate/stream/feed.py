@@ -218,7 +218,7 @@ class Feed:
 
     def last_words(self) -> list[bytes]:
         """See `WireFeed.last_words`."""
-        words: list[ChannelEvent] = []
+        frames: list[ChannelEvent] = []
         dropped: int | None = None
         while events := self._subscription.take():
             for event in events:
@@ -227,10 +227,10 @@ class Feed:
                 elif event.type == CLIENT_EVICTED and dropped is not None:
                     # What was to come before it does not: that is where the client's gap begins.
                     data = event.data | {"firstDroppedId": dropped}
-                    words.append(ChannelEvent(None, event.type, data, event.meta))
+                    frames.append(ChannelEvent(None, event.type, data, event.meta))
                 elif event.type in {SLOW_CLIENT_WARNING, CLIENT_EVICTED}:
-                    words.append(event)
-        return [event_bytes(word, word.to_json(), self._prefix) for word in words]
+                    frames.append(event)
+        return [event_bytes(frame, frame.to_json(), self._prefix) for frame in frames]
 
     @property
     def idle(self) -> bool:

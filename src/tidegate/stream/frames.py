@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from tidegate.channel.frames import stream_error
 from tidegate.sse import encode
 
 if TYPE_CHECKING:
@@ -11,7 +12,15 @@ if TYPE_CHECKING:
 
     from tidegate.channel import ChannelEvent
 
-__all__ = ["HEARTBEAT", "control_bytes", "event_bytes", "jittered", "retry_bytes"]
+__all__ = [
+    "HEARTBEAT",
+    "control_bytes",
+    "event_bytes",
+    "jittered",
+    "retry_bytes",
+    "revoked_bytes",
+    "token_expired_bytes",
+]
 
 HEARTBEAT: Final = encode(comment="hb")
 """What is written when nothing else was for a while."""
@@ -47,3 +56,21 @@ def retry_bytes(milliseconds: float) -> bytes:
 def jittered(low: float, high: float, rng: Callable[[], float]) -> float:
     """Return a number between ``low`` and ``high``, so that clients do not return as one."""
     return low + (high - low) * rng()
+
+
+def token_expired_bytes(retry_ms: float, now_ms: int) -> bytes:
+    """Say that the credentials have ended, and with them the stream.
+
+    Args:
+        retry_ms: how long the client is to wait.
+        now_ms: the time to stamp.
+    """
+    error = "your credentials have expired; come back with new ones, and your cursor"
+    frame = stream_error(now_ms, kind="token_expired", error=error)
+    return retry_bytes(retry_ms) + control_bytes(frame)
+
+
+def revoked_bytes(now_ms: int) -> bytes:
+    """Say that the client is no longer welcome."""
+    error = "your credentials have been revoked"
+    return control_bytes(stream_error(now_ms, kind="revoked", error=error))

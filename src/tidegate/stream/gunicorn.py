@@ -6,7 +6,7 @@ from typing import Any
 
 from uvicorn_worker import UvicornWorker
 
-from tidegate.stream.protocol import DetachProtocol
+from tidegate.stream._uvicorn.protocol import DetachProtocol
 
 __all__ = ["GunicornWorker"]
 

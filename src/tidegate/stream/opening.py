@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tidegate.stream.cursor import Cursor
     from tidegate.stream.deliveries import Deliveries
     from tidegate.stream.drain import Drain
-    from tidegate.stream.engine.sweep import SocketGroup
+    from tidegate.stream.engine.connection import SocketGroup
     from tidegate.stream.feed import WireFeed
 
 __all__ = [

@@ -63,9 +63,9 @@ class SignalChain:
         self._chained: dict[int, tuple[Any, Any]] = {}
         self._wakeups: _Wakeups | None = None
         self._task: asyncio.Task[None] | None = None
-        self._heard_at: float | None = None
+        self._signalled_at: float | None = None
         self._over = False
-        self._overtaken = False
+        self._forced = False
 
     def add(self, drain: Drainable) -> None:
         """Drain something when a signal comes."""
@@ -101,9 +101,9 @@ class SignalChain:
         It has to be done while the loop runs that serves: some servers run it several times.
         """
         loop = self._loop_ref()
-        if loop is None or self._over or self._heard_at is not None:
+        if loop is None or self._over or self._signalled_at is not None:
             return
-        if not any(_is_of_loop(former, loop) for _, former in self._chained.values()):
+        if not any(_is_loop_handler(former, loop) for _, former in self._chained.values()):
             return
         if self._wakeups is None or not self._wakeups.in_place:
             self._wakeups = _Wakeups(loop, self._chained)
@@ -127,42 +127,42 @@ class SignalChain:
         # Between two bytecodes of the main thread: no more than to wake the loop.
         loop = self._loop_ref()
         if self._over or loop is None or loop.is_closed():
-            self._pass_on(number, frame)
+            self._forward(number, frame)
             return
         now = time.monotonic()
-        if self._heard_at is None:
-            self._heard_at = now
+        if self._signalled_at is None:
+            self._signalled_at = now
             loop.call_soon_threadsafe(self._begin, number, frame)
             return
-        if parent_process() is not None and now < self._heard_at + _ECHO_SECONDS:
+        if parent_process() is not None and now < self._signalled_at + _ECHO_SECONDS:
             return
-        self._overtaken = True
+        self._forced = True
         loop.call_soon_threadsafe(self._cut)
-        self._pass_on(number, frame)
+        self._forward(number, frame)
 
     def _begin(self, number: int, frame: FrameType | None) -> None:
         # Before anything can suspend: whoever asks is told from now on.
         for drain in self._drains:
             drain.refuse()
-        self._task = asyncio.get_running_loop().create_task(self._obey(number, frame))
+        self._task = asyncio.get_running_loop().create_task(self._drain_then_forward(number, frame))
 
-    async def _obey(self, number: int, frame: FrameType | None) -> None:
+    async def _drain_then_forward(self, number: int, frame: FrameType | None) -> None:
         _log.info("signal %d: the streams are to end", number)
         try:
             await asyncio.gather(*(drain.drain() for drain in self._drains))
         finally:
-            if not self._overtaken:
+            if not self._forced:
                 # Not from the task: what raises KeyboardInterrupt must stop the loop.
-                asyncio.get_running_loop().call_soon(self._pass_on, number, frame)
+                asyncio.get_running_loop().call_soon(self._forward, number, frame)
 
     def _cut(self) -> None:
         for drain in list(self._drains):
             drain.cut()
 
-    def _pass_on(self, number: int, frame: FrameType | None) -> None:
+    def _forward(self, number: int, frame: FrameType | None) -> None:
         _, former = self._chained[number]
         loop = self._loop_ref()
-        if loop is not None and _is_of_loop(former, loop):
+        if loop is not None and _is_loop_handler(former, loop):
             if self._wakeups is None or not self._wakeups.in_place:
                 # Nothing kept it from the loop.
                 return
@@ -240,7 +240,7 @@ def chain_of_loop() -> SignalChain:
     return chain
 
 
-def _is_of_loop(handler: object, loop: asyncio.AbstractEventLoop) -> bool:
+def _is_loop_handler(handler: object, loop: asyncio.AbstractEventLoop) -> bool:
     """Tell whether a handler is but a sign that the loop has one: uvloop's method, asyncio's."""
     return (
         getattr(handler, "__self__", None) is loop

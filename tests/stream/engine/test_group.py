@@ -8,7 +8,7 @@ import pytest
 
 from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of, feed_of, filled, turns_until
-from tidegate.stream.engine import Engine, group, sweep, writes
+from tidegate.stream.engine import Engine, connection, group, writes
 from tidegate.stream.feed import Feed
 
 
@@ -335,7 +335,7 @@ async def test_no_slice_of_a_sweep_is_longer_than_two_milliseconds(
         spent += writing * (written + (at < stop))
         return at, sent, written
 
-    monkeypatch.setattr(sweep, "write_each", write_each)
+    monkeypatch.setattr(connection, "write_each", write_each)
     channel = filled(max_queued_bytes=10**9)
     clients = [add(Encoding(channel.subscribe()), buffer=4096) for _ in range(streams)]
     await grouped(engine, streams)

@@ -13,30 +13,28 @@ import logging
 import select
 import time
 from collections import deque
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary, ref
 
 import msgspec
 
+from tidegate.stream.engine.connection import BLOCKED_EVENTS, EVENTS, Connection, SocketGroup
 from tidegate.stream.engine.framing import framed
-from tidegate.stream.engine.group import Group, Member
-from tidegate.stream.engine.phases import Pace
+from tidegate.stream.engine.group import Group, Member, Work
+from tidegate.stream.engine.phases import Timeouts
 from tidegate.stream.engine.pressure import Pressure
-from tidegate.stream.engine.record import BLOCKED_EVENTS, EVENTS, Record
-from tidegate.stream.engine.rounds import Ends, Ticks, cut_if_it_fails
-from tidegate.stream.engine.sweep import SocketGroup
 from tidegate.stream.engine.wheel import Wheel
 from tidegate.stream.engine.writes import COMPILED
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Sequence
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator, Sequence
 
+    from tidegate.stream.admission import AdmissionSlot
     from tidegate.stream.detach import DetachedSocket
     from tidegate.stream.drain import Drain
     from tidegate.stream.feed import WireFeed
-    from tidegate.stream.place import StreamPlace
 
 __all__ = ["Engine", "EngineStatistics", "engine_of_loop"]
 
@@ -46,7 +44,7 @@ _SLICE: Final = 0.0015
 """Seconds. A request waits for two or three of them. Longer ones spare some work around each, but
 no sweep was measurably faster with 2 or 4 ms."""
 
-_EVENTS_A_TURN: Final = 64
+_EVENTS_PER_POLL: Final = 64
 """Sockets looked at in one turn of the loop; a client that has gone costs up to 35 µs. The kernel
 tells the rest again."""
 
@@ -69,18 +67,6 @@ class EngineStatistics(msgspec.Struct, frozen=True, kw_only=True):
     blocked: int
     sweeps: int
     writes: int
-
-
-class _Work(Protocol):
-    """What stands in the queue."""
-
-    queued: bool
-
-    def work(self, until: float) -> bool:
-        """Do a part of the work; tell whether it is all done."""
-
-    def cut(self) -> None:
-        """It has failed: whom it concerns is cut, and comes back with his cursor."""
 
 
 class Engine:
@@ -113,13 +99,13 @@ class Engine:
         self.pressure = Pressure(self)
         self.sweeps = 0
         self.writes = 0
-        self._records: dict[int, Record] = {}
+        self._records: dict[int, Connection] = {}
         self._blocked = 0
         self._shared: dict[int, Member | Group[Any]] = {}
-        self._queue: deque[_Work] = deque()
+        self._queue: deque[Work] = deque()
         self._running = False
         self._epoll: select.epoll | None = None
-        self._wheel: Wheel[Record] = Wheel()
+        self._wheel: Wheel[Connection] = Wheel()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
@@ -157,12 +143,12 @@ class Engine:
         write_timeout: float,
         name: str = "",
         drain: Drain | None = None,
-        place: StreamPlace | None = None,
+        place: AdmissionSlot | None = None,
         max_age: float | None = None,
         with_token: bool = False,
         retry_ms: int = 3000,
         on_end: Callable[[], None] | None = None,
-    ) -> Record:
+    ) -> Connection:
         """Take over a socket behind whose head a feed is to be written.
 
         The engine owns both from here on, whatever happens; it never raises.
@@ -184,12 +170,12 @@ class Engine:
             on_end: called once when all has been written or the connection is gone.
         """
         now = self.now()
-        record = Record(
+        connection = Connection(
             self,
             taken.fd,
             feed,
             chunked=taken.chunked,
-            pace=_pace(heartbeat, write_timeout),
+            timeouts=_shared_timeouts(heartbeat, write_timeout),
             name=name,
             drain=drain,
             place=place,
@@ -198,30 +184,30 @@ class Engine:
             retry_ms=retry_ms,
             on_end=on_end,
         )
-        self._records[taken.fd] = record
+        self._records[taken.fd] = connection
         try:
             self._epoll_set().register(taken.fd, EVENTS)
         except OSError as error:
             _log.warning("a stream could not be watched: %s", error)
-            record.cut()
-            return record
-        self.at(record, now + (heartbeat if max_age is None else min(heartbeat, max_age)))
+            connection.cut()
+            return connection
+        self.at(connection, now + (heartbeat if max_age is None else min(heartbeat, max_age)))
         try:
             if group is None:
-                record.begin(head, first)
-                self.enqueue(record)
+                connection.begin(head, first)
+                self.enqueue(connection)
             else:
-                group.join(record)
+                group.join(connection)
                 frames = [framed(frame, chunked=taken.chunked) for frame in first]
-                group.write_to(record, head + b"".join(frames))
+                group.write_to(connection, head + b"".join(frames))
         except Exception:  # noqa: BLE001 - as in the queue
             _log.exception("a stream failed")
-            record.cut()
-        return record
+            connection.cut()
+        return connection
 
     # -- the queue -------------------------------------------------------------------------
 
-    def enqueue(self, work: _Work) -> None:
+    def enqueue(self, work: Work) -> None:
         """Let something be done in one of the next turns of the loop; cheap."""
         if not work.queued:
             work.queued = True
@@ -230,13 +216,13 @@ class Engine:
                 self._running = True
                 self._loop.call_soon(self._run)
 
-    def enqueue_at(self, work: _Work, due: float) -> None:
+    def enqueue_at(self, work: Work, due: float) -> None:
         """Let something be done at a time that is some milliseconds away."""
         if not work.queued:
             work.queued = True
             self._loop.call_later(max(0.0, due - self.now()), self._enqueue_due, work)
 
-    def _enqueue_due(self, work: _Work) -> None:
+    def _enqueue_due(self, work: Work) -> None:
         work.queued = False
         self.enqueue(work)
 
@@ -276,30 +262,30 @@ class Engine:
             return None
         return found if found.feed.idle else None
 
-    def share(self, record: Member) -> None:
+    def share(self, connection: Member) -> None:
         """Let a stream that has all there is get what comes together with its like.
 
         The first of its kind stays alone; with the second one they become a group.
         """
-        feed = record.feed
+        feed = connection.feed
         if feed is None:
             return
         own = feed.share_key()
         if own is None:
             return
         # A number: most who are alone stay so, and what they want would take 120 bytes of each.
-        key = hash((own, record.chunked))
+        key = hash((own, connection.chunked))
         other = self._shared.get(key)
         if other is None:
-            record.key = key
-            self._shared[key] = record
-        elif other.chunked is not record.chunked:
+            connection.key = key
+            self._shared[key] = connection
+        elif other.chunked is not connection.chunked:
             # Another one of the same number: each stays alone.
             return
         elif isinstance(other, Group):
             if other.own == own:
-                self._join(record, other)
-        elif other is not record and other.feed is not None and not other.full:
+                self._join(connection, other)
+        elif other is not connection and other.feed is not None and not other.full:
             if other.feed.share_key() != own:
                 # It has something to write first, and will ask then.
                 return
@@ -308,41 +294,41 @@ class Engine:
             other.key = None
             self._shared[key] = group
             group.join(other)
-            self._join(record, group)
+            self._join(connection, group)
             # The feed may be between two looks of who read it before, and wait for nothing.
             self.enqueue(group)
 
-    def _join(self, record: Member, group: Group[Any]) -> None:
-        feed = record.feed
+    def _join(self, connection: Member, group: Group[Any]) -> None:
+        feed = connection.feed
         assert feed is not None  # noqa: S101 - it shares it
         if not group.feed.idle:
-            group.wait(record)
+            group.wait(connection)
             return
-        record.feed = None
+        connection.feed = None
         feed.on_ready = None
         # First: what holds a limit counts them both otherwise.
         feed.abort()
-        group.join(record)
+        group.join(connection)
 
-    def unshare(self, record: Member) -> None:
+    def unshare(self, connection: Member) -> None:
         """A stream has no longer all there is."""
-        key, record.key = record.key, None
+        key, connection.key = connection.key, None
         if key is None:
             return
         found = self._shared.get(key)
-        if found is record:
+        if found is connection:
             del self._shared[key]
         elif isinstance(found, Group):
-            found.wait_no_longer(record)
+            found.wait_no_longer(connection)
 
-    def dissolved(self, group: Group[Any]) -> None:
+    def remove_group(self, group: Group[Any]) -> None:
         """A group has no records, or no feed, any more."""
         if self._shared.get(group.key) is group:
             del self._shared[group.key]
 
-    def end_all(self, records: list[Any], group: Group[Any]) -> None:
+    def end_all(self, connections: list[Any], group: Group[Any]) -> None:
         """End all streams of a group, a slice at a time."""
-        self.enqueue(Ends(records, group))
+        self.enqueue(_EndBatch(connections, group))
 
     # -- the sockets -----------------------------------------------------------------------
 
@@ -355,35 +341,35 @@ class Engine:
     def _on_events(self) -> None:
         if self._epoll is None:
             return
-        for fd, events in self._epoll.poll(0, _EVENTS_A_TURN):
-            record = self._records.get(fd)
-            if record is not None:
-                with cut_if_it_fails(record):
-                    _look_at(record, events)
+        for fd, events in self._epoll.poll(0, _EVENTS_PER_POLL):
+            connection = self._records.get(fd)
+            if connection is not None:
+                with _disconnect_on_error(connection):
+                    _handle_socket_events(connection, events)
 
-    def blocked(self, record: Record) -> None:
+    def blocked(self, connection: Connection) -> None:
         """Watch for room in a record's socket."""
         self._blocked += 1
-        self.pressure.add(record)
-        self.unshare(record)
-        self._modify(record.fd, BLOCKED_EVENTS)
+        self.pressure.add(connection)
+        self.unshare(connection)
+        self._modify(connection.fd, BLOCKED_EVENTS)
 
-    def unblocked(self, record: Record) -> None:
+    def unblocked(self, connection: Connection) -> None:
         """There is room again."""
         self._blocked -= 1
-        self.pressure.discard(record)
-        self._modify(record.fd, EVENTS)
+        self.pressure.discard(connection)
+        self._modify(connection.fd, EVENTS)
 
     def _modify(self, fd: int, events: int) -> None:
         if self._epoll is not None:
             self._epoll.modify(fd, events)
 
-    def closed(self, record: Record, fd: int) -> None:
+    def closed(self, connection: Connection, fd: int) -> None:
         """Forget a record; its descriptor is about to be closed."""
         self._records.pop(fd, None)
-        if record.blocked is not None:
+        if connection.blocked is not None:
             self._blocked -= 1
-            self.pressure.discard(record)
+            self.pressure.discard(connection)
         epoll = self._epoll
         if epoll is None:
             return
@@ -404,12 +390,12 @@ class Engine:
 
     # -- the wheel -------------------------------------------------------------------------
 
-    def at(self, record: Record, due: float) -> None:
+    def at(self, connection: Connection, due: float) -> None:
         """Look at a record at some time, or earlier if that was asked for before."""
-        if record.due and record.due <= due:
+        if connection.due and connection.due <= due:
             return
-        record.due = due
-        self._wheel.add(record, due)
+        connection.due = due
+        self._wheel.add(connection, due)
         self._set_timer()
 
     def _set_timer(self) -> None:
@@ -425,18 +411,18 @@ class Engine:
         self._timer = None
         due = self._wheel.take(self.now())
         if due:
-            self.enqueue(Ticks(self, due))
+            self.enqueue(_TimerBatch(self, due))
         self._set_timer()
 
-    def ticked(self, record: Record, now: float) -> None:
+    def ticked(self, connection: Connection, now: float) -> None:
         """Do what is due of one record, and put it back."""
-        if record.fd < 0 or now < record.due:
+        if connection.fd < 0 or now < connection.due:
             # It is over, or was put in for another time.
             return
-        record.due = 0.0
-        later = record.tick(now)
-        if later is not None and record.fd >= 0:
-            self.at(record, later)
+        connection.due = 0.0
+        later = connection.tick(now)
+        if later is not None and connection.fd >= 0:
+            self.at(connection, later)
 
     def run_at_end(
         self, work: Callable[[], Awaitable[None]], tasks: set[asyncio.Task[None]] | None = None
@@ -468,27 +454,27 @@ class Engine:
         """
         self.guard = None
         self.pressure.close()
-        for record in list(self._records.values()):
-            if record.ending is not None and record.ending.lingers:
-                record.close()
+        for connection in list(self._records.values()):
+            if connection.ending is not None and connection.ending.lingers:
+                connection.close()
             else:
-                record.cut()
+                connection.cut()
 
 
-def _look_at(record: Record, events: int) -> None:
+def _handle_socket_events(connection: Connection, events: int) -> None:
     """Do what the state of its socket asks for."""
     if events & select.EPOLLOUT:
-        record.writable()
-    if record.fd >= 0 and events & ~select.EPOLLOUT:
+        connection.writable()
+    if connection.fd >= 0 and events & ~select.EPOLLOUT:
         if events & (select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR):
-            record.gone()
+            connection.gone()
         else:
-            record.readable()
+            connection.readable()
 
 
 @lru_cache(maxsize=64)
-def _pace(heartbeat: float, write_timeout: float) -> Pace:
-    return Pace(heartbeat, write_timeout)
+def _shared_timeouts(heartbeat: float, write_timeout: float) -> Timeouts:
+    return Timeouts(heartbeat, write_timeout)
 
 
 _engines: WeakKeyDictionary[asyncio.AbstractEventLoop, Engine] = WeakKeyDictionary()
@@ -515,3 +501,63 @@ async def _closed_with_loop(engine: Callable[[], Engine | None]) -> AsyncGenerat
         still = engine()
         if still is not None:
             still.close()
+
+
+class _TimerBatch:
+    """Records that are due, to be looked at a slice at a time."""
+
+    def __init__(self, engine: Engine, due: list[Connection]) -> None:
+        self.queued = False
+        self._engine = engine
+        self._due = due
+        self._at = 0
+
+    def work(self, until: float) -> bool:
+        """Look at some of them; tell whether those were the last."""
+        engine, due = self._engine, self._due
+        while self._at < len(due):
+            now = engine.now()
+            if now >= until and self._at:
+                return False
+            for connection in due[self._at : self._at + 16]:
+                with _disconnect_on_error(connection):
+                    engine.ticked(connection, now)
+            self._at += 16
+        return True
+
+    def cut(self) -> None:
+        """Do nothing: records fail one by one."""
+
+
+class _EndBatch:
+    """Records whose feed is over, to be ended a slice at a time."""
+
+    def __init__(self, connections: list[Member], group: Group[Any]) -> None:
+        self.queued = False
+        self._records = connections
+        self._group = group
+
+    def work(self, until: float) -> bool:
+        """End some of them; tell whether those were the last."""
+        while self._records:
+            connection = self._records.pop()
+            if connection.group is self._group:
+                connection.group = None
+                with _disconnect_on_error(connection):
+                    connection.end()
+                if self._group.engine.now() >= until:
+                    return not self._records
+        return True
+
+    def cut(self) -> None:
+        """Do nothing: records fail one by one."""
+
+
+@contextmanager
+def _disconnect_on_error(connection: Member) -> Iterator[None]:
+    """Let one stream's trouble be that of no other."""
+    try:
+        yield
+    except Exception:  # noqa: BLE001 - whatever it is
+        _log.exception("a stream failed")
+        connection.cut()

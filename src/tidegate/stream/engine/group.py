@@ -16,10 +16,41 @@ from tidegate.stream.engine.framing import framed, unsent_from
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from tidegate.stream.engine.engine import Engine
     from tidegate.stream.feed import WireFeed
 
-__all__ = ["Group", "Member"]
+__all__ = ["Group", "Member", "Scheduler", "Work"]
+
+
+class Work(Protocol):
+    """What stands in the queue."""
+
+    queued: bool
+
+    def work(self, until: float) -> bool:
+        """Do a part of the work; tell whether it is all done."""
+
+    def cut(self) -> None:
+        """It has failed: whom it concerns is cut, and comes back with his cursor."""
+
+
+class Scheduler(Protocol):
+    """The part of `Engine` that groups and the backlog limit use."""
+
+    now: Callable[[], float]
+    sweeps: int
+    writes: int
+
+    def enqueue(self, work: Work) -> None:
+        """See `Engine.enqueue`."""
+
+    def enqueue_at(self, work: Work, due: float) -> None:
+        """See `Engine.enqueue_at`."""
+
+    def remove_group(self, group: Group[Any]) -> None:
+        """See `Engine.remove_group`."""
+
+    def end_all(self, connections: list[Any], group: Group[Any]) -> None:
+        """See `Engine.end_all`."""
 
 
 class Member(Protocol):
@@ -34,7 +65,6 @@ class Member(Protocol):
         queued: it stands in the engine's queue.
     """
 
-    engine: Engine
     feed: WireFeed | None
     group: Any
     at: int
@@ -134,7 +164,7 @@ class Group(Generic[M]):
     )
 
     def __init__(
-        self, engine: Engine, key: int, own: Hashable, feed: WireFeed, *, chunked: bool | None
+        self, engine: Scheduler, key: int, own: Hashable, feed: WireFeed, *, chunked: bool | None
     ) -> None:
         self.engine = engine
         self.key = key
@@ -174,71 +204,71 @@ class Group(Generic[M]):
 
     # -- coming and going ----------------------------------------------------------------
 
-    def join(self, record: M) -> None:
+    def join(self, connection: M) -> None:
         """Take a record in that has all that the feed has given."""
-        self._candidates.pop(record, None)
-        record.key = None
-        record.group = self
+        self._candidates.pop(connection, None)
+        connection.key = None
+        connection.group = self
         if not self._data and len(self._records) > max(_FEW, 2 * self.live):
             # On a quiet channel no sweep does it, and who came and went would leave his place.
-            self._close_up()
-        record.at = len(self._records)
-        self._records.append(record)
+            self._compact()
+        connection.at = len(self._records)
+        self._records.append(connection)
         self.live += 1
         if self.live > 1:
             self.feed.weigh(1)
 
-    def wait(self, record: M) -> None:
+    def wait(self, connection: M) -> None:
         """Try to take a record in at the next occasion."""
-        record.key = self.key
-        self._candidates[record] = None
+        connection.key = self.key
+        self._candidates[connection] = None
 
-    def wait_no_longer(self, record: M) -> None:
+    def wait_no_longer(self, connection: M) -> None:
         """Forget a record that waits to be taken in."""
-        self._candidates.pop(record, None)
+        self._candidates.pop(connection, None)
 
-    def leave(self, record: M) -> None:
+    def leave(self, connection: M) -> None:
         """Let a record go; with the last one the feed ends."""
-        if record.group is self:
-            record.group = None
+        if connection.group is self:
+            connection.group = None
             if not self._ended:
-                self._vacate(record.at)
+                self._vacate(connection.at)
             self.live -= 1
             if self.live:
                 self.feed.weigh(-1)
             elif not self._ended:
                 self._ended = True
-                self.engine.dissolved(self)
+                self.engine.remove_group(self)
                 self.feed.on_ready = None
-                self._tell()
+                self._notify()
                 self.feed.abort()
 
     def _vacate(self, at: int) -> None:
         """Nobody is at that place any more, and nobody will be."""
         self._records[at] = None
 
-    def dismiss(self, record: M) -> None:
+    def dismiss(self, connection: M) -> None:
         """Let a record go that is about to end, with a feed only if it has yet to see something."""
         if not self._data and self.feed.idle:
-            self.leave(record)
+            self.leave(connection)
         else:
-            self.release(record)
+            self.release(connection)
 
-    def release(self, record: M) -> None:
+    def release(self, connection: M) -> None:
         """Let a record go with a feed of its own, which has what it has not seen yet."""
         if self._ended:
             # All that there was has been written to it.
-            record.group = None
+            connection.group = None
             return
-        unsent = self._pieces if self._data and self._at <= record.at < self._stop else []
-        self._fork(record, [token for _, token in unsent])
+        unsent = self._pieces if self._data and self._at <= connection.at < self._stop else []
+        self._fork(connection, [token for _, token in unsent])
 
-    def _fork(self, record: M, unsent: list[object]) -> None:
+    def _fork(self, connection: M, unsent: list[object]) -> None:
         # Before it leaves: the feed of a group without records is over.
         feed = self.feed.fork(unsent)
-        self.leave(record)
-        record.feed = feed
-        feed.on_ready = record.on_ready
+        self.leave(connection)
+        connection.feed = feed
+        feed.on_ready = connection.on_ready
 
     # -- the sweep -----------------------------------------------------------------------
 
@@ -271,9 +301,9 @@ class Group(Generic[M]):
 
     def cut(self) -> None:
         """Cut all: what the feed gave may be lost to them, and their cursors tell from where."""
-        for record in list(self._records):
-            if record is not None:
-                record.cut()
+        for connection in list(self._records):
+            if connection is not None:
+                connection.cut()
 
     def _rest(self) -> None:
         now = self.engine.now()
@@ -294,19 +324,19 @@ class Group(Generic[M]):
         self._sizes = [len(frame) for frame in frames]
         self._data = b"".join(frames)
         if 2 * self.live < len(self._records):
-            self._close_up()
+            self._compact()
         self._at, self._stop = 0, len(self._records)
         self.swept_at = self.engine.now()
         self.engine.sweeps += 1
         self._admit()
         return True
 
-    def _close_up(self) -> None:
+    def _compact(self) -> None:
         """Take the empty places out of the list; between two sweeps alone."""
-        self._records = [record for record in self._records if record is not None]
-        for at, record in enumerate(self._records):
-            assert record is not None  # noqa: S101 - said above
-            record.at = at
+        self._records = [connection for connection in self._records if connection is not None]
+        for at, connection in enumerate(self._records):
+            assert connection is not None  # noqa: S101 - said above
+            connection.at = at
 
     def _slice(self, until: float) -> bool:
         """Give it to as many records as there is time for; tell whether it was the last."""
@@ -321,10 +351,10 @@ class Group(Generic[M]):
         if self._at < self._stop and not self._ended:
             return False
         engine.writes += self._at
-        self._tell()
+        self._notify()
         return True
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         """Let the feed count what it has given.
 
         Behind the sweep, not behind each slice, where the kernel has emptied the caches: that took
@@ -346,27 +376,29 @@ class Group(Generic[M]):
             How many have taken all.
         """
 
-    def _fall_behind(self, record: M, sent: int) -> None:
+    def _fall_behind(self, connection: M, sent: int) -> None:
         """A stream has taken only so much: it goes on with a backlog of its own."""
         first, missing = unsent_from(self._sizes, sent)
         # A view: a copy of a large event for each of many slow clients would be gigabytes.
         rest = memoryview(self._data)[sent : sent + missing]
         self.feed.written(self._pieces[:first], 1)
-        self._fork(record, [token for _, token in self._pieces[first:]])
-        record.block(rest)
+        self._fork(connection, [token for _, token in self._pieces[first:]])
+        connection.block(rest)
 
     def _admit(self) -> None:
         """Take in those who have caught up with the feed, now that it waits at its head."""
-        for record in list(self._candidates):
-            del self._candidates[record]
-            if record.feed is not None and not record.over:
-                self.engine.enqueue(record)
+        for connection in list(self._candidates):
+            del self._candidates[connection]
+            if connection.feed is not None and not connection.over:
+                self.engine.enqueue(connection)
 
     def _end(self) -> None:
         """The feed is over: so are all."""
         self._ended = True
-        self.engine.dissolved(self)
+        self.engine.remove_group(self)
         self.feed.on_ready = None
         self.feed.abort()
-        self.engine.end_all([record for record in self._records if record is not None], self)
+        self.engine.end_all(
+            [connection for connection in self._records if connection is not None], self
+        )
         self._records = []

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 
-__all__ = ["Blocked", "Ending", "Pace"]
+__all__ = ["Blocked", "Ending", "Timeouts"]
 
 
-class Pace:
+class Timeouts:
     """The times that many streams have in common.
 
     Attributes:
@@ -50,12 +50,12 @@ class Ending:
         lingers: all is written; only the client has still to read it.
     """
 
-    __slots__ = ("_moved_at", "_unread", "deadline", "lingers", "may_read_on", "patient")
+    __slots__ = ("_moved_at", "_unread", "deadline", "graceful", "lingers", "may_finish_reading")
 
-    def __init__(self, deadline: float, *, patient: bool, now: float) -> None:
+    def __init__(self, deadline: float, *, graceful: bool, now: float) -> None:
         self.deadline = deadline
-        self.patient = patient
-        self.may_read_on = False
+        self.graceful = graceful
+        self.may_finish_reading = False
         self.lingers = False
         self._unread: float = math.inf
         self._moved_at = now
@@ -67,8 +67,8 @@ class Ending:
             until: when to see how far he has come.
         """
         self.lingers = True
-        if self.may_read_on and not self.patient:
-            self.patient = True
+        if self.may_finish_reading and not self.graceful:
+            self.graceful = True
             self.deadline = until
 
     def is_read(self, unread: int, now: float, seconds: float) -> bool:

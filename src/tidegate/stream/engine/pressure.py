@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from tidegate.channel.frames import EvictionReason
-    from tidegate.stream.engine.engine import Engine
+    from tidegate.stream.engine.group import Scheduler
 
 __all__ = ["MAX_BACKLOG_BYTES", "Pressure", "Waiter", "largest"]
 
@@ -19,7 +19,7 @@ _log = logging.getLogger("tidegate.stream")
 MAX_BACKLOG_BYTES: Final = 512 * 1024 * 1024
 """How many bytes may wait for all streams together, unless told otherwise."""
 
-_WEIGH_SECONDS: Final = 1.0
+_CHECK_SECONDS: Final = 1.0
 
 
 class Waiter(Protocol):
@@ -50,7 +50,7 @@ class Pressure:
         max_backlog_bytes: how much may wait for all together; over it those go for whom most does.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Scheduler) -> None:
         self.max_backlog_bytes = MAX_BACKLOG_BYTES
         self._engine = engine
         self._waiters: dict[Waiter, None] = {}
@@ -60,7 +60,7 @@ class Pressure:
         """Look at a stream from now on."""
         self._waiters[waiter] = None
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_WEIGH_SECONDS, self.weigh)
+            self._timer = asyncio.get_running_loop().call_later(_CHECK_SECONDS, self.weigh)
 
     def discard(self, waiter: Waiter) -> None:
         """Look at it no more."""
@@ -84,13 +84,13 @@ class Pressure:
         if cut:
             _log.warning("too much waits for all streams together; cut: %d", len(cut))
             self._engine.enqueue(_Evictions(self._engine, cut))
-        self._timer = asyncio.get_running_loop().call_later(_WEIGH_SECONDS, self.weigh)
+        self._timer = asyncio.get_running_loop().call_later(_CHECK_SECONDS, self.weigh)
 
 
 class _Evictions:
     """Streams to be cut, a slice at a time."""
 
-    def __init__(self, engine: Engine, waiters: list[Waiter]) -> None:
+    def __init__(self, engine: Scheduler, waiters: list[Waiter]) -> None:
         self.queued = False
         self._engine = engine
         self._waiters = waiters[::-1]

@@ -59,7 +59,7 @@ class SharedFeed:
     def __init__(self, engine: Engine, feed: WireFeed) -> None:
         self.engine = engine
         self.feed: WireFeed | None = feed
-        self.group: _Readers | None = None
+        self.group: _AsgiGroup | None = None
         self.key: int | None = None
         self.at = 0
         self.queued = False
@@ -169,9 +169,9 @@ class SharedFeed:
         """See `Member.over`."""
         return self.feed is None and self.group is None
 
-    def new_group(self, key: int, own: Hashable, feed: WireFeed) -> _Readers:
+    def new_group(self, key: int, own: Hashable, feed: WireFeed) -> _AsgiGroup:
         """See `Member.new_group`."""
-        return _Readers(self.engine, key, own, feed, chunked=None)
+        return _AsgiGroup(self.engine, key, own, feed, chunked=None)
 
     def give(self, data: bytes) -> bool:
         """Take what the group has for it; tell whether it does."""
@@ -179,13 +179,13 @@ class SharedFeed:
             return False
         self.waits = False
         self._given = data
-        self._tell()
+        self._notify()
         return True
 
     def work(self, _until: float) -> bool:
         """See `Member.work`."""
         if self.evicted:
-            self._tell()
+            self._notify()
         elif self.waits:
             self.engine.share(self)
         return True
@@ -199,19 +199,19 @@ class SharedFeed:
 
     def end(self) -> None:
         """See `Member.end`."""
-        self._tell()
+        self._notify()
 
     def cut(self) -> None:
         """See `Member.cut`."""
         self.abort()
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         if self._on_ready is not None:
             self._on_ready()
 
 
-class _Readers(Group[SharedFeed]):
+class _AsgiGroup(Group[SharedFeed]):
     """Streams each of which is written by a task of its own."""
 
     __slots__ = ()
@@ -226,13 +226,13 @@ class _Readers(Group[SharedFeed]):
 
     def _give(self, begin: int, data: bytes) -> int:
         given = 0
-        for record in self._records[begin : self._at]:
-            if record is None:
+        for connection in self._records[begin : self._at]:
+            if connection is None:
                 continue
-            if record.give(data):
+            if connection.give(data):
                 given += 1
             else:
-                self._at = record.at + 1
-                self._fall_behind(record, 0)
+                self._at = connection.at + 1
+                self._fall_behind(connection, 0)
                 break
         return given

@@ -1,0 +1,3 @@
+"""All code that depends on uvicorn's internals. Review it when upgrading uvicorn."""
+
+__all__: list[str] = []

@@ -1,0 +1,162 @@
+"""The protocol of the server's connections: uvicorn's, and calls of endpoints without it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from tidegate.stream._uvicorn.protocol import DetachProtocol
+from tidegate.stream.responses import interrupted_response
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from starlette.responses import Response
+
+    from tidegate.stream.detach import DetachedSocket
+
+__all__ = ["FastHandler", "FastProtocol"]
+
+_log = logging.getLogger("tidegate.server")
+
+_MAX_WAITING: Final = 64 * 1024
+_UNREAD_SECONDS: Final = 30.0
+"""How long a client may not read its answers before it is cut."""
+
+
+class _Stream(Protocol):
+    def write_to(self, taken: DetachedSocket) -> None: ...
+
+
+class _Call(Protocol):
+    async def answer(self) -> tuple[bytes, bool]: ...
+
+    def encoded(self, response: Response) -> tuple[bytes, bool]: ...
+
+
+class FastHandler(Protocol):
+    """Handles raw requests ahead of uvicorn. See `tidegate.server.fast_path.FastPath`."""
+
+    def is_stream(self, data: bytes) -> bool:
+        """Return whether the bytes look like a complete stream request."""
+
+    def is_call(self, data: bytes) -> bool:
+        """Return whether the bytes look like a request to a known endpoint."""
+
+    @property
+    def begin(self) -> Callable[..., _Stream | None]:
+        """Opens a stream, or returns ``None`` to leave the request to uvicorn."""
+
+    @property
+    def call(self) -> Callable[..., _Call | None]:
+        """Prepares an endpoint call, or returns ``None`` to leave the request to uvicorn."""
+
+
+class FastProtocol(DetachProtocol):
+    """Reads requests, and answers those whose endpoint `FastPath` knows in a task of their own.
+
+    All others, and every request that has not come whole and alone, are uvicorn's: its parser
+    sees none of what is answered here, which it could not tell from a pause.
+
+    Args:
+        fast_path: knows endpoints.
+        first: what was read of the connection before.
+    """
+
+    def __init__(self, *args: Any, fast_path: FastHandler, first: bytes, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._fast_path = fast_path
+        self._first = first
+        self._answering = False
+        self._is_last = False
+        self._waiting = b""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as uvicorn's
+        """Begin a connection with what was read of it before the loop reads on."""
+        super().connection_made(transport)
+        first, self._first = self._first, b""
+        self.data_received(first)
+        if self.flow.read_paused:
+            # uvloop begins to read behind this call, whether it was told to pause or not.
+            self.loop.call_soon(self._pause_again)
+
+    def _pause_again(self) -> None:
+        if self.flow.read_paused and not self.transport.is_closing():
+            self.transport.pause_reading()
+
+    def data_received(self, data: bytes) -> None:
+        """Take what the client sends."""
+        if self._answering:
+            self._waiting += data
+            if len(self._waiting) > _MAX_WAITING:
+                self.flow.pause_reading()
+            return
+        if self._fast_path.is_call(data) and self._is_between_requests():
+            call = self._fast_path.call(
+                data,
+                client=self.client,
+                server=self.server,
+                state=self.app_state,
+                default_headers=self.server_state.default_headers,
+            )
+            if call is not None:
+                self._begin(call)
+                return
+        super().data_received(data)
+
+    def shutdown(self) -> None:
+        """End the connection, behind the answer that is under way."""
+        if self._answering:
+            self._is_last = True
+        else:
+            super().shutdown()
+
+    def _is_between_requests(self) -> bool:
+        cycle: Any = self.cycle
+        return (
+            self.begun == self.completed
+            and (cycle is None or cycle.response_complete)
+            and not self.pipeline
+        )
+
+    def _begin(self, call: _Call) -> None:
+        self._unset_keepalive_if_required()
+        self.head_came()
+        self._answering = True
+        task = self.loop.create_task(self._respond(call))
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+
+    async def _respond(self, call: _Call) -> None:
+        try:
+            data, is_last = await call.answer()
+        except asyncio.CancelledError:
+            # The shutdown's time is over.
+            _log.warning("a request did not end before the shutdown")
+            if not self.transport.is_closing():
+                data, _ = call.encoded(interrupted_response())
+                self.transport.write(data)
+                self.transport.close()
+            raise
+        if self.transport.is_closing():
+            return
+        self.transport.write(data)
+        if is_last or self._is_last:
+            self.transport.close()
+            return
+        if self.flow.write_paused:
+            try:
+                # Not more answers than the client reads.
+                async with asyncio.timeout(_UNREAD_SECONDS):
+                    await self.flow.drain()
+            except TimeoutError:
+                self.transport.abort()
+                return
+        self._answering = False
+        if self.transport.is_closing():
+            return
+        self.on_response_complete()
+        waiting, self._waiting = self._waiting, b""
+        if waiting:
+            self.data_received(waiting)

@@ -1,0 +1,142 @@
+"""HTTP/2 over TLS, experimental: uvicorn's protocol, with a bound for what clients do not read.
+
+A browser's streams share one connection here. uvicorn writes an HTTP/2 response as fast as the
+application sends it, and what the client has given no credit for waits in memory without a bound.
+Here ``send`` waits instead, so that a client that does not read is noticed and evicted as over
+HTTP/1.1, and cutting one stream leaves the others of its connection be.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from uvicorn.protocols.http.zttp_h2_impl import ZttpH2Protocol
+
+from tidegate.stream._uvicorn.protocol import DetachProtocol
+from tidegate.stream.peer import has_vanished
+from tidegate.stream.transport import EXTENSION, TransportExtension, transport_of
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+    from uvicorn.protocols.http.zttp_h2_impl import RequestResponseCycle
+
+__all__ = ["Http2Protocol", "TlsProtocol"]
+
+_MAX_WAITING: Final = 64 * 1024
+"""Bytes of one response that may wait for the client's credit before ``send`` does."""
+
+
+class TlsProtocol(asyncio.Protocol):
+    """Speaks what was agreed on when the connection was encrypted: HTTP/2 or HTTP/1.1."""
+
+    alpn_protocols: ClassVar[list[str]] = ["h2", "http/1.1"]
+
+    def __init__(self, **options: Any) -> None:
+        self._options = options
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as uvicorn's
+        """Give the connection to the protocol that serves it."""
+        encrypted = transport.get_extra_info("ssl_object")
+        is_http2 = encrypted is not None and encrypted.selected_alpn_protocol() == "h2"
+        protocol: asyncio.Protocol = (Http2Protocol if is_http2 else DetachProtocol)(
+            **self._options
+        )
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+
+
+class Http2Protocol(ZttpH2Protocol):
+    """uvicorn's own HTTP/2 protocol, with ``tidegate.transport`` added for each request."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.app = _BackpressureApp(self.app)
+        self._window_changed = asyncio.Event()
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as uvicorn's
+        """Begin a connection, which ends soon if the client says nothing."""
+        super().connection_made(transport)
+        self.timeout_keep_alive_task = self.loop.call_later(
+            DetachProtocol.head_seconds, self.timeout_keep_alive_handler
+        )
+
+    def handle_request(self, event: Any) -> None:
+        """Begin a request, and add the extension to its scope before the application sees it."""
+        super().handle_request(event)
+        cycle = self.cycles.get(event.stream_id)
+        if cycle is None:
+            return
+        transport: TransportExtension = {
+            "reset": partial(self._reset, cycle),
+            "vanished": self._vanished,
+            "buffered": partial(self._buffered, cycle),
+            "flush": partial(self._flush, cycle),
+            "hold": _nothing,
+        }
+        extensions: Any = cycle.scope["extensions"]
+        extensions[EXTENSION] = transport
+
+    def data_received(self, data: bytes) -> None:
+        """Take what the client sends, which may be credit."""
+        super().data_received(data)
+        self._notify()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """End a connection."""
+        super().connection_lost(exc)
+        self._notify()
+
+    # -- for the extension -----------------------------------------------------------------
+
+    def _reset(self, cycle: RequestResponseCycle) -> None:
+        """End one stream at once, and leave the others of the connection."""
+        if not cycle.disconnected and not cycle.response_complete:
+            cycle.abort_stream()
+            cycle.message_event.set()
+        self._notify()
+
+    def _vanished(self, seconds: float) -> bool:
+        sock = self.transport.get_extra_info("socket")
+        fd = -1 if sock is None else sock.fileno()
+        return fd >= 0 and has_vanished(fd, seconds)
+
+    def _buffered(self, cycle: RequestResponseCycle) -> int:
+        # What the socket has yet to take is everybody's; it matters when it holds up all.
+        shared = self.transport.get_write_buffer_size() if self.flow.write_paused else 0
+        return (cycle.stream.pending_bytes or 0) + shared
+
+    async def _flush(self, cycle: RequestResponseCycle) -> None:
+        while cycle.stream.pending_bytes and not cycle.disconnected:
+            if self.transport.is_closing():
+                return
+            self._window_changed.clear()
+            await self._window_changed.wait()
+
+    def _notify(self) -> None:
+        """Let those who wait for credit look again."""
+        self._window_changed.set()
+
+
+class _BackpressureApp:
+    """An application whose ``send`` waits for the client."""
+
+    def __init__(self, app: Any) -> None:
+        self._app: ASGIApp = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        transport = transport_of(scope)
+        assert transport is not None  # noqa: S101 - the protocol above adds it
+
+        async def paced(message: Message) -> None:
+            await send(message)
+            # Behind its last message a response is not the application's any more.
+            if message.get("more_body") and transport["buffered"]() > _MAX_WAITING:
+                await transport["flush"]()
+
+        await self._app(scope, receive, paced)
+
+
+def _nothing() -> None:
+    """Hold nothing: what a client sends behind a request is bounded by HTTP/2 itself."""

@@ -1,0 +1,120 @@
+"""The uvicorn server that ``tidegate serve`` runs."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import signal
+from contextlib import AsyncExitStack, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import uvicorn
+
+from tidegate.stream._uvicorn.acceptor import Acceptor
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Callable
+
+    from tidegate.stream._uvicorn.fast_protocol import FastHandler
+
+__all__ = ["Server"]
+
+_log = logging.getLogger("tidegate.server")
+
+_DATE_SECONDS: Final = 1.0
+_HANDSHAKE_SECONDS: Final = 10.0
+"""How long a client may take to agree on an encryption; asyncio has patience for a minute."""
+
+
+class Server(uvicorn.Server):
+    """uvicorn's server behind a `Acceptor`; it tells when it can be reached."""
+
+    def __init__(
+        self,
+        config: uvicorn.Config,
+        fast_path: FastHandler | None,
+        on_started: Callable[[], object],
+        supervisor: int | None = None,
+    ) -> None:
+        super().__init__(config)
+        self._supervisor = supervisor
+        self._fast_path = fast_path
+        self._on_started = on_started
+        self._acceptors = AsyncExitStack()
+        self.failure: Exception | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._exit = asyncio.Event()
+
+    @property
+    def should_exit(self) -> bool:
+        """Whether the server is to end; may be set by a signal handler."""
+        return self._should_exit
+
+    @should_exit.setter
+    def should_exit(self, value: bool) -> None:
+        self._should_exit = value
+        loop = getattr(self, "_loop", None)
+        if value and loop is not None and not loop.is_closed():
+            loop.call_soon_threadsafe(self._exit.set)
+
+    async def main_loop(self) -> None:
+        """Wait for the end. uvicorn looks ten times a second, which takes half a percent."""
+        self._loop = asyncio.get_running_loop()
+        # It writes the date when it counts a ten.
+        while not await self.on_tick(0):
+            if self._supervisor not in {None, os.getppid()}:
+                _log.error("the supervisor process has died; draining this worker")
+                self._supervisor = None
+                signal.raise_signal(signal.SIGTERM)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_DATE_SECONDS):
+                    await self._exit.wait()
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        fast_path = self._fast_path
+        await super().startup([])
+        if not self.started:
+            return
+        for listener in sockets or []:
+            if fast_path is None:
+                await self._listen(listener)
+            else:
+                await self._acceptors.enter_async_context(Acceptor(listener, self, fast_path))
+        # All that was loaded stays. Looked through again whenever some thousand streams have come,
+        # it would stop the server for 25 ms each time.
+        gc.collect()
+        gc.freeze()
+        try:
+            self._on_started()
+        except Exception as error:  # noqa: BLE001 - `serve` raises it
+            self.failure = error
+            # Not at once: uvicorn would not end the application's lifespan.
+            asyncio.get_running_loop().call_soon(setattr, self, "should_exit", True)
+
+    async def _listen(self, listener: socket.socket) -> None:
+        """Accept connections as uvicorn does, with less patience."""
+        config = self.config
+        protocol: Any = config.http_protocol_class
+
+        def create_protocol() -> asyncio.Protocol:
+            made: asyncio.Protocol = protocol(
+                config=config, server_state=self.server_state, app_state=self.lifespan.state
+            )
+            return made
+
+        seconds = None if config.ssl is None else _HANDSHAKE_SECONDS
+        server = await asyncio.get_running_loop().create_server(
+            create_protocol,
+            sock=listener,
+            ssl=config.ssl,
+            ssl_handshake_timeout=seconds,
+            backlog=config.backlog,
+        )
+        self.servers.append(server)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        await self._acceptors.aclose()
+        await super().shutdown(sockets)

@@ -1,0 +1,72 @@
+import pytest
+from starlette.requests import Request
+
+from tidegate.gateway.access.access import Access
+from tidegate.gateway.access.grant import Grant
+from tidegate.gateway.access.tickets import Tickets
+from tidegate.server.session_access import SessionAuthorizer, may_see, required_permission
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "wanted"),
+    [
+        ("GET", "/session/a/events", ("subscribe", "session/a")),
+        ("HEAD", "/session/a/events", ("subscribe", "session/a")),
+        ("POST", "/session/a/load", ("subscribe", "session/a")),
+        ("POST", "/session/a/events", ("publish", "session/a")),
+        ("PUT", "/session/a/snapshot", ("publish", "session/a")),
+        ("DELETE", "/session/a", ("publish", "session/a")),
+        ("GET", "/session", None),
+        ("POST", "/session", None),
+        ("GET", "/capabilities", None),
+        ("GET", "/session/a/b/events", ("publish", "session/a")),
+        ("GET", "/session/a/other", ("publish", "session/a")),
+        ("GET", "/session/a/events/", ("publish", "session/a")),
+        ("GET", "/session//events", ("subscribe", "session/")),
+        ("GET", "/session/", ("publish", "session/")),
+        ("GET", "/session/a/\n", ("publish", "session/a")),
+    ],
+)
+def test_what_each_route_needs(method, path, wanted):
+    assert required_permission(method, path) == wanted
+
+
+def scope(method="GET", path="/session", grant=None):
+    made = {"type": "http", "method": method, "path": path, "query_string": b"", "headers": []}
+    return made if grant is None else {**made, "tidegate.grant": grant}
+
+
+async def refusal_of(made, *messages):
+    waiting = list(messages)
+
+    async def receive():
+        return waiting.pop(0)
+
+    return await SessionAuthorizer(Access(Tickets(b""))).refusal_of(made, receive)
+
+
+async def test_the_body_that_names_a_new_session_can_be_read_again():
+    made = scope("POST", "/session", Grant(publish=("session/a",)))
+    body = {"type": "http.request", "body": b'{"sessionId": "a"}'}
+    assert await refusal_of(made, body) is None
+    assert made["tidegate.body"] == body["body"]
+
+
+@pytest.mark.parametrize("body", [b"", b"{", b'{"sessionId": "b"}', b"x" * 5000])
+async def test_any_other_body_makes_none(body):
+    made = scope("POST", "/session", Grant(publish=("session/a",)))
+    answer = await refusal_of(made, {"type": "http.request", "body": body})
+    assert answer.status_code == 403
+
+
+async def test_a_name_is_shown_escaped():
+    answer = await refusal_of(scope("GET", "/session/\x1b[31m/events", Grant()))
+    assert answer.status_code == 403
+    assert rb"session/\\x1b[31m" in answer.body
+
+
+def test_who_sees_a_session():
+    assert may_see(Request(scope()), "a")
+    assert may_see(Request(scope(grant=Grant(admin=True))), "a")
+    assert may_see(Request(scope(grant=Grant(subscribe=("session/a",)))), "a")
+    assert not may_see(Request(scope(grant=Grant(subscribe=("session/b",)))), "a")

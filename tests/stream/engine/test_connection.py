@@ -1,0 +1,511 @@
+import asyncio
+import contextlib
+import json
+import os
+import socket
+from types import SimpleNamespace
+
+import pytest
+
+from tests.servers import eventually
+from tests.stream.engine.pairs import clients_of, feed_of, filled, ignore_all_that_comes
+from tidegate.stream.engine import Engine
+from tidegate.stream.frames import retry_bytes
+
+BIG = "x" * 20_000
+
+
+@pytest.fixture
+async def add():
+    with clients_of(Engine(asyncio.get_running_loop())) as adding:
+        yield adding
+
+
+async def stall(channel, client):
+    """Publish until the client's socket is full."""
+    while client.record.blocked is None:
+        channel.publish("n", BIG)
+        await asyncio.sleep(0.001)
+
+
+async def test_what_comes_first_then_replay_then_live(add):
+    channel = filled()
+    channel.publish("n")
+    client = add(feed_of(channel, last_event_id=0), first=[retry_bytes(7)])
+    await client.until(lambda c: c.types == ["n", "replay_complete"])
+    channel.publish("n")
+    await client.until(lambda c: c.ids == [1, 2])
+    assert client.body.startswith(b"retry: 7\n\n")
+
+
+async def test_without_chunks_the_body_is_the_frames_and_ends_with_the_connection(add):
+    channel = filled()
+    client = add(feed_of(channel), chunked=False)
+    channel.publish("n")
+    channel.close()
+    await client.until(lambda c: c.over)
+    assert client.ids == [1]
+    assert b"\r\n" not in client.raw
+
+
+async def test_a_clean_end_has_the_last_chunk(add):
+    channel = filled()
+    client = add(feed_of(channel))
+    channel.publish("n")
+    channel.close()
+    await client.until(lambda c: c.over)
+    assert client.raw.endswith(b"0\r\n\r\n")
+    assert client.ids == [1]
+    assert not client.reset
+
+
+async def test_a_cut_has_no_last_chunk_and_is_a_reset(add):
+    channel = filled()
+    client = add(feed_of(channel))
+    channel.publish("n")
+    await client.until(lambda c: c.ids == [1])
+    client.record.cut()
+    client.record.cut()
+    await client.until(lambda c: c.over)
+    assert client.reset
+    assert b"0\r\n\r\n" not in client.raw
+    assert client.record.fd == -1
+    assert channel.statistics().subscribers == 0
+
+
+async def test_a_client_that_has_gone_frees_its_place(add):
+    await _is_let_go(add, socket.socket.close)
+
+
+async def test_a_half_closed_peer_is_gone(add):
+    await _is_let_go(add, lambda sock: sock.shutdown(socket.SHUT_WR))
+
+
+async def _is_let_go(add, leave):
+    channel = filled()
+    client = add(feed_of(channel))
+    assert channel.statistics().subscribers == 1
+    leave(client.sock)
+    await eventually(lambda: channel.statistics().subscribers == 0)
+    assert client.record.fd == -1
+
+
+async def test_what_a_client_sends_is_thrown_away_and_too_much_of_it_is_the_end(add):
+    channel = filled()
+    client = add(feed_of(channel))
+    for _ in range(64):
+        client.sock.send(b"x" * 1024)
+        await asyncio.sleep(0)
+    await eventually(lambda: client.record._discarded == 65_536)
+    channel.publish("n")
+    await client.until(lambda c: c.ids == [1])
+    client.sock.send(b"x")
+    await eventually(lambda: client.record.fd == -1)
+
+
+async def test_silence_is_broken_by_heartbeats(add):
+    client = add(feed_of(filled()), heartbeat=0.1)
+    await client.until(lambda c: c.body.count(b": hb\n\n") >= 3)
+
+
+async def test_a_full_socket_costs_no_event_when_it_is_read_in_time(add):
+    channel = filled(max_queued=1000, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096)
+    await stall(channel, client)
+    for _ in range(20):
+        channel.publish("n", BIG)
+    last = channel.last_event_id
+    await client.until(lambda c: c.ids == list(range(1, last + 1)))
+    await eventually(lambda: client.record.blocked is None)
+
+
+async def test_a_reader_that_wakes_up_sees_the_eviction_and_no_last_chunk(add):
+    channel = filled(max_queued=8)
+    client = add(feed_of(channel), buffer=4096)
+    await stall(channel, client)
+    for _ in range(12):
+        channel.publish("n", BIG)
+    await eventually(lambda: client.record.feed is None)
+    await client.until(lambda c: c.over)
+    assert client.types[-2:] == ["slow_client_warning", "client_evicted"]
+    assert client.ids == list(range(1, len(client.ids) + 1))
+    assert not client.raw.endswith(b"0\r\n\r\n")
+    assert channel.statistics().subscribers == 0
+
+
+async def test_a_reader_that_never_reads_is_reset_and_its_memory_freed(add, monkeypatch):
+    monkeypatch.setattr("tidegate.stream.engine.connection._LINGER_SECONDS", 0.2)
+    channel = filled(max_queued=8)
+    client = add(feed_of(channel), buffer=4096)
+    await stall(channel, client)
+    for _ in range(12):
+        channel.publish("n", BIG)
+    await eventually(lambda: client.record.fd == -1)
+    await client.until(lambda c: c.over)
+    assert client.reset
+    assert client.record.feed is None
+
+
+async def test_a_write_that_is_blocked_too_long_evicts(add):
+    channel = filled(max_queued=1000, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096, write_timeout=0.2)
+    await stall(channel, client)
+    await eventually(lambda: channel.statistics().subscribers == 0)
+    assert channel.statistics().evicted == 1
+    await client.until(lambda c: c.over)
+    assert client.types[-1] == "client_evicted"
+    assert client.events[-1].data.count("write_timeout") == 1
+
+
+async def test_a_farewell_is_the_last_frame_of_a_clean_end(add):
+    channel = filled()
+    client = add(feed_of(channel))
+    channel.publish("n")
+    client.record.farewell(b"event: bye\ndata: 1\n\n", 5.0)
+    await client.until(lambda c: c.over)
+    assert client.types == ["n", "bye"]
+    assert client.raw.endswith(b"0\r\n\r\n")
+    assert channel.statistics().subscribers == 0
+
+
+async def test_a_farewell_to_a_blocked_client_is_a_cut(add):
+    channel = filled(max_queued=1000, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096)
+    await stall(channel, client)
+    client.record.farewell(b"event: bye\ndata: 1\n\n", 5.0)
+    assert client.record.fd == -1
+    await client.until(lambda c: c.over)
+    assert client.reset
+
+
+async def test_an_old_stream_ends_in_good_order_before_its_first_heartbeat(add):
+    channel = filled()
+    client = add(feed_of(channel), max_age=0.2, retry_ms=5, heartbeat=3600.0)
+    channel.publish("n")
+    await client.until(lambda c: c.over)
+    assert client.ids == [1]
+    assert client.body.endswith(b"retry: 5\n\n")
+    assert client.raw.endswith(b"0\r\n\r\n")
+
+
+async def test_the_end_is_told_once(add):
+    channel = filled()
+    ends = []
+    client = add(feed_of(channel), on_end=lambda: ends.append(1))
+    channel.close()
+    await client.until(lambda c: c.over)
+    client.sock.close()
+    await eventually(lambda: client.record.fd == -1)
+    assert ends == [1]
+
+
+async def test_nothing_goes_into_a_frame_that_is_half_written(add):
+    channel = filled(max_queued=1000, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096, heartbeat=0.01)
+    await stall(channel, client)
+    assert client.record.blocked.rest
+    since = client.record.engine.now()
+    # Many heartbeats would have been due.
+    await eventually(lambda: client.record.engine.now() > since + 0.1)
+    channel.publish("n", BIG)
+    last = channel.last_event_id
+    await client.until(lambda c: c.ids == list(range(1, last + 1)))
+    assert {event.data.count(BIG) for event in client.events if event.type == "n"} == {1}
+    beats = client.body.count(b": hb\n\n")
+    await client.until(lambda c: c.body.count(b": hb\n\n") > beats)
+
+
+@pytest.mark.parametrize("others", [0, 2], ids=["alone", "in a group"])
+async def test_the_backlog_counts_events_and_not_writes(add, others):
+    channel = filled(max_queued=64, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096)
+    for _ in range(others):
+        add(feed_of(channel))
+    await eventually(lambda: (client.record.group is not None) == bool(others))
+    channel.publish("n", "x" * 400_000)
+    await eventually(lambda: client.record.blocked is not None)
+    for _ in range(40):
+        channel.publish("n", "y" * 500)
+
+    def waiting():
+        return client.record.feed.statistics().queued_frames
+
+    assert waiting() == 40
+    # Room for some of them comes, and they are written as one: the others wait as before.
+    while waiting() == 40:
+        with contextlib.suppress(BlockingIOError):
+            client.sock.recv(4096)
+        await asyncio.sleep(0)
+    assert 0 < waiting() < 40
+    assert bytes(client.record.blocked.rest).count(b"event: n") <= 1
+    for _ in range(64 - waiting()):
+        channel.publish("n")
+    assert not client.record.feed.evicted
+    channel.publish("n")
+    assert client.record.feed.evicted
+
+
+async def test_where_the_eviction_frame_does_not_fit_the_reset_comes_at_once(add):
+    channel = filled(max_queued=8, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096)
+    # More than any socket takes at the end.
+    channel.publish("n", "x" * 3_000_000)
+    await eventually(lambda: client.record.blocked is not None)
+    for _ in range(12):
+        channel.publish("n")
+    await eventually(lambda: client.record.fd == -1, 2.0)
+    await client.until(lambda c: c.over)
+    assert client.reset
+
+
+async def test_an_eviction_that_finds_room_ends_in_good_order(add):
+    channel = filled(max_queued=8)
+    client = add(feed_of(channel))
+    for _ in range(12):
+        channel.publish("n")
+    await client.until(lambda c: c.over)
+    assert client.types[-1] == "client_evicted"
+    assert not client.reset
+    assert client.raw.endswith(b"0\r\n\r\n")
+
+
+@pytest.mark.parametrize("size", [40_000, 3_000_000])
+async def test_who_is_evicted_before_a_write_that_blocks_has_the_last_word_or_a_reset(add, size):
+    """At once: by the clock of its engine, which stands still."""
+    channel = filled(max_queued=64, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096)
+    engine = client.record.engine
+    now = engine.now()
+    engine.now = lambda: now
+    channel.publish("n", "x" * size)
+    for _ in range(80):
+        channel.publish("n", "x" * 10_000)
+    assert client.record.feed.evicted
+    if size == 40_000:
+        await eventually(lambda: client.record.ending is not None and client.record.ending.lingers)
+        await client.until(lambda c: c.over)
+        assert client.types[-1] == "client_evicted"
+        data = json.loads(client.events[-1].data)["data"]
+        assert data["firstDroppedId"] == client.ids[-1] + 1
+    else:
+        await eventually(lambda: client.record.fd == -1)
+        assert client.read().reset
+
+
+async def test_who_does_not_read_his_last_word_is_reset_within_five_seconds(add):
+    channel = filled(max_queued=8)
+    client = add(feed_of(channel), buffer=4096)
+    engine = client.record.engine
+    now = engine.now()
+    engine.now = lambda: now
+    await stall(channel, client)
+    for _ in range(12):
+        channel.publish("n")
+    await eventually(lambda: client.record.ending is not None and client.record.ending.lingers)
+    for seconds in range(5):
+        now += 1
+        engine._on_timer()
+        await eventually(lambda: not engine._running)
+        assert (client.record.fd == -1) == (seconds == 4), seconds
+    assert client.read().reset
+
+
+async def test_a_client_that_reads_slowly_has_all_of_a_stream_that_has_ended(add, monkeypatch):
+    monkeypatch.setattr("tidegate.stream.engine.connection._LINGER_SECONDS", 0.05)
+    channel = filled(max_queued=1000, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096, write_timeout=5.0)
+    await stall(channel, client)
+    channel.close()
+    last = channel.last_event_id
+    since = client.record.engine.now()
+    # It takes many times as long as one that does not read is given.
+    while not client.over:
+        with contextlib.suppress(BlockingIOError):
+            data = client.sock.recv(2000)
+            client.raw += data
+            client.over = not data
+        await asyncio.sleep(0.005)
+    assert client.record.engine.now() - since > 0.05
+    assert client.ids == list(range(1, last + 1))
+    assert client.raw.endswith(b"0\r\n\r\n")
+
+
+async def test_a_stream_has_its_place_until_its_end_is_written_and_its_socket_counts_until_read(
+    add,
+):
+    """Its client comes back as soon as he has the end: he is not to find his own place taken."""
+    channel, told = filled(), []
+    place = SimpleNamespace(
+        began=lambda _: told.append("began"), ended=lambda: told.append("ended")
+    )
+    client = add(feed_of(channel), buffer=4096, place=place)
+    engine = client.record.engine
+    channel.publish("n", "x" * 600_000)
+    await eventually(lambda: client.record.blocked is not None)
+    channel.close()
+    assert told == ["began"]
+    while told == ["began"]:
+        with contextlib.suppress(BlockingIOError):
+            client.raw += client.sock.recv(4096)
+        await asyncio.sleep(0)
+    assert not client.raw.endswith(b"0\r\n\r\n")
+    assert engine.statistics().streams == 1
+    await client.until(lambda c: c.over)
+    assert client.ids == [1]
+    client.sock.close()
+    await eventually(lambda: engine.statistics().streams == 0)
+    assert told == ["began", "ended"]
+
+
+async def test_a_client_that_leaves_the_end_unread_is_cut_after_the_write_timeout(add, monkeypatch):
+    monkeypatch.setattr("tidegate.stream.engine.connection._LINGER_SECONDS", 0.05)
+    channel = filled(max_queued=1000, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096, write_timeout=0.3)
+    await stall(channel, client)
+    channel.close()
+    await eventually(lambda: client.record.fd == -1)
+    assert client.read().reset
+
+
+async def test_a_write_that_goes_on_slowly_is_not_blocked(add):
+    channel = filled(max_queued=1000, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096, write_timeout=0.4)
+    channel.publish("n", "x" * 600_000)
+    await eventually(lambda: client.record.blocked is not None)
+    since = client.record.engine.now()
+    while client.raw.count(b"x") < 600_000:
+        with contextlib.suppress(BlockingIOError):
+            client.raw += client.sock.recv(3000)
+        await asyncio.sleep(0.002)
+    assert client.record.engine.now() - since > 0.4
+    assert channel.statistics().evicted == 0
+
+
+async def test_a_peer_that_vanished_is_reaped_and_one_that_pauses_is_not(add):
+    channel = filled()
+    pauses = add(feed_of(channel), heartbeat=0.2, write_timeout=0.5)
+    vanishes = add(feed_of(channel), heartbeat=0.2, write_timeout=0.5)
+    await eventually(lambda: channel.statistics().subscribers == 2)
+    ignore_all_that_comes(vanishes.sock)
+    await eventually(lambda: vanishes.record.fd == -1)
+    assert channel.statistics().subscribers == 1
+    assert pauses.record.fd >= 0
+
+
+async def test_a_heartbeat_that_blocks_behind_the_end_of_all_does_not_keep_the_stream(add):
+    channel = filled()
+    client = add(feed_of(channel), buffer=4096, write_timeout=0.1)
+    # As between the end of a group and that of its records, which takes several turns.
+    client.record._close_feed()
+    client.record.block(b"x" * 100_000)
+    await eventually(lambda: client.record.fd == -1)
+
+
+async def test_a_client_whose_credentials_end_is_told_so_and_misses_nothing(add):
+    channel = filled()
+    clients = [
+        add(feed_of(channel), max_age=0.2, with_token=True, retry_ms=5, heartbeat=3600.0)
+        for _ in range(3)
+    ]
+    channel.publish("n")
+    for client in clients:
+        await client.until(lambda c: c.over)
+        assert client.types == ["n", "stream_error"]
+        assert b"retry: 5\n\nevent: stream_error\n" in client.body
+        assert b'"errorKind":"token_expired"' in client.body
+        assert client.raw.endswith(b"0\r\n\r\n")
+        assert not client.reset
+
+
+async def test_so_is_one_that_does_not_keep_up_and_its_cursor_tells_from_where(add):
+    channel = filled(max_queued=1000, max_queued_bytes=10**9)
+    client = add(feed_of(channel), buffer=4096, max_age=0.5, with_token=True)
+    await stall(channel, client)
+    for _ in range(50):
+        channel.publish("n", BIG)
+    await eventually(lambda: client.record.ending is not None)
+    await client.until(lambda c: c.over)
+    assert client.types[-1] == "stream_error"
+    assert client.ids == list(range(1, len(client.ids) + 1))
+    assert len(client.ids) < channel.last_event_id
+    assert client.raw.endswith(b"0\r\n\r\n")
+    assert not client.reset
+
+
+class Draining:
+    """A drain that is under way."""
+
+    draining = True
+
+    def add(self, _stream):
+        pass
+
+    discard = add
+
+
+async def behind(add, channel, drain=None):
+    """A client that is slow, and not blocked: the kernel has taken all that it has yet to read."""
+    client = add(feed_of(channel), room=64 * 1024, buffer=4096, drain=drain)
+    for _ in range(20):
+        channel.publish("n", "x" * 1000)
+        await asyncio.sleep(0)
+    await eventually(lambda: client.record.feed is not None and client.record.feed.idle)
+    assert not client.record.full
+    return client
+
+
+async def read_slowly(client):
+    while not client.over:
+        with contextlib.suppress(BlockingIOError):
+            data = client.sock.recv(1000)
+            client.raw += data
+            client.over = not data
+        await asyncio.sleep(0.02)
+
+
+async def test_who_is_behind_when_the_server_stops_has_time_for_his_farewell(add):
+    client = await behind(add, filled(), Draining())
+    client.record.farewell(b"event: bye\ndata: 1\n\n", 0.05)
+    await read_slowly(client)
+    assert client.ids == list(range(1, 21))
+    assert client.types[-1] == "bye"
+
+
+async def test_who_is_sent_away_by_hand_has_not(add):
+    client = await behind(add, filled())
+    client.record.farewell(b"event: bye\ndata: 1\n\n", 0.05)
+    await eventually(lambda: client.record.fd == -1)
+    await client.until(lambda c: c.over)
+    assert client.reset
+
+
+async def test_a_farewell_is_read_also_when_the_loop_has_ended():
+    engine = Engine(asyncio.get_running_loop())
+    with clients_of(engine) as add:
+        client = await behind(add, filled())
+        client.record.farewell(b"event: bye\ndata: 1\n\n", 5.0)
+        engine.close()
+        assert client.record.fd == -1
+        await read_slowly(client)
+        assert client.types[-1] == "bye"
+
+
+async def test_whatever_fails_at_its_end_a_stream_leaves_no_descriptor(add, caplog):
+    channel = filled()
+    client = add(feed_of(channel))
+    fd, feed = client.record.fd, client.record.feed
+
+    class Failing:
+        def abort(self):
+            raise ValueError("no")
+
+        def __getattr__(self, name):
+            return getattr(feed, name)
+
+    client.record.feed = Failing()
+    client.sock.close()
+    await eventually(lambda: client.record.fd == -1)
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(fd)
+    await eventually(lambda: "a stream failed" in caplog.text)
+    feed.abort()

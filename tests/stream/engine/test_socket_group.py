@@ -1,0 +1,115 @@
+import asyncio
+import os
+import socket
+
+import pytest
+
+from tests.servers import eventually
+from tests.stream.engine.pairs import BOTH_WRITES, clients_of, feed_of, filled
+from tidegate.stream.engine import Engine, connection
+
+
+@pytest.fixture(params=BOTH_WRITES["argvalues"], ids=BOTH_WRITES["ids"])
+async def engine(request, monkeypatch):
+    monkeypatch.setattr(connection, "write_each", request.param)
+    return Engine(asyncio.get_running_loop())
+
+
+def publish_while_it_breaks(channel, client):
+    """Let the write to a client fail before the engine is told that its connection has gone."""
+    with socket.socket(fileno=os.dup(client.record.fd)) as sock:
+        channel.publish("n")
+        sock.shutdown(socket.SHUT_WR)
+
+
+async def test_every_stream_costs_one_write(engine):
+    channel = filled()
+    with clients_of(engine) as add:
+        clients = [add(feed_of(channel)) for _ in range(70)]
+        await eventually(lambda: engine.statistics().grouped == 70)
+        channel.publish("n")
+        for client in clients:
+            await client.until(lambda c: c.ids == [1])
+        assert engine.statistics().writes == 70
+
+
+async def test_a_connection_that_was_reset_does_not_keep_the_sweep_from_the_others(engine):
+    channel = filled()
+    with clients_of(engine) as add:
+        clients = [add(feed_of(channel)) for _ in range(9)]
+        await eventually(lambda: engine.statistics().grouped == 9)
+        # Unread bytes make the close a reset: the write itself fails.
+        channel.publish("n")
+        await clients[8].until(lambda c: c.ids == [1])
+        clients[4].sock.close()
+        channel.publish("n")
+        del clients[4]
+        for client in clients:
+            await client.until(lambda c: c.ids == [1, 2])
+        await eventually(lambda: engine.statistics().streams == 8)
+
+
+async def test_a_heartbeat_into_a_full_socket_gives_the_stream_a_feed_of_its_own(engine):
+    channel = filled(max_queued=10_000, max_queued_bytes=10**9)
+    with clients_of(engine) as add:
+        others = [add(feed_of(channel)) for _ in range(2)]
+        slow = add(feed_of(channel), buffer=4096)
+        await eventually(lambda: engine.statistics().grouped == 3)
+        beat = b":" + b"x" * 2000 + b"\n\n"
+        while not slow.record.full:
+            slow.record.group.write_to(slow.record, b"%x\r\n%b\r\n" % (len(beat), beat))
+        assert engine.statistics().grouped == 2
+        channel.publish("n")
+        for client in (*others, slow):
+            await client.until(lambda c: c.ids == [1])
+
+
+async def test_what_the_end_of_one_stream_does_to_another_loses_it_no_event(engine):
+    channel = filled()
+    with clients_of(engine) as add:
+        others = []
+
+        def on_end():
+            others[2].record.farewell(b"event: bye\ndata: {}\n\n", 1.0)
+
+        first = add(feed_of(channel), on_end=on_end)
+        others += [add(feed_of(channel)) for _ in range(5)]
+        await eventually(lambda: engine.statistics().grouped == 6)
+        publish_while_it_breaks(channel, first)
+        for client in others:
+            await client.until(lambda c: c.ids == [1])
+        await others[2].until(lambda c: c.types == ["n", "bye"])
+
+
+async def test_a_descriptor_that_somebody_else_has_closed_ends_its_own_stream_alone(engine, caplog):
+    channel = filled()
+    with clients_of(engine) as add:
+        clients = [add(feed_of(channel)) for _ in range(5)]
+        await eventually(lambda: engine.statistics().grouped == 5)
+        cut, swept = clients[1].record, clients[3].record
+        os.close(cut.fd)
+        cut.cut()
+        assert "somebody else has closed descriptor" in caplog.text
+        # The next descriptors are the same numbers again.
+        one, other = socket.socketpair()
+        with one, other:
+            os.close(swept.fd)
+            channel.publish("n")
+            for client in (clients[0], clients[2], clients[4]):
+                await client.until(lambda c: c.ids == [1])
+            for stranger in (one, other):
+                with pytest.raises(BlockingIOError):
+                    stranger.recv(100, socket.MSG_DONTWAIT)
+        assert engine.statistics().streams == 3
+
+
+async def test_a_failure_of_who_is_told_of_an_end_is_that_of_no_other_stream(engine, caplog):
+    channel = filled()
+    with clients_of(engine) as add:
+        first = add(feed_of(channel), on_end=lambda: 1 / 0)
+        others = [add(feed_of(channel)) for _ in range(5)]
+        await eventually(lambda: engine.statistics().grouped == 6)
+        publish_while_it_breaks(channel, first)
+        for client in others:
+            await client.until(lambda c: c.ids == [1])
+        assert "ZeroDivisionError" in caplog.text

@@ -1,0 +1,23 @@
+import json
+
+from tidegate.sse import Decoder
+from tidegate.stream.frames import retry_bytes, revoked_bytes, token_expired_bytes
+
+
+def last_words(data):
+    decoder = Decoder()
+    return [json.loads(event.data)["data"] for event in decoder.feed(data)], decoder.retry
+
+
+def test_who_may_come_back_is_told_when_and_nothing_else():
+    assert retry_bytes(2999.6) == b"retry: 3000\n\n"
+
+
+def test_whose_credentials_have_expired_is_told_so():
+    (told,), retry = last_words(token_expired_bytes(3000, 1))
+    assert (told["errorKind"], retry) == ("token_expired", 3000)
+
+
+def test_who_has_been_revoked_is_not_told_when_to_come_back():
+    (told,), retry = last_words(revoked_bytes(1))
+    assert (told["errorKind"], retry) == ("revoked", None)

@@ -1,0 +1,48 @@
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tidegate.stream.drain import reconnect_delay_ms
+
+
+def returns(count, seconds, retry_ms, *, alone):
+    """Return when the clients of so many streams come back, in seconds since the drain began."""
+    places = [(number + 0.5) / count for number in range(count)]
+    options = {"seconds": seconds, "retry_ms": retry_ms, "alone": alone}
+    return [
+        seconds * place + reconnect_delay_ms(place, count, **options) / 1000 for place in places
+    ]
+
+
+@given(
+    count=st.integers(2, 5000),
+    seconds=st.floats(0, 300),
+    retry_ms=st.integers(1, 60_000),
+    alone=st.booleans(),
+)
+def test_clients_return_one_after_the_other_in_equal_steps(count, seconds, retry_ms, alone):
+    times = returns(count, seconds, retry_ms, alone=alone)
+    step = (times[-1] - times[0]) / (count - 1)
+    for number, time in enumerate(times):
+        assert time == pytest.approx(times[0] + step * number, rel=1e-6)
+    assert step >= 0.99 / 1000
+    assert times[0] >= 0.8 * retry_ms / 1000
+
+
+@given(seconds=st.floats(0, 300), place=st.floats(0, 1), count=st.integers(1, 100_000))
+def test_nobody_returns_to_a_node_that_still_drains_if_there_is_no_other(seconds, place, count):
+    wait = reconnect_delay_ms(place, count, seconds=seconds, retry_ms=1000, alone=True)
+    assert seconds * place + wait / 1000 >= seconds
+
+
+def test_without_a_time_to_spread_the_wait_is_the_usual_one():
+    waits = [
+        reconnect_delay_ms(p, 10, seconds=0, retry_ms=3000, alone=True) for p in (0.0, 0.5, 1.0)
+    ]
+    assert waits == pytest.approx([2400, 3000, 3600])
+
+
+def test_where_there_are_other_nodes_a_long_drain_keeps_nobody_away_for_long():
+    assert reconnect_delay_ms(1.0, 1000, seconds=300, retry_ms=3000, alone=False) == pytest.approx(
+        12_400
+    )

@@ -1,0 +1,225 @@
+import asyncio
+import itertools
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tidegate.stream._uvicorn.transport import HeadWatch, Unchunker, WatchedTransport
+
+HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n"
+CHUNKED = HEAD + b"transfer-encoding: chunked\r\n\r\n"
+
+
+class Recorder(asyncio.Transport):
+    """Keeps each call that reaches it."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = []
+
+    def __getattribute__(self, name):
+        if name == "calls" or name.startswith("__"):
+            return super().__getattribute__(name)
+
+        def call(*args):
+            self.calls.append((name, *args))
+            return name
+
+        return call
+
+
+def cut(data, places):
+    places = [0, *sorted(place % (len(data) + 1) for place in places), len(data)]
+    return [data[start:end] for start, end in itertools.pairwise(places)]
+
+
+# -- the head ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("head", "suitable", "chunked"),
+    [
+        (CHUNKED, True, True),
+        (HEAD + b"Transfer-Encoding: Chunked\r\n\r\n", True, True),
+        (HEAD + b"connection: close\r\n\r\n", True, False),
+        (HEAD + b"content-length: 3\r\n\r\n", False, False),
+        (HEAD + b"content-encoding: gzip\r\ntransfer-encoding: chunked\r\n\r\n", False, True),
+        (HEAD + b"transfer-encoding: gzip, chunked\r\n\r\n", False, False),
+        (HEAD + b"transfer-encoding: gzip\r\ntransfer-encoding: chunked\r\n\r\n", False, False),
+        (CHUNKED.replace(b"200 OK", b"201 Created"), False, True),
+        (CHUNKED.replace(b"200 OK", b"503 Service Unavailable"), False, True),
+        (b"HTTP/1.1 204 No Content\r\n\r\n", False, False),
+        (HEAD, False, False),
+        (b"", False, False),
+    ],
+)
+def test_a_head_tells_whether_another_can_write_the_body(head, suitable, chunked):
+    watch = HeadWatch(identity=False)
+    assert watch.suitable is None
+    assert watch.passed(head) == head
+    assert watch.suitable is suitable
+    assert watch.over
+    assert not suitable or watch.chunked is chunked
+
+
+def test_an_interim_response_is_not_the_head():
+    watch = HeadWatch(identity=False)
+    interim = b"HTTP/1.1 100 Continue\r\n\r\n"
+    assert watch.passed(interim) == interim
+    assert watch.suitable is None
+    assert not watch.over
+    watch.passed(CHUNKED)
+    assert watch.suitable
+
+
+def test_where_chunks_are_not_known_they_are_taken_off():
+    watch = HeadWatch(identity=True)
+    assert watch.passed(CHUNKED + b"3\r\nabc\r\n") == HEAD + b"\r\nabc"
+    assert watch.suitable
+    assert not watch.chunked
+    assert not watch.over
+    assert watch.passed(b"2\r\nde\r\n0\r\n\r\n") == b"de"
+
+
+@pytest.mark.parametrize("field", [b"content-length: 3", b"connection: close"])
+def test_a_body_without_chunks_is_left_alone(field):
+    watch = HeadWatch(identity=True)
+    head = HEAD + field + b"\r\n\r\n"
+    assert watch.passed(head) == head
+    assert watch.over
+
+
+async def test_who_waits_for_the_head_goes_on_when_it_is_seen():
+    watch = HeadWatch(identity=False)
+    waiting = asyncio.ensure_future(watch.seen())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    watch.passed(CHUNKED)
+    watch.wake()
+    await waiting
+    await watch.seen()
+
+
+@given(st.binary(max_size=200))
+def test_no_head_is_so_odd_that_it_raises_or_is_changed(data):
+    watch = HeadWatch(identity=False)
+    assert watch.passed(data) == data
+
+
+# -- chunks --------------------------------------------------------------------------------
+
+
+@given(
+    st.lists(st.binary(min_size=1, max_size=40), max_size=8),
+    st.lists(st.integers(0, 1000), max_size=8),
+    st.booleans(),
+)
+def test_chunks_come_off_however_they_are_cut(chunks, places, ended):
+    encoded = b"".join(b"%x\r\n%b\r\n" % (len(chunk), chunk) for chunk in chunks)
+    if ended:
+        encoded += b"0\r\n\r\n"
+    unchunker = Unchunker()
+    assert b"".join(unchunker.feed(piece) for piece in cut(encoded, places)) == b"".join(chunks)
+    assert unchunker.over is ended
+    if ended:
+        assert unchunker.feed(b"trailer: x\r\n\r\n") == b""
+
+
+def test_a_chunks_extension_is_no_body():
+    assert Unchunker().feed(b"3;x=y\r\nabc\r\n") == b"abc"
+
+
+def test_a_size_that_is_none_is_refused():
+    with pytest.raises(ValueError, match="invalid literal"):
+        Unchunker().feed(b"no\r\n")
+
+
+# -- the transport -------------------------------------------------------------------------
+
+CALLS = [
+    ("write", b"x"),
+    ("get_write_buffer_size",),
+    ("set_write_buffer_limits", 1, 2),
+    ("get_write_buffer_limits",),
+    ("write_eof",),
+    ("can_write_eof",),
+    ("abort",),
+    ("is_reading",),
+    ("pause_reading",),
+    ("resume_reading",),
+    ("is_closing",),
+    ("close",),
+    ("get_extra_info", "x", 3),
+    ("set_protocol", asyncio.Protocol()),
+    ("get_protocol",),
+]
+
+
+@pytest.mark.parametrize("call", CALLS, ids=lambda call: call[0])
+def test_every_call_reaches_the_loops_transport(call):
+    name, *args = call
+    inner = Recorder()
+    answer = getattr(WatchedTransport(inner), name)(*args)
+    assert inner.calls == [call]
+    assert answer == (name if name.startswith(("get", "is", "can")) else None)
+
+
+def test_no_method_of_a_transport_is_forgotten():
+    public = {name for name in dir(asyncio.Transport) if not name.startswith("_")}
+    assert {call[0] for call in CALLS} == public - {"writelines"}
+
+
+def test_lines_are_written_as_one_piece():
+    inner = Recorder()
+    WatchedTransport(inner).writelines([b"a", b"b"])
+    assert inner.calls == [("write", b"ab")]
+
+
+def test_what_is_written_is_watched_until_the_head_is_out():
+    inner = Recorder()
+    transport = WatchedTransport(inner)
+    watch = HeadWatch(identity=False)
+    transport.watch(watch)
+    for data in (CHUNKED, b"3\r\nabc\r\n"):
+        transport.write(data)
+    assert watch.suitable
+    assert inner.calls == [("write", CHUNKED), ("write", b"3\r\nabc\r\n")]
+
+
+def test_without_chunks_every_piece_is_changed():
+    inner = Recorder()
+    transport = WatchedTransport(inner)
+    transport.watch(HeadWatch(identity=True))
+    for data in (CHUNKED, bytearray(b"3\r\nabc\r\n"), memoryview(b"0\r\n\r\n")):
+        transport.write(data)
+    assert b"".join(data for _, data in inner.calls) == HEAD + b"\r\nabc"
+
+
+async def test_unwatched_it_lets_the_waiting_go_on():
+    transport = WatchedTransport(Recorder())
+    transport.unwatch()
+    watch = HeadWatch(identity=False)
+    transport.watch(watch)
+    waiting = asyncio.ensure_future(watch.seen())
+    await asyncio.sleep(0)
+    transport.unwatch()
+    await waiting
+    assert watch.suitable is None
+
+
+def test_let_go_it_is_a_closed_transport_that_never_complains():
+    inner = Recorder()
+    transport = WatchedTransport(inner)
+    gone = asyncio.Protocol()
+    transport.release(gone)
+    assert inner.calls == [("set_protocol", gone), ("abort",)]
+    for name, *args in CALLS:
+        getattr(transport, name)(*args)
+    assert len(inner.calls) == 2
+    assert transport.is_closing()
+    assert not transport.is_reading()
+    assert not transport.can_write_eof()
+    assert transport.get_write_buffer_size() == 0
+    assert transport.get_write_buffer_limits() == (0, 0)
+    assert transport.get_extra_info("socket") is None
