@@ -1,7 +1,7 @@
-"""The file by which a server of this machine is found: its process, and where it listens.
+"""PID files, which record the process id and URL of each local server.
 
-It is locked as long as the process lives, and the kernel unlocks it however that ends. So a file
-that was left behind is never taken for a server, whoever has its number by now.
+A server locks its file, and the kernel releases the lock when the process exits. A stale file is
+therefore never mistaken for a server, even if its PID was reused.
 """
 
 from __future__ import annotations
@@ -26,18 +26,15 @@ __all__ = ["RunningServer", "default_folders", "held_pid_file", "running_servers
 _log = logging.getLogger("tidegate.server")
 
 _RUN: Final = Path("/run")
-_TMP: Final = Path("/tmp")  # noqa: S108 - a folder of ours in it, which nobody else can write to
+_TMP: Final = Path("/tmp")  # noqa: S108 - only a private subdirectory is used
 
 
 @dataclass(frozen=True, slots=True)
 class RunningServer:
-    """A server as its PID file tells.
+    """A running server, as described by the PID file at `path`.
 
     Attributes:
-        pid: its process.
-        url: where it listens.
-        seconds: how long it may take to end when it is told to.
-        path: the file.
+        seconds: the maximum time that it needs to shut down.
     """
 
     pid: int
@@ -52,7 +49,7 @@ class RunningServer:
 
     @property
     def alive(self) -> bool:
-        """Whether it runs still."""
+        """Whether the server is still running."""
         try:
             return RunningServer.read(self.path) == self
         except OSError:
@@ -60,7 +57,7 @@ class RunningServer:
 
     @classmethod
     def read(cls, path: Path) -> Self | None:
-        """Read a PID file; ``None`` if its server has ended, or if it is none.
+        """Read a PID file. Return ``None`` if it is stale or invalid.
 
         Raises:
             OSError: it cannot be read.
@@ -75,14 +72,14 @@ class RunningServer:
             whole = found.pid > 1 and found.port > 0
         except (IndexError, ValueError):
             return None
-        # Who may write the file could name any process in it.
+        # The file's owner could name any PID, so require that they own the process too.
         return found if whole and _owner_of(found.pid) in {owner, None} else None
 
 
 def default_folders() -> list[Path]:
-    """Return where this user's PID files are: the first one that can be used has new ones.
+    """Return this user's PID directories, in order of preference.
 
-    It depends on the user alone: a service and a shell have different environments.
+    They depend only on the user id, because a service and a shell have different environments.
     """
     if sys.platform == "win32":
         return []
@@ -95,18 +92,18 @@ def default_folders() -> list[Path]:
 def held_pid_file(
     url: str, *, seconds: float, path: Path | None = None, folders: Sequence[Path] | None = None
 ) -> Iterator[Path | None]:
-    """Say that this process serves a URL, as long as the context lasts.
+    """Hold a locked PID file for this process while the context is active.
 
     Args:
-        url: where it listens; it ends with the port.
-        seconds: how long it may take to end when it is told to.
-        path: of the file. By default it is ``PORT-PID.pid`` in the first of ``folders`` that can
-            be used; if there is none, the log says so, and there is no file.
-        folders: by default `default_folders`.
+        url: the server's URL, ending in its port.
+        seconds: the maximum time that the server needs to shut down.
+        path: defaults to ``PORT-PID.pid`` in the first usable folder. If none is usable, a warning
+            is logged and no file is written.
+        folders: defaults to `default_folders`.
 
     Raises:
-        FileExistsError: another server holds the file at ``path``.
-        OSError: the file at ``path`` cannot be written.
+        FileExistsError: another server holds `path`.
+        OSError: `path` cannot be written.
     """
     if sys.platform == "win32":
         yield None
@@ -114,7 +111,7 @@ def held_pid_file(
     text = f"{os.getpid()}\n{url}\n{seconds:g}\n"
     if path is not None:
         if path.exists() and RunningServer.read(path) is not None:
-            raise FileExistsError(f"{path} belongs to a server that runs")
+            raise FileExistsError(f"{path} belongs to a running server")
         written = path, _write(path, text)
     else:
         name = f"{url.rpartition(':')[2]}-{os.getpid()}.pid"
@@ -132,11 +129,7 @@ def held_pid_file(
 
 
 def running_servers(folders: Sequence[Path] | None = None) -> list[RunningServer]:
-    """Return the servers of this user that run on this machine, by port.
-
-    Args:
-        folders: where to look; by default `default_folders`.
-    """
+    """Return this user's running servers, sorted by port. Searches `default_folders` by default."""
     found = []
     for folder in default_folders() if folders is None else folders:
         if _is_ours(folder):
@@ -147,7 +140,7 @@ def running_servers(folders: Sequence[Path] | None = None) -> list[RunningServer
 
 
 def _write_in(folders: Sequence[Path], name: str, text: str) -> tuple[Path, int] | None:
-    """Write a file in the first folder that is ours alone, made if need be; what is stale goes."""
+    """Write a file in the first private folder, creating it and removing stale files."""
     for folder in folders:
         with suppress(OSError):
             folder.mkdir(mode=0o700, exist_ok=True)
@@ -162,8 +155,8 @@ def _write_in(folders: Sequence[Path], name: str, text: str) -> tuple[Path, int]
 
 
 def _write(path: Path, text: str) -> int:
-    """Write a file and return its descriptor, which has the lock."""
-    # Locked before it has its name: who finds it finds it whole.
+    """Write a file and return the descriptor that holds its lock."""
+    # Lock and write before renaming, so that readers never see a partial file.
     new = path.with_name(f".{path.name}.{os.getpid()}")
     descriptor = os.open(new, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o644)
     try:
@@ -184,7 +177,7 @@ def _remove_stale(folder: Path) -> None:
 
 
 def _is_ours(folder: Path) -> bool:
-    """Tell whether nobody else can put files there."""
+    """Return whether only this user can write to the directory."""
     try:
         found = folder.lstat()
     except OSError:
@@ -201,7 +194,7 @@ def _is_locked(descriptor: int) -> bool:
 
 
 def _owner_of(pid: int) -> int | None:
-    """Return whose process it is; ``None`` where that cannot be seen."""
+    """Return the process owner's user id, or ``None`` if it is unavailable."""
     try:
         return Path(f"/proc/{pid}").stat().st_uid
     except OSError:

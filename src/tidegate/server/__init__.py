@@ -1,4 +1,4 @@
-"""What ``tidegate serve`` puts together: settings, the application, the process."""
+"""The standalone server behind ``tidegate serve``: settings, application and process."""
 
 from __future__ import annotations
 

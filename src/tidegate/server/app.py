@@ -62,18 +62,13 @@ _GATEWAY_FEATURES: Final = ("channels", "channel_history", "channel_snapshots", 
 
 
 def create_app(settings: ServerSettings) -> Starlette:
-    """Make the application: sessions, channels, health, the guard. It serves one lifespan.
+    """Build the application with sessions, channels, health checks and authentication.
 
-    Args:
-        settings: what the server was told.
-
-    Returns:
-        An ASGI application. Its ``state`` has ``sessions``, the `Sessions`, ``gateway``,
-        the `Gateway`, ``drain``, the `Drain` that ends all streams of both on SIGTERM
-        and SIGINT, and ``fast_path``, the `FastPath` that begins streams of channels at once.
+    It supports one lifespan. Its ``state`` holds ``sessions``, ``gateway``, ``fast_path`` and
+    ``drain``, which closes all streams on SIGTERM and SIGINT.
 
     Raises:
-        ConfigError: there is no such broker, or a key of ``[access]`` is none.
+        ConfigError: the broker is unknown, or a key in ``[access]`` is invalid.
     """
     access = build_access(
         settings.access,
@@ -98,11 +93,11 @@ def create_app(settings: ServerSettings) -> Starlette:
             f"--workers {settings.workers} needs a shared broker, but the memory and SQLite "
             "brokers belong to one process. Use --broker redis://HOST:6379, or run one worker."
         )
-    # One for all: the gateway's, which it enters and leaves with itself.
+    # Sessions share the gateway's drain, which the gateway enters and exits.
     drain = gateway.drain
 
     def options_of(request: Request, session_id: str) -> dict[str, Any]:
-        """Let the streams of sessions count with those of channels."""
+        """Count session streams against the gateway's stream limits."""
         grant: Grant = request.scope.get(GRANT, _EVERYTHING)
         place = gateway.place_of(request, grant, (f"session/{session_id}",))
         return {"place": place, "expires": grant.expires}
@@ -130,7 +125,7 @@ def create_app(settings: ServerSettings) -> Starlette:
     @asynccontextmanager
     async def lifespan(app: Starlette) -> AsyncIterator[dict[str, Any]]:
         scrapes = nullcontext() if all_metrics is None else all_metrics.serve(app.state.worker)
-        # In this order: the streams end before the sessions do, and before the broker stops.
+        # Order matters: streams must close before the sessions and the broker stop.
         async with (
             PeriodicTask(digest, DIGEST_SECONDS),
             sessions if settings.workers == 1 else nullcontext(),
@@ -220,7 +215,7 @@ def _routes(gateway: Gateway, drain: Drain, token: TokenCheck | None) -> list[Ro
         return login_page()
 
     async def login(request: Request) -> Response:
-        assert token is not None  # noqa: S101 - else there is no such route
+        assert token is not None  # noqa: S101 - the route exists only with a token
         return await _log_in(request, token)
 
     routes = [
@@ -246,10 +241,10 @@ async def _log_in(request: Request, token: TokenCheck) -> Response:
     except BodyError as error:
         return body_error_response(error)
     except ClientDisconnect:
-        # Nobody is there to read it.
+        # The client will never receive this response.
         return Response(status_code=400)
     if not token.is_token(given):
-        return error_response(401, "unauthorized", "that is not the token")
+        return error_response(401, "unauthorized", "invalid token")
     response = Response(status_code=204)
     response.set_cookie(
         COOKIE,
@@ -263,19 +258,19 @@ async def _log_in(request: Request, token: TokenCheck) -> Response:
 
 
 class _Cors(CORSMiddleware):
-    """Refuses in JSON, as all else here does, what a browser asks before it sends a request."""
+    """CORS middleware that rejects preflight requests in the standard JSON error format."""
 
     def preflight_response(self, request_headers: Headers) -> Response:
         answer = super().preflight_response(request_headers)
         if answer.status_code < 400:
             return answer
-        # It names what is not allowed: the origin, the method, the headers.
-        sentence = f"a page of another origin may not do that: {bytes(answer.body).decode()}"
+        # Starlette's body says whether the origin, method or headers were rejected.
+        sentence = f"cross-origin request not allowed: {bytes(answer.body).decode()}"
         return error_response(403, "origin_not_allowed", sentence, {"vary": answer.headers["vary"]})
 
 
 def _cors(settings: ServerSettings) -> dict[str, Any] | None:
-    """Return the arguments of the CORS middleware; ``None``: no browser may call from elsewhere."""
+    """Return the CORS middleware's arguments, or ``None`` if CORS is disabled."""
     if not settings.allow_origins and not settings.dev:
         return None
     everyone = "*" in settings.allow_origins
@@ -291,7 +286,7 @@ def _cors(settings: ServerSettings) -> dict[str, Any] | None:
             "Tidegate-Epoch",
             "X-Qwen-Event-Epoch",
         ],
-        # A cookie never opens the server to every origin.
+        # Never allow cookies together with a wildcard origin.
         "allow_credentials": not everyone,
         "expose_headers": [*EXPOSED_HEADERS, "Retry-After"],
     }

@@ -1,12 +1,12 @@
-"""Requests that are made often, answered without a pass through uvicorn and the application.
+"""Handles stream and publish requests without going through uvicorn and the router.
 
-Most of what a server spends on a stream it spends on letting it in, and when a node restarts all
-come at the same time. A request for a stream whose channels are here already needs to wait for
-nothing: it is read, checked and answered in one call, by the same guard, the same reading of the
-query and the same `EventStream` as every other. A publish is read and checked in the same way, and
-its endpoint runs in a task. Whatever else a request turns out to be (another method, a refusal,
-something that has not come whole, for a stream also something to wait for) has had no effect by
-then, and goes the long way, through uvicorn and the application, which finds out again and says so.
+Opening is most of a stream's cost, and all clients reconnect together after a restart. A request
+for channels already active on this node needs no I/O. It is parsed, checked and served in one call,
+with the same guard, query parsing and `EventStream` as any other. A publish is parsed and checked
+the same way, and its endpoint runs in a task.
+
+Other methods, incomplete or refused requests and streams that must wait fall back to uvicorn
+without side effects.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ _CLOSE: Final = (b"connection", b"close")
 
 _ASGI: Final = {"version": "3.0", "spec_version": "2.3"}
 _UNSUPPORTED_HEADERS: Final = frozenset({b"expect", b"transfer-encoding", b"upgrade"})
-"""With one of these headers a request is uvicorn's."""
+"""Requests with any of these headers fall back to uvicorn."""
 
 
 @dataclass(slots=True)
 class PendingStream:
-    """A client that has been subscribed: it gets its stream now, or its end."""
+    """A subscribed stream that must be given its socket, or aborted, immediately."""
 
     response: EventStream
     opened: Opened
@@ -60,13 +60,13 @@ class PendingStream:
     head: bytes
 
     def write_to(self, taken: DetachedSocket) -> None:
-        """Give the stream its socket."""
+        """Hand the socket to the stream."""
         self.response.write_to(taken, self.opened, self.scope, self.head)
 
 
 @dataclass(slots=True)
 class Call:
-    """A request whose endpoint is to be run: once, in a task of the connection."""
+    """A prepared endpoint call, to be run once in a task owned by the connection."""
 
     _endpoint: Endpoint
     _request: Request
@@ -74,11 +74,10 @@ class Call:
     _allowed: list[tuple[bytes, bytes]]
 
     async def answer(self) -> tuple[bytes, bool]:
-        """Run the endpoint.
+        """Run the endpoint. An exception is logged and becomes a 500 response.
 
         Returns:
-            The response as bytes, and whether the connection ends with it. What an endpoint
-            raises is logged, and answered with 500.
+            The encoded response, and whether to close the connection after it.
         """
         try:
             response = await self._endpoint(self._request)
@@ -88,7 +87,7 @@ class Call:
         return self.encoded(response)
 
     def encoded(self, response: Response) -> tuple[bytes, bool]:
-        """Return a response as `answer` does, with the headers that every one has."""
+        """Encode a response with the default and CORS headers, as `answer` does."""
         head = _encode_head(
             response.status_code, self._default_headers, response.raw_headers, self._allowed
         )
@@ -97,14 +96,14 @@ class Call:
 
 
 class FastPath:
-    """Begins streams, and calls endpoints, from the bytes of their requests.
+    """Opens streams and prepares endpoint calls from raw request bytes.
 
     Args:
-        streams: by path: what makes the response to ``GET``, if that is a stream; it must
-            have no effect.
-        calls: by path: the endpoint of ``POST``.
-        guard: who may call.
-        cors: what says so to browsers, if anything does.
+        streams: maps a ``GET`` path to a side-effect-free function that returns a stream or
+            ``None``.
+        calls: maps a ``POST`` path to its endpoint.
+        guard: checks the host, origin and token.
+        cors: supplies CORS headers, if enabled.
     """
 
     def __init__(
@@ -122,7 +121,7 @@ class FastPath:
         self._cors = cors
 
     def is_stream(self, data: bytes) -> bool:
-        """Tell whether bytes look like a whole request for a stream: cheap."""
+        """Cheaply check whether the bytes look like a complete stream request."""
         return (
             data.startswith(self._starts) and data.endswith(b"\r\n\r\n") and len(data) <= _MAX_HEAD
         )
@@ -136,14 +135,9 @@ class FastPath:
         state: dict[str, Any],
         default_headers: Sequence[tuple[bytes, bytes]],
     ) -> PendingStream | None:
-        """Begin a stream, or return ``None``, having done nothing.
+        """Open a stream, or return ``None`` without side effects.
 
-        Args:
-            data: all that the client has sent.
-            client: its address.
-            server: the one that is listened on.
-            state: of the application's lifespan.
-            default_headers: what every response has.
+        `data` is everything the client has sent, and `state` is the lifespan state.
         """
         scope = read_request(data, b"GET")
         if scope is None or b"content-length" in scope[FIRST]:
@@ -151,8 +145,8 @@ class FastPath:
         scope["client"], scope["server"], scope["state"] = client, server, dict(state)
         try:
             return self._begin(scope, default_headers)
-        except Exception:  # noqa: BLE001 - the application meets it again, and logs it
-            _log.debug("a stream could not be begun at once", exc_info=True)
+        except Exception:  # noqa: BLE001 - the fallback path raises and logs it
+            _log.debug("the fast path failed to open a stream", exc_info=True)
             return None
 
     def _begin(
@@ -164,17 +158,17 @@ class FastPath:
         response = make(Request(scope))
         if response is None or response.background is not None:
             return None
-        # With the channels' names and the like in it, but without what is known when it is open.
+        # This can fail, so compute it before subscribing.
         allowed = self._allowed(scope)
         opened = response.open_now(scope)
         if opened is None:
             return None
-        # Nothing from here on can fail: there is a subscription.
+        # Nothing below may fail, or the subscription would leak.
         head = _encode_head(200, default_headers, response.raw_headers, allowed)
         return PendingStream(response, opened, scope, head + b"transfer-encoding: chunked\r\n\r\n")
 
     def is_call(self, data: bytes) -> bool:
-        """Tell whether bytes look like a request whose endpoint is known here: cheap."""
+        """Cheaply check whether the bytes look like a request to a known endpoint."""
         return data.startswith(self._posts)
 
     def call(
@@ -197,7 +191,7 @@ class FastPath:
         return Call(endpoint, Request(scope), default_headers, self._allowed(scope))
 
     def _allowed(self, scope: Scope) -> list[tuple[bytes, bytes]]:
-        """Return what the CORS middleware adds to the head."""
+        """Return the response headers that the CORS middleware would add."""
         if self._cors is None:
             return []
         if b"origin" not in scope[FIRST]:
@@ -207,7 +201,7 @@ class FastPath:
         async def sent(_: Message) -> None:
             pass
 
-        # It awaits nothing but what it is given.
+        # The coroutine awaits only `sent`, so it finishes in one step.
         sending: Any = self._cors.send(message, sent, Headers(scope=scope))
         try:
             sending.send(None)
@@ -215,12 +209,12 @@ class FastPath:
             headers: list[tuple[bytes, bytes]] = message["headers"]
             return headers
         sending.close()
-        raise RuntimeError("the CORS middleware of this version of Starlette awaits something")
+        raise RuntimeError("unsupported Starlette version: CORSMiddleware.send() suspended")
 
 
 def _encode_head(status: int, *headers: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Return a head without the blank line, as uvicorn writes it."""
-    # Half as long as with % for each.
+    """Encode a response head as uvicorn does, without the final blank line."""
+    # Twice as fast as %-formatting each header.
     lines = [b": ".join(header) for some in headers for header in some]
     return b"HTTP/1.1 %d %b\r\n%b\r\n" % (status, _phrase(status), b"\r\n".join(lines))
 
@@ -231,7 +225,7 @@ def _phrase(status: int) -> bytes:
 
 
 class _ParserCallbacks:
-    """What httptools calls while it reads a request."""
+    """Collects one request from httptools callbacks."""
 
     __slots__ = ("body", "complete", "headers", "messages", "parser", "stays", "url")
 
@@ -264,15 +258,10 @@ class _ParserCallbacks:
 
 
 def read_request(data: bytes, method: bytes) -> Scope | None:
-    """Read a request into a scope, which lacks the addresses and the lifespan's state.
+    """Parse a request as uvicorn would, into a scope without addresses or lifespan state.
 
-    Args:
-        data: all that the client has sent.
-        method: the one that it must have.
-
-    Returns:
-        ``None`` if it is not one plain and whole request of HTTP/1.1 on a connection that
-        goes on.
+    Returns ``None`` unless `data` is exactly one complete, simple HTTP/1.1 keep-alive request with
+    the given method.
     """
     reading = _ParserCallbacks()
     parser = reading.parser = httptools.HttpRequestParser(reading)
@@ -282,7 +271,7 @@ def read_request(data: bytes, method: bytes) -> Scope | None:
     except (httptools.HttpParserError, httptools.HttpParserUpgrade):
         return None
     finally:
-        # Each has the other: that would be left to the garbage collector.
+        # Break the reference cycle with the parser.
         del reading.parser
     headers = reading.headers
     first = dict(reversed(headers))
@@ -315,16 +304,14 @@ def read_request(data: bytes, method: bytes) -> Scope | None:
 
 
 class DirectStreams:
-    """Lets a stream through ASGI pass as few layers as it can: a pure ASGI middleware.
+    """ASGI middleware that serves streams ahead of the router.
 
-    Each layer between a stream and its server is called for every event, and is there as long as
-    the stream: behind the routes an event costs 3 µs more for each client, and 10,000 streams hold
-    up the process for 0.3 s longer whenever Python looks for garbage.
+    Every layer around a stream runs for each event and lives as long as the stream. Behind the
+    router, a delivery costs 3 µs more, and 10,000 streams add 0.3 s to a garbage collection.
 
     Args:
-        app: answers everything else.
-        path: where the streams are.
-        make: returns the response to ``GET``, if that is a stream; it must have no effect.
+        app: handles all other requests.
+        make: returns the stream for a ``GET`` of `path`, or ``None``. Must have no side effects.
     """
 
     def __init__(
@@ -335,7 +322,7 @@ class DirectStreams:
         self._make = make
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request."""
+        """Handle an ASGI request."""
         answer: ASGIApp | None = None
         if scope["type"] == "http" and scope["path"] == self._path and scope["method"] == "GET":
             answer = self._make(Request(scope))

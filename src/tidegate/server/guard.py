@@ -1,4 +1,4 @@
-"""Who may call the server: a pure ASGI middleware in front of everything."""
+"""ASGI middleware for Host and Origin checks and token authentication."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ __all__ = [
 ]
 
 OPEN_PATHS: Final = frozenset({"/healthz", "/readyz", "/login"})
-"""What needs no token."""
+"""Paths that require no authentication."""
 
 GATEWAY_PATH: Final = "/v1"
-"""Below it are the gateway's routes, which nobody may use unless that was said."""
+"""Prefix of the gateway's routes, which are denied by default."""
 
 METRICS_PATH: Final = "/metrics"
-"""What a scraper asks for: with the token, as everything, unless it is to be open."""
+"""The Prometheus endpoint. It requires authentication unless ``open_metrics`` is set."""
 
 _EVERYTHING: Final = Grant.everything()
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
@@ -52,22 +52,20 @@ _BEARER = re.compile(r"bearer +([^ ]+) *", re.IGNORECASE | re.ASCII)
 
 
 class Guard:
-    """Lets a request through, or answers it.
+    """Rejects requests that fail any of five checks, in this order.
 
-    Five checks, in this order. On loopback ``Host`` must be a name of this machine:
-    otherwise a web page could rebind its own name to this address and read all. Where nothing
-    says who may use them, not even ``dev``, the gateway's routes are closed: channels, unlike
-    sessions, outlive what made them. With a token a request must bear it, or the cookie that
-    stands for it, and may do everything; or it bears something that ``access`` knows. A page of
-    another origin may neither use a cookie nor change anything, since browsers send what such a
-    page asks for before they keep the answer from it. And for a session ``access`` says what its
-    client may do; for a channel the gateway asks it.
+    1. On loopback, ``Host`` must name this machine, which prevents DNS rebinding.
 
-    Args:
-        app: what to guard.
-        settings: what the server was told.
-        token: the check of the token, if there is one.
-        access: knows what else clients may bear, if they may.
+    2. Gateway routes require configured authentication or ``dev``, because channels, unlike
+       sessions, outlive their creator.
+
+    3. If a server token is set, the request needs it or its login cookie (both give full access),
+       or credentials that `access` accepts.
+
+    4. Cross-origin pages may not use cookies or change state. Browsers send such requests and only
+       hide the response (CSRF).
+
+    5. `access` authorizes session routes. The gateway authorizes its own.
     """
 
     def __init__(
@@ -80,7 +78,7 @@ class Guard:
         self._app = app
         self._settings = settings
         self._token = token
-        # Properties that read texts; asked for every request they would take 3 µs.
+        # Cached: these properties parse strings, which would cost 3 µs per request.
         self._on_loopback = settings.on_loopback
         self._has_access = settings.access.is_set
         self._closed = not settings.is_guarded and not settings.dev
@@ -88,7 +86,7 @@ class Guard:
         self._sessions = None
         if access is not None and settings.is_guarded:
             self._sessions = SessionAuthorizer(access, settings.refusal)
-        # The last Host that was found to be ours: nearly all who call say the same.
+        # The last accepted Host header. Nearly all clients send the same one.
         self._host: str | None = None
         self._named_hosts = {
             host_of(origin.partition("://")[2])
@@ -97,7 +95,7 @@ class Guard:
         }
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request: the ASGI face."""
+        """Reject the request or pass it to the application."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -107,30 +105,32 @@ class Guard:
         await (self._app if refusal is None else refusal)(scope, receive, send)
 
     def refusal(self, scope: Scope) -> Response | None:
-        """Return how a request is answered that may not go further; ``None``: it may.
+        """Run the synchronous checks. Return an error response, or ``None`` if they pass.
 
-        It never waits. What a client of channels may do, the gateway finds out by itself.
+        The gateway checks channel permissions separately.
         """
         if _CONTROL.search(scope["path"]) is not None:
-            # A route's expression passes over a line's end behind it, and no check here does.
-            return error_response(400, "invalid_path", "a path has no control characters")
+            # Route patterns accept a trailing newline, which would bypass the path checks here.
+            return error_response(
+                400, "invalid_path", "the path must not contain control characters"
+            )
         host = header_of(scope, b"host")
-        # Without Host it is no browser, and nobody's name was rebound.
+        # Browsers always send Host, so a request without it is not DNS rebinding.
         if self._on_loopback and host is not None and not self._is_ours(host):
             return error_response(
                 403,
                 "host_not_allowed",
-                "this server is bound to loopback and answers to this machine's own names; call "
-                f"http://127.0.0.1:{scope['server'][1]}, or name the origin of the proxy in "
-                "front with --allow-origin",
+                "this server is bound to loopback and accepts only local Host headers; use "
+                f"http://127.0.0.1:{scope['server'][1]}, or allow your proxy's origin "
+                "with --allow-origin",
             )
         if self._closed and _is_gateway_path(scope["path"]):
             return error_response(
                 401,
                 "unauthorized",
-                "nobody may use the channels of this server until it is started with --token TOKEN "
-                "(or TIDEGATE_TOKEN), for those who present it, with [access] in its "
-                "configuration, or with --dev, for all on this machine",
+                "channels are disabled because no authentication is configured; start the server "
+                "with --token TOKEN (or TIDEGATE_TOKEN), configure [access], or use --dev "
+                "to allow all local clients",
                 {"www-authenticate": "Bearer"},
             )
         origin = header_of(scope, b"origin")
@@ -139,7 +139,7 @@ class Guard:
         if scope["path"] in self._open_paths:
             return _origin_denied() if foreign and unsafe else None
         if self._token is None:
-            # No page can have a browser send a header that it does not know itself.
+            # Browsers never attach bearer tokens automatically, so these are safe from CSRF.
             borne = self._has_access and bearer_of(scope) is not None
             return _origin_denied() if foreign and unsafe and not borne else None
         if self._token.is_bearer(header_of(scope, b"authorization") or ""):
@@ -153,8 +153,8 @@ class Guard:
             return error_response(
                 401,
                 "unauthorized",
-                "this server needs its token: Authorization: Bearer TOKEN, "
-                "or in a browser the cookie that POST /login sets",
+                "this server needs its token; send Authorization: Bearer TOKEN, "
+                "or the cookie that POST /login sets",
                 {"www-authenticate": "Bearer"},
             )
         if foreign:
@@ -163,7 +163,7 @@ class Guard:
         return None
 
     def _needs_authorization(self, scope: Scope) -> bool:
-        """Tell whether it is still to be found out what a client may do, and not by the gateway."""
+        """Return whether the request still needs authorization and is not for the gateway."""
         path = scope["path"]
         return GRANT not in scope and path not in self._open_paths and not _is_gateway_path(path)
 
@@ -178,7 +178,7 @@ class Guard:
 
 
 def may_call(settings: ServerSettings, origin: str, host: str) -> bool:
-    """Tell whether a page of an origin may change something here, and use cookies."""
+    """Return whether pages from `origin` may change state and use cookies."""
     if same_host(origin, host) or origin in settings.allow_origins:
         return True
     if not (settings.dev and is_origin(origin)):
@@ -194,36 +194,31 @@ def _origin_denied() -> Response:
     return error_response(
         403,
         "origin_not_allowed",
-        "a page of another origin may not do that; name its origin with --allow-origin",
+        "cross-origin request not allowed; add the origin with --allow-origin",
     )
 
 
 class TokenCheck:
-    """Compares what clients present with the token, in constant time.
-
-    Args:
-        token: the server's token.
-    """
+    """Compares client credentials with the server token in constant time."""
 
     def __init__(self, token: str) -> None:
         self._digest = _digest(token)
-        # Derived: whoever reads the cookie has not got the token. The same after a
-        # restart: nobody needs to log in again.
+        # Derived from the token, so the cookie does not reveal it and survives restarts.
         self.cookie = hmac.new(token.encode(), b"tidegate login cookie 1", "sha256").hexdigest()
 
     def is_token(self, text: str) -> bool:
-        """Tell whether ``text`` is the token."""
+        """Return whether `text` is the token."""
         return hmac.compare_digest(_digest(text), self._digest)
 
     def is_bearer(self, authorization: str) -> bool:
-        """Tell whether an ``Authorization`` header bears the token."""
+        """Return whether an ``Authorization`` header contains the token."""
         bearer = _BEARER.fullmatch(authorization)
         return bearer is not None and self.is_token(bearer[1])
 
     def is_cookie(self, header: str) -> bool:
-        """Tell whether a ``Cookie`` header holds the cookie that `cookie` is the value of."""
-        # Not by http.cookies: it gives up at the first odd name, and cookies of this
-        # machine's other servers, whatever their port, come along with ours.
+        """Return whether a ``Cookie`` header contains the valid login cookie."""
+        # http.cookies stops at the first unusual name, and browsers also send cookies set by other
+        # servers on this host, regardless of port.
         pairs = (part.strip().partition("=") for part in header.split(";"))
         return any(
             name == COOKIE and hmac.compare_digest(value.encode(), self.cookie.encode())
@@ -232,5 +227,5 @@ class TokenCheck:
 
 
 def _digest(text: str) -> bytes:
-    # Compared as digests: the time taken says nothing about the length either.
+    # Comparing digests also hides the token's length from timing attacks.
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()

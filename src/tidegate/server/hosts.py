@@ -1,4 +1,4 @@
-"""Hosts and origins: which are this machine, which are this server. Pure."""
+"""Parses and compares Host and Origin headers. No I/O."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _SHORT: Final = 256
 
 
 def _cached(function: Callable[..., T]) -> Callable[..., T]:
-    """Remember what a pure function of texts said: every request asks about the same few.
+    """Cache a pure function of short strings, since most requests repeat the same values.
 
-    Reading a host and an origin takes 15 µs. Long texts are nobody's and are not kept.
+    Parsing a host and an origin takes 15 µs. Implausibly long values are not cached.
     """
     cached = lru_cache(maxsize=512)(function)
 
@@ -34,7 +34,7 @@ def _cached(function: Callable[..., T]) -> Callable[..., T]:
 
 @_cached
 def is_loopback(host: str) -> bool:
-    """Tell whether a host name or address can only mean this machine."""
+    """Return whether a host name or address always refers to this machine."""
     name = host.lower().rstrip(".")
     if name == "localhost" or name.endswith(".localhost"):
         return True
@@ -46,10 +46,10 @@ def is_loopback(host: str) -> bool:
 
 @_cached
 def host_of(header: str) -> str | None:
-    """Return the host of a ``Host`` header, without port and brackets; ``None`` if broken."""
+    """Return the ``Host`` header without its port and brackets, or ``None`` if it is malformed."""
     try:
         parts = urlsplit(f"//{header}")
-        parts.port  # noqa: B018 - raises if it is none
+        parts.port  # noqa: B018 - raises if the port is invalid
     except ValueError:
         return None
     return parts.hostname if parts.username is None and not parts.path else None
@@ -57,7 +57,7 @@ def host_of(header: str) -> str | None:
 
 @_cached
 def is_origin(text: str) -> bool:
-    """Tell whether ``text`` is an origin as browsers write it, such as ``https://a.example``."""
+    """Return whether `text` is an origin in browser format, such as ``https://a.example``."""
     try:
         parts = urlsplit(text)
         port = parts.port
@@ -71,12 +71,7 @@ def is_origin(text: str) -> bool:
 
 @_cached
 def same_host(origin: str, host: str) -> bool:
-    """Tell whether a page of ``origin`` came from the server that is called ``host``.
-
-    Args:
-        origin: the header ``Origin``.
-        host: the header ``Host``.
-    """
+    """Return whether the ``Origin`` and ``Host`` headers name the same host and port."""
     if not is_origin(origin):
         return False
     theirs = urlsplit(origin)

@@ -1,7 +1,7 @@
-"""How the server's log looks, and why no client can fill or forge it.
+"""Log formats, rate limiting and the eviction summary.
 
-What is written comes from many hands, and some of it from clients. So every line is escaped here,
-whoever logs it, and of what is said again and again only the first few are shown.
+Messages can contain client input. To prevent log injection and flooding, records from all loggers
+are escaped and repeated messages are suppressed.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ __all__ = [
 ]
 
 LogFormat = Literal["text", "json"]
-"""Lines for people, or a JSON object each."""
+"""Human-readable text, or one JSON object per line."""
 
 LogLevel = Literal["debug", "info", "warning", "error"]
-"""From which level on something is logged."""
+"""The minimum level to log."""
 
 _SECONDS: Final = 60.0
 _TIMES: Final = 10
@@ -44,10 +44,10 @@ DIGEST_SECONDS: Final = 60.0
 
 
 class TextFormatter(logging.Formatter):
-    """``LEVEL logger: message``; a traceback follows in lines that are indented.
+    """Formats ``LEVEL logger: message``, followed by an indented traceback.
 
-    Whatever is not printable is escaped, line breaks included: what a client sends can neither
-    begin a line of its own nor speak to a terminal.
+    Unprintable characters and line breaks are escaped, so client input cannot forge a line or
+    control a terminal.
     """
 
     def format(self, record: logging.LogRecord) -> str:
@@ -58,10 +58,10 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line, in ASCII.
+    """Formats each record as one line of ASCII JSON.
 
-    Its fields are ``time`` (ISO 8601, UTC), ``level``, ``logger``, ``message``, after an exception
-    ``exception``, and whatever was given as ``extra``.
+    The fields are ``time`` (ISO 8601, UTC), ``level``, ``logger``, ``message``, ``exception`` if
+    there is one, and any ``extra`` values.
     """
 
     def format(self, record: logging.LogRecord) -> str:
@@ -83,14 +83,10 @@ class JsonFormatter(logging.Formatter):
 
 
 class RateLimitedHandler(logging.StreamHandler[TextIO]):
-    """Writes a message at most ten times a minute, whoever causes it, and then how often it came.
+    """Logs each message template at most ten times per minute.
 
-    Messages are the same if they differ in their arguments alone. The number is told with the
-    first record after the minute. What is logged for debugging is never held back.
-
-    Args:
-        stream: where to write; ``None``: stderr.
-        clock: a time in seconds that only grows.
+    The number suppressed is logged with the first record after that minute. Debug records are never
+    suppressed. `stream` defaults to stderr, and `clock` must be monotonic.
     """
 
     def __init__(
@@ -102,7 +98,7 @@ class RateLimitedHandler(logging.StreamHandler[TextIO]):
         self._times: dict[tuple[str, int, str], int] = {}
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a record, or count it."""
+        """Write the record unless it is over the rate limit."""
         now = self._clock()
         if now >= self._until or len(self._times) > _MAX_KNOWN:
             self._until = now + _SECONDS
@@ -122,12 +118,9 @@ SparingHandler = RateLimitedHandler  # temporary alias
 
 
 def log_to(handler: logging.Handler, shape: LogFormat, level: LogLevel) -> None:
-    """Let the process log as a server does, unless it has been told how before.
+    """Install `handler` as the root handler, unless logging is already configured.
 
-    Args:
-        handler: what writes.
-        shape: how a line looks.
-        level: what is shown of Tidegate; of others warnings at the least.
+    `level` applies to Tidegate. Other libraries never log below warning level.
     """
     number = logging.getLevelNamesMapping()[level.upper()]
     handler.setLevel(number)
@@ -137,7 +130,7 @@ def log_to(handler: logging.Handler, shape: LogFormat, level: LogLevel) -> None:
 
 
 def _suppression_record(name: str, level: int, message: str, times: int) -> logging.LogRecord:
-    text = "said %d times more in the last minute: %s"
+    text = "repeated %d more times in the last minute: %s"
     return logging.LogRecord(name, level, "", 0, text, (times, message), None)
 
 
@@ -159,10 +152,9 @@ def _visible(text: str) -> str:
 
 
 class EvictionDigest:
-    """Tells, when it is called, who was evicted since the last call; nothing if nobody was.
+    """Logs one summary of evictions instead of a line per client.
 
-    Args:
-        evictions: return how many there have been since the start, by reason.
+    Each of `evictions` returns cumulative counts by reason.
     """
 
     def __init__(self, *evictions: Callable[[], Mapping[str, int]]) -> None:
@@ -170,7 +162,7 @@ class EvictionDigest:
         self._reported: dict[str, int] = {}
 
     def __call__(self) -> None:
-        """Tell it."""
+        """Log the evictions since the last call, if there were any."""
         now: dict[str, int] = {}
         for read in self._evictions:
             for reason, times in read().items():

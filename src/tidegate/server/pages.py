@@ -1,4 +1,4 @@
-"""The two plain pages of the server. They load nothing from anywhere."""
+"""The index and login pages. They load no external resources."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Running the server: bind, tell where, serve until told to stop."""
+"""Runs the server process: binds the port, announces the URL and serves until stopped."""
 
 from __future__ import annotations
 
@@ -51,30 +51,26 @@ _FAILED: Final = {_START_FAILED, "lifespan.shutdown.failed"}
 
 
 def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None = None) -> int:
-    """Run the server in this thread until SIGTERM or SIGINT, or until it fails.
+    """Run the server in this thread until SIGTERM, SIGINT or a failure.
 
-    When it can be reached it says so in one line. On the first signal all streams end,
-    then the server does; a second signal makes it stop at once. With several workers, this
-    process becomes their supervisor and forks them, so call it before starting any threads.
+    The first signal drains all streams and then stops the server. A second signal stops it
+    immediately. With several workers, this process forks and supervises them, so call it before
+    starting any threads.
 
-    Args:
-        settings: what to serve, and where.
-        announce: takes the line that says where; by default it is printed. What it raises ends
-            the server, in good order, and is raised then.
+    `announce` receives a line with the URL once the server is reachable, and defaults to printing
+    it. If it raises, the server stops gracefully and the exception propagates.
 
     Returns:
-        The exit code of the process: 0 after a signal was obeyed, 3 if the application did
-        not start for a reason that only the log can tell.
+        The exit code: 0 after a signal, or 3 if startup failed for a reason given in the log.
 
     Raises:
         BrokerUnavailable: the broker did not start.
         ConfigError: the broker is unknown, or several workers cannot share it.
-        ServeError: the address cannot be bound, or the PID file not be written; the message says
-            what to do.
-        MissingExtra: uvloop is not installed, or what HTTP/2 needs.
+        ServeError: the address cannot be bound, or the PID file cannot be written.
+        MissingExtra: uvloop or an HTTP/2 dependency is not installed.
     """
     try:
-        import uvloop  # noqa: F401, PLC0415 - named here, not by uvicorn's traceback
+        import uvloop  # noqa: F401, PLC0415 - fail with a clear error if it is missing
     except ImportError as error:
         raise MissingExtra("uvloop", "server") from error
     raise_limit()
@@ -136,7 +132,7 @@ def _run(
         try:
             server.run([listener])
         except SystemExit:
-            # uvicorn's word for a lifespan that did not start; older ones just return.
+            # uvicorn exits when lifespan startup fails. Older versions just return.
             _log.debug("uvicorn did not start", exc_info=True)
     if app.failure is not None:
         raise app.failure
@@ -153,9 +149,9 @@ def uvicorn_config(
     trusted_proxies: Sequence[str] = LOOPBACK,
     **options: Any,
 ) -> uvicorn.Config:
-    """Return how uvicorn runs an application here, behind proxies whose headers it believes.
+    """Build the uvicorn configuration, passing `options` through.
 
-    ``options`` are further ones of uvicorn's own.
+    Forwarded headers are accepted only from `trusted_proxies`.
     """
     return uvicorn.Config(
         app,
@@ -163,7 +159,7 @@ def uvicorn_config(
         loop=loop,
         ws="none",
         lifespan="on",
-        # What one client does is no news, and the logs are the caller's to configure.
+        # No per-request logging. The caller configures the loggers.
         access_log=False,
         log_config=None,
         log_level="warning",
@@ -175,9 +171,10 @@ def uvicorn_config(
 
 
 class _QuietApp:
-    """The application; what is the user's to mend at its start is kept, not logged.
+    """Wraps the application to keep expected failures from logging tracebacks.
 
-    uvicorn writes the traceback of whatever ends a lifespan, a second Ctrl-C too.
+    uvicorn logs a traceback for anything that ends a lifespan, even a second Ctrl-C. Startup errors
+    that the user can fix are stored in `failure` instead.
     """
 
     def __init__(self, app: ASGIApp) -> None:
@@ -205,7 +202,7 @@ class _QuietApp:
                 failed = {**failed, "message": ""}
             raise
         except asyncio.CancelledError:
-            # The server was told to stop at once, and the loop ends what is there still.
+            # Forced shutdown: the loop is cancelling its remaining tasks.
             if failed is not None:
                 failed = {**failed, "message": ""}
             raise
@@ -224,15 +221,15 @@ class _QuietApp:
         try:
             await self._app(scope, receive, watched)
         except asyncio.CancelledError:
-            # uvicorn cancels what has not ended when its time is over, and would then write a
-            # traceback and answer 500.
-            _log.warning("a request did not end before the shutdown: %s", ascii(scope.get("path")))
+            # uvicorn cancels requests at its shutdown timeout, and would then log a traceback and
+            # respond with 500.
+            _log.warning("shutdown interrupted a request: %s", ascii(scope.get("path")))
             if not began and scope["type"] == "http":
                 await interrupted_response()(scope, receive, send)
 
     @contextmanager
     def hide_startup_noise(self) -> Iterator[None]:
-        """Keep uvicorn's word about a start that failed from the log: it says nothing."""
+        """Suppress uvicorn's generic startup failure message when the cause is known."""
 
         def should_log(_: logging.LogRecord) -> bool:
             return self.failure is None
@@ -247,10 +244,10 @@ class _QuietApp:
 
 @contextmanager
 def _stopped_by_signals(server: uvicorn.Server) -> Iterator[None]:
-    """Let a signal that comes before uvicorn listens to it, or again after, stop the server.
+    """Handle stop signals before uvicorn installs its handlers and after it removes them.
 
-    When it has obeyed a signal, uvicorn raises it once more for whoever listened before:
-    without this the process would end by the signal, not with an exit code.
+    uvicorn re-raises the signal after shutdown. Without a handler, the process would die from the
+    signal instead of returning an exit code.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -274,12 +271,12 @@ def _bind(settings: ServerSettings) -> socket.socket:
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
     except OSError as error:
-        raise ServeError(f"--host {host!a} is no address of this machine: {error}") from None
+        raise ServeError(f"--host {host!a} cannot be resolved: {error}") from None
     listener = socket.socket(family, kind, protocol)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        # Connections inherit it: what a client that does not read can pile up in the
-        # kernel is bounded too, and is noticed soon.
+        # Connections inherit this limit. It bounds kernel memory per slow client and exposes such
+        # clients sooner.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         listener.bind(address)
@@ -294,8 +291,8 @@ def _bind(settings: ServerSettings) -> socket.socket:
 def _describe_bind_error(host: str, port: int, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return (
-            f"port {port} of {host} is in use; stop what listens there, "
-            "or choose another with --port"
+            f"port {port} of {host} is in use; stop the other process, "
+            "or choose another port with --port"
         )
     if error.errno == errno.EACCES:
         return f"port {port} needs privileges; choose one above 1023 with --port"
@@ -307,4 +304,4 @@ def _url(host: str, port: int, scheme: str) -> str:
 
 
 def _print_ready(line: str) -> None:
-    print(line, flush=True)  # noqa: T201 - the one line that the server says
+    print(line, flush=True)  # noqa: T201 - the startup announcement

@@ -1,4 +1,4 @@
-"""What a client needs to use sessions: rights by route, with the names ``session/ID``."""
+"""Authorization for session routes. Grants name a session as ``session/ID``."""
 
 from __future__ import annotations
 
@@ -23,33 +23,25 @@ if TYPE_CHECKING:
 
 __all__ = ["SessionAuthorizer", "may_see", "required_permission"]
 
-# With whatever comes behind the name: a route that nobody thought of here needs a right too.
+# Match any suffix, so that routes added later also require a permission.
 _ROUTE = re.compile(r"/session/([^/]*)(/.*)?", re.DOTALL)
 _READING: Final = {("GET", "/events"), ("HEAD", "/events"), ("POST", "/load")}
 _FOR_ADMINS: Final = frozenset({"/metrics"})
 _CREATE_BYTES: Final = 4096
 
 _ANY_SESSION: Final = "*"
-"""A name that only a pattern for all sessions means: of one that gets its name later."""
+"""Placeholder for an id that is not assigned yet. Only a grant for all sessions matches it."""
 
 
 class SessionAuthorizer:
-    """Asks who a client is, and whether he may do what he asks for.
-
-    Args:
-        access: knows who he is.
-        refusal: how a stream is refused.
-    """
+    """Authenticates a request and checks its session permissions."""
 
     def __init__(self, access: Access, refusal: RefusalForm = "auto") -> None:
         self._access = access
         self._refusal = refusal
 
     async def refusal_of(self, scope: Scope, receive: Receive) -> Response | None:
-        """Return how a request is answered that may not go further; ``None``: it may.
-
-        Then the scope has the client's grant, for who answers it.
-        """
+        """Return an error response, or store the grant in the scope and return ``None``."""
         request = Request(scope, receive)
         wanted = required_permission(scope["method"], scope["path"])
         names = () if wanted is None else (wanted[1],)
@@ -65,11 +57,7 @@ class SessionAuthorizer:
 
 
 def required_permission(method: str, path: str) -> tuple[Right, str] | None:
-    """Return what a route of one session needs, and the session's name as grants have it.
-
-    Returns:
-        ``None``: it is no path of one session.
-    """
+    """Return the required permission and resource name, or ``None`` if no session is named."""
     found = _ROUTE.fullmatch(path)
     if found is None:
         return None
@@ -77,7 +65,7 @@ def required_permission(method: str, path: str) -> tuple[Right, str] | None:
 
 
 def may_see(request: Request, session_id: str) -> bool:
-    """Tell whether the client of a request is told that there is a session."""
+    """Return whether the client may see this session in listings."""
     grant: Grant | None = request.scope.get(GRANT)
     return grant is None or grant.admin or grant.allows("subscribe", SESSION + session_id)
 
@@ -89,25 +77,25 @@ def _check(grant: Grant, path: str, wanted: tuple[Right, str] | None) -> None:
         return
     right, name = wanted
     if right == "subscribe" and grant.tags:
-        error = "the credentials are for events with some tags, which those of sessions have not"
+        error = "credentials restricted to tags cannot read sessions, whose events have no tags"
         raise AccessDenied(403, "access_denied", error)
     if not grant.allows(right, name):
         doing = "read" if right == "subscribe" else "publish to"
         shown = "new sessions" if name == SESSION + _ANY_SESSION else ascii(name[:80])[1:-1]
-        error = f"the credentials do not allow to {doing} {shown}"
+        error = f"the credentials lack permission to {doing} {shown}"
         raise AccessDenied(403, "access_denied", error)
 
 
 async def _read_session_id(request: Request, grant: Grant) -> str:
-    """Return the id that a new session is to have, which stands in the body."""
+    """Return the session id requested in the body, if it is needed for authorization."""
     if grant.allows("publish", SESSION + _ANY_SESSION):
         return _ANY_SESSION
     try:
         body = await read_body(request, _CREATE_BYTES)
         wanted = parse_create(body).session_id
     except (BadInput, BodyError, ClientDisconnect):
-        # Who may make none does not hear what is wrong with his.
+        # Do not reveal validation errors to an unauthorized client.
         return _ANY_SESSION
-    # It can be read but once.
+    # The body can be read only once, so keep it for the route.
     request.scope[BODY] = body
     return _ANY_SESSION if wanted is None else wanted

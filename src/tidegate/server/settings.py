@@ -1,4 +1,4 @@
-"""What `tidegate serve` is told, and which of it is refused."""
+"""Settings of ``tidegate serve`` and their validation."""
 
 from __future__ import annotations
 
@@ -26,64 +26,63 @@ _log = logging.getLogger("tidegate.server")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSettings:
-    """The settings of a server; a wrong one is refused when it is made.
+    """Server settings, validated on construction.
 
     Raises:
-        ServeError: a setting makes no sense, or would open the server to strangers; the
-            message says what to change.
+        ServeError: a setting is invalid or would expose the server without authentication.
     """
 
     host: str = "127.0.0.1"
     """The address to bind."""
     port: int = 8765
-    """The port to bind; 0 takes a free one."""
+    """The port to bind. 0 selects a free one."""
     workers: int = 1
     """The number of worker processes."""
     event_ring_size: int = 8000
-    """Events that each session keeps for replay; more than 1,000,000 becomes that."""
+    """Events that each session keeps for replay, capped at 1,000,000."""
     token: str | None = field(default=None, repr=False)
-    """What every client must present; needed to bind anything but loopback."""
+    """Bearer token with full access. Binding beyond loopback requires this or `access`."""
     dev: bool = False
-    """For development: pages of any origin on this machine may call the server."""
+    """Development mode, which allows pages from any loopback origin."""
     allow_origins: tuple[str, ...] = ()
-    """Origins of other servers whose pages may call this one; ``*`` for any."""
+    """Origins allowed by CORS, or ``*`` for any."""
     tls_cert: str | None = None
-    """The path of a certificate with its chain, in PEM: the server speaks TLS, not plain HTTP."""
+    """Path to a PEM certificate chain. Enables TLS instead of plain HTTP."""
     tls_key: str | None = None
-    """The path of its key."""
+    """Path to the certificate's private key."""
     http2: bool = False
-    """Whether to speak HTTP/2 too; experimental. It needs TLS, and the extra ``http2``."""
+    """Enables experimental HTTP/2. Requires TLS and the ``http2`` extra."""
     max_sessions: int = 1000
-    """Sessions at one time."""
+    """The maximum number of concurrent sessions."""
     idle_seconds: float = 1800.0
-    """After how long without use a session is ended."""
+    """Idle time after which a session is deleted."""
     drain_seconds: float | None = None
-    """Over which to spread the ends of streams when the server stops; ``None``: see `Gateway`."""
+    """Period over which streams are closed at shutdown. ``None`` uses the `Gateway` default."""
     pid_file: Path | None = None
-    """Where to say which process this is; ``None``: where ``tidegate drain`` looks for it."""
+    """Path of the PID file. ``None`` uses a directory that ``tidegate drain`` searches."""
     refusal: RefusalForm = "auto"
-    """``status`` refuses streams with a plain status also where browsers would not come back."""
+    """``status`` refuses streams with an HTTP status, even though browsers then stop retrying."""
     open_metrics: bool = False
     """Whether ``/metrics`` needs no token."""
     gateway: GatewayConfig = field(default_factory=GatewayConfig)
-    """What channels are served with, and where their histories live."""
+    """Gateway and broker settings."""
     access: AccessConfig = field(default_factory=AccessConfig)
-    """Who may do what, beside who bears the token."""
+    """Authentication and authorization settings in addition to `token`."""
     events: EventsConfig = field(default_factory=EventsConfig)
     """The event bus whose outbox this server relays."""
     namespaces: tuple[Namespace, ...] = ()
-    """The options of channels, by namespace; none at all: every channel has the defaults."""
+    """Channel options by namespace. If empty, all channels use the defaults."""
 
     def __post_init__(self) -> None:
-        """Refuse what makes no sense together."""
+        """Validate the settings."""
         if not self.host:
             raise ServeError("--host is empty; give an address, such as 127.0.0.1")
         if not 0 <= self.port <= 65535:
-            raise ServeError(f"--port is 0 to 65535, not {self.port}")
+            raise ServeError(f"--port must be 0 to 65535, not {self.port}")
         if not 1 <= self.workers <= 256:
             raise ServeError(f"--workers must be 1 to 256, not {self.workers}")
         if self.event_ring_size < 0:
-            raise ServeError(f"--event-ring-size is 0 or more, not {self.event_ring_size}")
+            raise ServeError(f"--event-ring-size must be 0 or more, not {self.event_ring_size}")
         if self.event_ring_size > MAX_RING_SIZE:
             _log.warning(
                 "--event-ring-size %d is more than the maximum; %d is used",
@@ -96,26 +95,22 @@ class ServerSettings:
                 "max_sessions and idle_seconds must be positive, drain_seconds not negative"
             )
         if self.refusal not in {"auto", "status"}:
-            raise ServeError(f"refusal is auto or status, not {str(self.refusal)[:80]!a}")
+            raise ServeError(f"refusal must be auto or status, not {str(self.refusal)[:80]!a}")
         if (self.tls_cert is None) != (self.tls_key is None):
-            raise ServeError("--tls-cert and --tls-key go together; give both files, or neither")
+            raise ServeError("--tls-cert and --tls-key must be used together; set both or neither")
         if self.http2 and self.tls_cert is None:
             raise ServeError(
-                "--http2 needs --tls-cert and --tls-key: browsers speak HTTP/2 over TLS only"
+                "--http2 needs --tls-cert and --tls-key: browsers support HTTP/2 only over TLS"
             )
         self._check_token()
         self._check_origins()
 
     @classmethod
     def from_config(cls, config: Config, **flags: Any) -> Self:
-        """Make the settings of a configuration.
-
-        Args:
-            config: what `tidegate.config.load_config` returned.
-            flags: settings by name that go before those of ``[server]``.
+        """Build settings from a loaded configuration. `flags` override ``[server]``.
 
         Raises:
-            ServeError: as the class does.
+            ServeError: the resulting settings are invalid.
         """
         server = {name: getattr(config.server, name) for name in config.server.__struct_fields__}
         given: dict[str, Any] = {"gateway": config.gateway, "access": config.access}
@@ -128,7 +123,7 @@ class ServerSettings:
 
     @property
     def is_guarded(self) -> bool:
-        """Whether anybody needs credentials."""
+        """Whether authentication is configured."""
         return self.token is not None or self.access.is_set
 
     def _check_token(self) -> None:
@@ -143,13 +138,13 @@ class ServerSettings:
             return
         if self.dev:
             raise ServeError(
-                f"--dev serves this machine only, and {self.host} is reached from others; "
-                "bind --host 127.0.0.1, or leave --dev away and give a --token"
+                f"--dev is for local use only, but {self.host} is reachable from other machines; "
+                "bind --host 127.0.0.1, or replace --dev with --token"
             )
         if not self.is_guarded:
             raise ServeError(
-                f"{self.host} is reached from other machines, and nothing guards the server; "
-                "give a --token (or TIDEGATE_TOKEN), configure [access], or bind --host 127.0.0.1"
+                f"{self.host} is reachable from other machines without authentication; "
+                "set --token (or TIDEGATE_TOKEN), configure [access], or bind --host 127.0.0.1"
             )
 
     def _check_origins(self) -> None:
@@ -158,10 +153,10 @@ class ServerSettings:
                 if not self.is_guarded:
                     raise ServeError(
                         "--allow-origin '*' lets every web page that you visit call the server; "
-                        "give a --token, or name the origins"
+                        "set --token, or list specific origins"
                     )
             elif not is_origin(origin):
                 raise ServeError(
-                    f"--allow-origin {origin!a} is no origin; "
-                    "write it as browsers do, such as https://app.example or http://localhost:3000"
+                    f"--allow-origin {origin!a} is not a valid origin; "
+                    "use scheme://host[:port], such as https://app.example or http://localhost:3000"
                 )

@@ -1,4 +1,4 @@
-"""TLS by the server itself: the files that it needs, tried before anything is bound."""
+"""TLS configuration, validated before the port is bound."""
 
 from __future__ import annotations
 
@@ -14,23 +14,20 @@ __all__ = ["tls_options"]
 
 
 def tls_options(settings: ServerSettings) -> dict[str, Any]:
-    """Return what uvicorn has to be told to speak TLS, and HTTP/2 if that is wished.
-
-    Returns:
-        Nothing where there is no certificate.
+    """Return uvicorn's TLS and HTTP/2 options, which are empty without a certificate.
 
     Raises:
-        MissingExtra: HTTP/2 is wished, and zttp is not installed.
-        ServeError: the files cannot be used; the message says why.
+        MissingExtra: HTTP/2 is enabled but zttp is not installed.
+        ServeError: the certificate or key cannot be loaded.
     """
     if settings.tls_cert is None:
         return {}
     try:
-        # Without a password: otherwise it would ask for one, and wait.
+        # An empty password prevents an interactive prompt for an encrypted key.
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(
             settings.tls_cert, settings.tls_key, password=""
         )
-    except OSError as error:  # ssl's own errors are such
+    except OSError as error:  # includes ssl.SSLError
         raise ServeError(
             f"--tls-cert {settings.tls_cert!a} and --tls-key {settings.tls_key!a} cannot be used: "
             f"{error.strerror or error}; give a certificate in PEM and its key without a password"
@@ -41,7 +38,7 @@ def tls_options(settings: ServerSettings) -> dict[str, Any]:
     }
     if settings.http2:
         try:
-            from tidegate.stream._uvicorn.http2 import TlsProtocol  # noqa: PLC0415 - an extra of its own
+            from tidegate.stream._uvicorn.http2 import TlsProtocol  # noqa: PLC0415 - optional extra
         except ModuleNotFoundError as error:
             raise MissingExtra("zttp", "http2") from error
         options["http"] = TlsProtocol

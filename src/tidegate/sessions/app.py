@@ -28,40 +28,36 @@ _MIB: Final = 1024 * 1024
 
 
 class Sessions(SessionRegistry):
-    """Named channels over HTTP, made on demand and swept away when idle.
+    """Named channels over HTTP, created on demand and deleted when idle.
 
-    Enter it in your application's lifespan, and mount it as an ASGI app or add its
-    ``routes`` to yours. Leaving it ends all streams, stops all runs and closes all
-    channels. All of it belongs to one event loop, and all sessions live in this process.
-    It can be entered again afterwards, and then starts empty.
+    Enter it in your application's lifespan, and mount it as an ASGI app or add its ``routes`` to
+    yours. Exiting closes all streams and channels and cancels all runs. It can then be entered
+    again and starts empty. Sessions are local to one process and one event loop.
 
     Args:
         authorize: called with each request, sync or async. A false result gives 403.
         allow_unauthenticated: suppress the warning about a missing `authorize`, for applications
             that protect the routes themselves.
-        max_sessions: sessions at one time.
-        idle_seconds: after how long without a subscriber, a publish or a live run a
-            session is ended; ``None``: never.
-        ring_size: see `Channel`; so are ``max_ring_bytes``, ``max_subscribers``,
+        max_sessions: maximum number of concurrent sessions.
+        idle_seconds: delete a session after this long without a subscriber, publish or active run.
+            ``None`` disables expiry.
+        ring_size: passed to `Channel`, as are ``max_ring_bytes``, ``max_subscribers``,
             ``max_queued``, ``max_queued_bytes`` and ``replay_budget_bytes``.
-        on_diagnostic: called with a session's id, and then as `Channel` does it; without
-            one, each report is a line in the log: what concerns one slow client for debugging
-            only, since `readings` counts them.
-        snapshot: computes a session's state for a client that lost events; plain or
-            async. It goes before the stored snapshot unless it returns ``None``.
-        features: what ``GET /capabilities`` names besides its own: what is served beside these.
-        max_body_bytes: how large a request's body may be.
-        heartbeat: see `EventStream`; so are ``retry_ms``, ``write_timeout``, ``max_age`` and
+        on_diagnostic: like the `Channel` callback, with the session id as first argument. By
+            default diagnostics are logged, slow-client ones at debug level since `readings` counts
+            them.
+        snapshot: computes a session's state for a client that missed events, sync or async. It
+            overrides the stored snapshot unless it returns ``None``.
+        features: additional features to list in ``GET /capabilities``.
+        max_body_bytes: maximum request body size.
+        heartbeat: passed to `EventStream`, as are ``retry_ms``, ``write_timeout``, ``max_age`` and
             ``refusal``.
-        stream_options: returns what else `EventStream` is to be given for a request, and for the
-            session of an id.
-        visible: tells whether ``GET /session`` names a session to who sent the request; by
-            default all are named.
-        drain: what ends the streams when the process is to stop; by default one of its
-            own, which it enters and leaves with itself.
-        clock: a monotonic time in seconds, to measure idleness.
-        rng: draws from [0, 1), for jitter.
-        new_id: makes the ids of sessions that are created without one.
+        stream_options: returns extra `EventStream` arguments for a request and session id.
+        visible: filters ``GET /session`` by request and session id. By default all are listed.
+        drain: closes the streams at shutdown. By default `Sessions` manages its own.
+        clock: monotonic clock in seconds, for idle time.
+        rng: returns a number in [0, 1), for jitter.
+        new_id: generates ids for sessions created without one.
     """
 
     def __init__(
@@ -134,9 +130,9 @@ class Sessions(SessionRegistry):
 
     @property
     def routes(self) -> builtins.list[Route]:
-        """The routes, to be put among an application's own."""
+        """The routes, for adding to an application."""
         return self._http.routes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request: the ASGI face, for mounting."""
+        """Handle a request as a mounted ASGI application."""
         await self._http(scope, receive, send)

@@ -1,4 +1,4 @@
-"""What is counted of sessions, for metrics, also of those that have ended."""
+"""Metric counters for sessions, including deleted ones."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _PER_CLIENT_KINDS: Final = frozenset({"slow_client_warning", "client_evicted"})
 
 
 class SessionCounts:
-    """Counters of all sessions since the start.
+    """Cumulative counters for all sessions.
 
     Attributes:
-        deliveries: the events that their streams have been written.
-        evictions: clients that were cut because they were too slow, by reason.
+        deliveries: events written to session streams.
+        evictions: slow-client evictions by reason.
     """
 
     def __init__(self) -> None:
@@ -41,13 +41,9 @@ class SessionCounts:
         kind: str,
         data: dict[str, Any],
     ) -> None:
-        """Take a diagnostic of a session's channel, count it and pass it on.
+        """Count a channel diagnostic and pass it to `callback`, or log it if there is none.
 
-        Args:
-            callback: to whom; ``None``: to the log.
-            session_id: whose it is.
-            kind: see `tidegate.channel.diagnostics.DiagnosticKind`.
-            data: what it says.
+        `kind` is a `tidegate.channel.diagnostics.DiagnosticKind`.
         """
         if kind == "slow_client_warning":
             self._warnings += 1
@@ -61,15 +57,11 @@ class SessionCounts:
             callback(session_id, kind, data)
 
     def ended(self, session: Session) -> None:
-        """Keep what a session has counted that is no more."""
+        """Retain the publish count of a deleted session."""
         self._published += session.channel.last_event_id
 
     def readings(self, sessions: Iterable[Session]) -> Mapping[str, Reading]:
-        """Return the metrics that sessions have a part in.
-
-        Args:
-            sessions: those that there are.
-        """
+        """Return metric samples, given the current sessions."""
         channels = [session.channel for session in sessions]
         return {
             "streams": sum(channel.statistics().subscribers for channel in channels),

@@ -1,4 +1,4 @@
-"""What a client may send: bodies and headers, checked whole before anything happens. Pure."""
+"""Validates session request bodies and headers before they take effect. No I/O."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ _snapshot = msgspec.json.Decoder(SnapshotBody)
 
 
 def parse_create(body: bytes) -> CreateBody:
-    """Read the body of a create; an empty one asks for nothing.
+    """Parse a create request. An empty body selects the defaults.
 
     Raises:
         BadInput: ``invalid_json`` or ``invalid_body``.
@@ -60,7 +60,7 @@ def parse_create(body: bytes) -> CreateBody:
 
 
 def parse_publish(body: bytes) -> list[PublishItem]:
-    """Read one event or an array of them; all are sound, or none is taken.
+    """Parse one event or an array. One invalid event rejects the whole request.
 
     Raises:
         BadInput: ``invalid_json``, ``invalid_body``, ``invalid_event_type`` or
@@ -77,7 +77,7 @@ def parse_publish(body: bytes) -> list[PublishItem]:
 
 
 def parse_snapshot(body: bytes) -> SnapshotBody:
-    """Read a snapshot.
+    """Parse a snapshot.
 
     Raises:
         BadInput: ``invalid_json`` or ``invalid_body``.
@@ -89,7 +89,7 @@ def parse_snapshot(body: bytes) -> SnapshotBody:
 
 
 def parse_client_id(value: str | None) -> str | None:
-    """Read ``Tidegate-Client-Id``; an absent or empty one is none.
+    """Parse ``Tidegate-Client-Id``. Return ``None`` if it is missing or empty.
 
     Raises:
         BadInput: ``invalid_client_id``.
@@ -99,6 +99,7 @@ def parse_client_id(value: str | None) -> str | None:
     if _CLIENT_ID.fullmatch(value) is None:
         raise BadInput(
             "invalid_client_id",
-            f"Tidegate-Client-Id is 1 to 128 of A-Z a-z 0-9 . _ : -, not {shown(value)}",
+            "Tidegate-Client-Id must be 1 to 128 characters of A-Z a-z 0-9 . _ : -, "
+            f"not {shown(value)}",
         )
     return value

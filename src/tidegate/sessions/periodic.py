@@ -1,4 +1,4 @@
-"""Something done again and again while a context is entered."""
+"""A periodic background task bound to an async context."""
 
 from __future__ import annotations
 
@@ -15,13 +15,10 @@ _log = logging.getLogger("tidegate.sessions")
 
 
 class PeriodicTask:
-    """Calls a function at intervals from entering to leaving, in a task of its own.
+    """Calls a function every `pause` seconds while the context is active.
 
-    A call that raises is logged, and the next one comes in its time.
-
-    Args:
-        call: what to call; it must not block.
-        pause: seconds between calls, the first pause included.
+    The first call follows the first pause. The function must not block. Exceptions are logged and
+    do not stop later calls.
     """
 
     def __init__(self, call: Callable[[], object], pause: float) -> None:
@@ -34,7 +31,7 @@ class PeriodicTask:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        assert self._task is not None  # noqa: S101 - entered
+        assert self._task is not None  # noqa: S101 - set by __aenter__
         self._task.cancel()
         await asyncio.wait([self._task])
 
@@ -43,5 +40,5 @@ class PeriodicTask:
             await asyncio.sleep(self._pause)
             try:
                 self._call()
-            except Exception:  # noqa: BLE001 - one failure must not be the last call
+            except Exception:  # noqa: BLE001 - keep running after a failure
                 _log.exception("%r failed", self._call)

@@ -1,4 +1,4 @@
-"""`Sessions`: the sessions of one process, their lives, and their face as an ASGI app."""
+"""Creates, looks up and expires the sessions of one process."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 __all__ = ["SessionDiagnosticCallback", "SessionRegistry", "SnapshotProvider"]
 
 SnapshotProvider = Callable[[str], "tuple[Any, int] | Awaitable[tuple[Any, int] | None] | None"]
-"""Returns a session's full state and the last event id that it takes account of."""
+"""Returns a session's full state and the id of the last event included in it."""
 
 SessionDiagnosticCallback = Callable[[str, str, dict[str, Any]], None]
 """Takes a session's id, the kind of a diagnostic and its data."""
@@ -60,7 +60,7 @@ class SessionRegistry:
         self.max_sessions = max_sessions
         self._idle_seconds = idle_seconds
         self._channel_options = channel_options
-        # Wrong options fail here, not at the first client; and the ring may be clamped.
+        # Validate the options before the first client arrives, and get the clamped ring size.
         sample = Channel(**self._channel_options)
         self._channel_options["ring_size"] = sample.ring_size
         self.ring_size = sample.ring_size
@@ -77,7 +77,7 @@ class SessionRegistry:
         self._stack: AsyncExitStack | None = None
         self._closed = False
 
-    # -- life ----------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         if self._stack is not None:
@@ -99,7 +99,7 @@ class SessionRegistry:
 
     async def __aexit__(self, *_: object) -> None:
         self._closed = True
-        assert self._stack is not None  # noqa: S101 - entered
+        assert self._stack is not None  # noqa: S101 - set by __aenter__
         try:
             await self._stack.aclose()
         finally:
@@ -115,18 +115,15 @@ class SessionRegistry:
     # -- sessions ------------------------------------------------------------------------
 
     def create(self, session_id: str | None = None) -> Session:
-        """Make a session, or return the one that has this id already.
-
-        Args:
-            session_id: its id; by default a new one.
+        """Create a session or return the existing one. The id is generated if omitted.
 
         Raises:
-            InvalidSessionId: the id is none.
-            SessionLimitExceeded: there are ``max_sessions`` already.
-            RuntimeError: these `Sessions` have been left.
+            InvalidSessionId: the id is malformed.
+            SessionLimitExceeded: ``max_sessions`` has been reached.
+            RuntimeError: the context manager has exited.
         """
         if self._closed:
-            raise RuntimeError("these Sessions have been left")
+            raise RuntimeError("Sessions is closed; create sessions inside 'async with sessions'")
         if session_id is None:
             session_id = self._new_id()
         if not is_session_id(session_id):
@@ -143,11 +140,7 @@ class SessionRegistry:
         return session
 
     def get(self, session_id: str) -> Session:
-        """Return a session.
-
-        Raises:
-            SessionNotFound: there is none of that id.
-        """
+        """Return a session, or raise `SessionNotFound`."""
         try:
             return self._sessions[session_id]
         except KeyError:
@@ -161,14 +154,10 @@ class SessionRegistry:
         return list(self._sessions.values())
 
     def delete(self, session_id: str, *, reason: str = "deleted") -> None:
-        """End a session: its clients get ``session_closed``, its runs are cancelled.
-
-        Args:
-            session_id: its id.
-            reason: goes into the event's data.
+        """Delete a session, send ``session_closed`` with `reason` and cancel its runs.
 
         Raises:
-            SessionNotFound: there is none of that id.
+            SessionNotFound: the session does not exist.
         """
         session = self.get(session_id)
         del self._sessions[session_id]
@@ -179,11 +168,11 @@ class SessionRegistry:
             run.cancel()
 
     def touch(self, session: Session) -> None:
-        """Note that a session is in use now."""
+        """Reset a session's idle time."""
         session.touch(self._clock())
 
     async def load(self, session: Session) -> Loaded:
-        """Return what a client of the session builds on after a resync.
+        """Return the state and cursor from which a client continues after a resync.
 
         Raises:
             SnapshotConflict: the provider's snapshot is ahead of the session's channel.
@@ -196,36 +185,33 @@ class SessionRegistry:
                 computed = await computed
             if computed is not None:
                 snapshot = Snapshot(*computed)
-        # No suspension point from here on: the ring must not move meanwhile.
+        # No await from here on, so that the ring cannot change.
         channel = session.channel
         return load(snapshot, first=channel.first_event_id, head=channel.last_event_id)
 
     def evictions(self) -> dict[str, int]:
-        """Return how many clients were cut because they were too slow, by reason."""
+        """Return the number of slow-client evictions by reason."""
         return dict(self._counts.evictions)
 
     def readings(self) -> Mapping[str, Reading]:
-        """Return what metrics say of all sessions; see `tidegate.metrics.Readings`."""
+        """Return metric samples for all sessions."""
         return self._counts.readings(self.list())
 
     # -- runs ----------------------------------------------------------------------------
 
     def start(self, session_id: str, source: AsyncIterator[Any]) -> Run:
-        """Publish what an async generator yields, in a task of its own, and return at once.
+        """Publish an async generator's items in a background task.
 
-        A yielded pair ``(type, data)``, or a dict of ``type`` and perhaps ``data`` and
-        ``meta``, is that event; anything else is the data of a ``message``. If the
-        generator raises, that is logged and the event ``run_failed`` published.
-
-        Args:
-            session_id: the session's id; it is created if there is none.
-            source: the generator; it is closed at the end, whatever that is.
+        A ``(type, data)`` pair, or a dict with ``type`` and optional ``data`` and ``meta``, becomes
+        that event. Any other item becomes the data of a ``message`` event. If the generator raises,
+        the error is logged and ``run_failed`` is published. The session is created if needed, and
+        the generator is always closed.
 
         Raises:
-            InvalidSessionId: the id is none.
-            SessionLimitExceeded: there are ``max_sessions`` already.
-            RuntimeError: these `Sessions` have not been entered, or have been left.
-            TypeError: ``source`` is no async generator or iterator.
+            InvalidSessionId: the id is malformed.
+            SessionLimitExceeded: ``max_sessions`` has been reached.
+            RuntimeError: called outside the context manager.
+            TypeError: `source` is not an async iterator.
         """
         self._runs.check_open()
         if not isinstance(source, AsyncIterator):
@@ -242,28 +228,26 @@ class SessionRegistry:
         return run
 
     async def run(self, session_id: str, source: AsyncIterator[Any]) -> None:
-        """Publish what an async generator yields, and return when it has ended.
+        """Call `start` and wait for the generator to finish.
 
-        The generator runs in a task that belongs to these `Sessions`: if the caller is
-        cancelled, as the handler of a request may be, it goes on all the same, and
-        clients come and go while it does. See `start` for what is published.
+        `Sessions` owns the task, so the run continues if the caller is cancelled or clients
+        disconnect.
 
         Raises:
-            Exception: what the generator raised.
+            Exception: any error from the generator or from `start`.
             RunCancelled: the session ended first.
-            InvalidSessionId: as with `start`; so are the other errors.
         """
         await self.start(session_id, source).wait()
 
-    # -- sweeping ------------------------------------------------------------------------
+    # -- idle expiry ---------------------------------------------------------------------
 
     def sweep(self) -> int:
-        """End the sessions that have been idle for too long; return how many."""
+        """Delete the sessions that exceeded the idle timeout and return their number."""
         if self._idle_seconds is None:
             return 0
         now = self._clock()
         idle = [s.id for s in self._sessions.values() if s.idle_for(now) >= self._idle_seconds]
         for session_id in idle:
-            _log.info("session %s ends: idle", session_id)
+            _log.info("deleting idle session %s", session_id)
             self.delete(session_id, reason="idle")
         return len(idle)

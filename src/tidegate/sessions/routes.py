@@ -1,4 +1,4 @@
-"""The HTTP face of sessions."""
+"""HTTP routes for sessions."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ Authorize = Callable[[Request], bool | Awaitable[bool]]
 """Decides whether a request to a session route is allowed."""
 
 StreamOptions = Callable[[Request, str], Mapping[str, Any]]
-"""Returns options of `EventStream` for a request, and for the session of an id."""
+"""Returns extra `EventStream` arguments for a request and session id."""
 
 FEATURES: Final = ("session_events", "slow_client_warning", "typed_event_schema")
-"""What ``GET /capabilities`` tells clients that they may rely on."""
+"""The features listed by ``GET /capabilities``."""
 
 _log = logging.getLogger("tidegate.sessions")
 
@@ -67,7 +67,7 @@ _SLICE: Final = 64
 
 
 class _SessionStream(EventStream):
-    """A session's stream: the session's idle time does not begin before it ends."""
+    """A stream that keeps its session from being idle until the stream ends."""
 
     def __init__(
         self, sessions: SessionRegistry, session: Session, *args: Any, **options: Any
@@ -80,23 +80,16 @@ class _SessionStream(EventStream):
         try:
             await super().__call__(scope, receive, send)
         finally:
-            # It has ended; or it was handed over, and the session notes that it has a reader.
+            # The stream has ended, or it was detached and touch() records its subscriber.
             self._sessions.touch(self._session)
 
 
 class SessionRoutes:
-    """The routes of a `Sessions`, as a list and as an ASGI app.
+    """The session routes, as a list and as an ASGI app. See `Sessions` for most options.
 
     Args:
-        sessions: whose.
-        authorize: see `Sessions`.
-        allow_unauthenticated: see `Sessions`.
-        features: what `FEATURES` is followed by.
-        visible: see `Sessions`.
-        max_body_bytes: how large a request's body may be.
-        stream_options: for every `EventStream`.
-        options_of: returns further ones for a request and a session's id.
-        rng: draws from [0, 1), for jitter.
+        stream_options: arguments for every `EventStream`.
+        options_of: returns extra arguments for a request and session id.
     """
 
     def __init__(
@@ -139,13 +132,13 @@ class SessionRoutes:
         self._app.router.redirect_slashes = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request."""
+        """Handle an ASGI request."""
         await self._app(scope, receive, send)
 
     def _wrap_endpoint(
         self, endpoint: Callable[[Request], Awaitable[Response]]
     ) -> Callable[[Request], Awaitable[Response]]:
-        """Turn what an endpoint raises on purpose into an answer."""
+        """Authorize each request and convert expected exceptions to error responses."""
 
         async def answer(request: Request) -> Response:
             try:
@@ -169,7 +162,7 @@ class SessionRoutes:
             except BodyError as error:
                 return body_error_response(error, rng=self._rng)
             except ClientDisconnect:
-                # Nobody is there to read it.
+                # The client will never receive this response.
                 return Response(status_code=400)
 
         return answer
@@ -262,16 +255,16 @@ class SessionRoutes:
                 }
             )
         except TimeoutError:
-            _log.warning("the state of session %s did not come in time", session.id)
+            _log.warning("timed out loading the state of session %s", session.id)
             error = "the session's state could not be computed in time; try again"
             return error_response(503, "load_timeout", error, retry_after(self._rng))
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            # Not we: something that the provider awaited was cancelled under it.
+            # Something that the provider awaited was cancelled, not this task.
             _log.exception("the state of session %s could not be loaded", session.id)
-        except Exception:  # noqa: BLE001 - the provider is a user's code
+        except Exception:  # noqa: BLE001 - the provider is user code
             _log.exception("the state of session %s could not be loaded", session.id)
         return error_response(500, "load_failed", "the session's state could not be loaded")
 
@@ -297,19 +290,13 @@ def _summary(session: Session) -> dict[str, object]:
 async def publish_all(
     channel: Channel, items: Sequence[PublishItem], originator_client_id: str | None
 ) -> int | None:
-    """Publish events in order.
+    """Publish events in order, yielding to readers after every 64.
 
-    After every 64 of them readers get their turn: a long array would otherwise overflow
-    the backlog of every client, however fast.
-
-    Args:
-        channel: where.
-        items: what.
-        originator_client_id: who says so.
+    Without yielding, a large batch would overflow even a fast client's backlog.
 
     Returns:
-        The last one's id, or the channel's last if there are no items; ``None`` when the
-        channel was closed before the last could be published.
+        The last event's id, the channel's current id for an empty batch, or ``None`` if the channel
+        closed before the batch was complete.
     """
     last_event_id = channel.last_event_id
     for number, item in enumerate(items, 1):

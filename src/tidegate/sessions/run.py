@@ -1,4 +1,4 @@
-"""A generator whose events outlive the request that started it."""
+"""Runs: generators that keep publishing after the request that started them ends."""
 
 from __future__ import annotations
 
@@ -23,16 +23,15 @@ _EVENT_KEYS = frozenset({"type", "data", "meta"})
 
 
 class Run:
-    """One generator being published into a session, in a task that its `Sessions` owns.
+    """Publishes one generator into a session, in a task owned by `Sessions`.
 
-    Nobody needs to wait for it, and whoever waits may stop waiting: it goes on. It ends
-    with its generator, when it is cancelled, when its session ends, or with `Sessions`.
+    Waiting for a run is optional. It stops when the generator finishes, the run is cancelled, the
+    session ends or `Sessions` exits.
 
     Attributes:
-        session_id: the session's id.
-        published: how many events it has published so far.
-        error: what its generator raised, after it did.
-        task: where it runs.
+        published: number of events published so far.
+        error: the generator's exception, if it failed.
+        task: the task that drives the generator.
     """
 
     def __init__(self, session_id: str, channel: Channel, source: AsyncIterator[Any]) -> None:
@@ -45,24 +44,23 @@ class Run:
 
     @property
     def done(self) -> bool:
-        """Whether it has ended, in whatever way."""
+        """Whether the run has finished, failed or been cancelled."""
         return self.task.done()
 
     def cancel(self) -> None:
-        """Stop the generator where it is; it is closed in due form."""
+        """Cancel the run and close its generator."""
         self.task.cancel()
 
     async def wait(self) -> None:
-        """Wait for the end; being cancelled here does not touch the run.
+        """Wait for the run to end. Cancelling the wait does not cancel the run.
 
         Raises:
-            Exception: what the generator raised.
-            RunCancelled: it was cancelled, its session ended first, or something that
-                the generator awaited was cancelled.
+            Exception: any error from the generator.
+            RunCancelled: the run or something it awaited was cancelled, or its session ended first.
         """
         await asyncio.wait([self.task])
         if isinstance(self.error, asyncio.CancelledError) or self.task.cancelled():
-            # Never a CancelledError: it is not the caller who was cancelled.
+            # CancelledError would wrongly suggest that the caller was cancelled.
             raise RunCancelled(self.session_id) from self.error
         if self.error is not None:
             raise self.error
@@ -78,11 +76,11 @@ class Run:
         except asyncio.CancelledError as error:
             if self.task.cancelling():
                 raise
-            # Not we: something that the generator awaited was cancelled under it.
+            # Something that the generator awaited was cancelled, not this task.
             self._fail(error)
         except (KeyboardInterrupt, SystemExit):
             raise
-        except BaseException as error:  # noqa: BLE001 - a user's code may raise anything
+        except BaseException as error:  # noqa: BLE001 - user code may raise anything
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
@@ -95,15 +93,15 @@ class Run:
             event_type, data, meta = event_of(item)
             self._channel.publish(event_type, data, meta=meta)
             if self._channel.closed:
-                # The session has ended, and the generator did not take the hint.
+                # The session has ended, but the generator ignored the cancellation.
                 raise asyncio.CancelledError
             self.published += 1
-            # Consumers get their turn, also when the generator never suspends.
+            # Yield to consumers even if the generator never suspends.
             await asyncio.sleep(0)
 
 
 class Runs:
-    """Owns the tasks of runs; on leaving it cancels and awaits them."""
+    """Owns the tasks of all runs, and cancels and awaits them on exit."""
 
     def __init__(self) -> None:
         self._running: set[Run] = set()
@@ -124,13 +122,9 @@ class Runs:
                 _log.warning("%d runs did not stop when they were cancelled", len(late))
 
     def check_open(self) -> None:
-        """See that a run may start.
-
-        Raises:
-            RuntimeError: not entered yet, or left.
-        """
+        """Raise `RuntimeError` unless the context manager is active."""
         if not self._open:
-            raise RuntimeError("runs live only within: async with sessions: ...")
+            raise RuntimeError("runs can only be started inside 'async with sessions'")
 
     def start(self, session_id: str, channel: Channel, source: AsyncIterator[Any]) -> Run:
         """Start a run."""
@@ -141,11 +135,11 @@ class Runs:
 
 
 def event_of(item: object) -> tuple[str, Any, Any]:
-    """Return type, data and meta of the event that a yielded object stands for.
+    """Convert a yielded item to ``(type, data, meta)``.
 
-    A pair whose first part is a string is ``(type, data)``; a dict with a string under
-    ``type`` and no keys but ``type``, ``data`` and ``meta`` is spelt out; anything else
-    is the data of a ``message``.
+    A pair starting with a string is ``(type, data)``. A dict with a string ``type`` and no keys
+    other than ``type``, ``data`` and ``meta`` supplies those fields. Anything else is the data of a
+    ``message`` event.
     """
     if isinstance(item, tuple) and len(item) == 2 and isinstance(item[0], str):
         return item[0], item[1], None

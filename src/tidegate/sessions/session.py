@@ -19,9 +19,9 @@ _SESSION_ID = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
 
 
 def is_session_id(value: object) -> bool:
-    """Tell whether ``value`` is a session id: 1 to 128 of ``A-Z a-z 0-9 . _ ~ -``.
+    """Return whether `value` is a valid session id: 1 to 128 of ``A-Z a-z 0-9 . _ ~ -``.
 
-    Not ``.`` or ``..``: browsers take them out of a path, and could never reach it.
+    ``.`` and ``..`` are invalid because browsers remove them from URL paths.
     """
     if not isinstance(value, str) or value in {".", ".."}:
         return False
@@ -29,14 +29,13 @@ def is_session_id(value: object) -> bool:
 
 
 class Session:
-    """One session; made by `Sessions`.
+    """A named channel created by `Sessions`.
 
     Attributes:
-        id: its name.
-        channel: its events; publish here, or by `publish`.
-        snapshot: the state that was stored last, if any.
-        runs: the generators that feed it now.
-        deliveries: where its streams count what they are written.
+        channel: holds the events. Publish to it directly or through `publish`.
+        snapshot: the most recently stored state, if any.
+        runs: the active runs.
+        deliveries: counters for events written to its streams.
     """
 
     def __init__(
@@ -56,32 +55,29 @@ class Session:
         return self.channel.publish(type, data, **options)
 
     def put_snapshot(self, state: Any, last_event_id: int) -> None:
-        """Store the full state as of an event, for clients that have lost some.
+        """Store the full state up to `last_event_id`, for clients that missed events.
 
-        Args:
-            state: anything that JSON can express; must not be changed afterwards.
-            last_event_id: the last event that it takes account of.
+        `state` must be JSON-serializable and must not be modified afterwards.
 
         Raises:
-            SnapshotConflict: that is ahead of the channel or behind the stored snapshot.
+            SnapshotConflict: the id is ahead of the channel or behind the stored snapshot.
         """
         self.snapshot = accept_snapshot(
             self.snapshot, Snapshot(state, last_event_id), self.channel.last_event_id
         )
 
     def touch(self, now: float) -> None:
-        """Note that the session is in use."""
+        """Reset the idle time."""
         self._active_at = now
         self._was_occupied = self._is_occupied()
 
     def idle_for(self, now: float) -> float:
-        """Return for how many seconds, at least, nobody has used the session.
+        """Return a lower bound on the idle time in seconds.
 
-        In use is a session with a subscriber, with a live run, or with an event published
-        since the last call.
+        A session is active if it has a subscriber, a run, or a new event since the last call.
         """
         head = self.channel.last_event_id
-        # Who was there when this was last looked at may have left just now.
+        # A subscriber seen at the last check may have only just left.
         if self._was_occupied or self._is_occupied() or head != self._seen_head:
             self._seen_head = head
             self.touch(now)
@@ -99,36 +95,31 @@ class Snapshot:
     """The full state of a session as of one event."""
 
     state: Any
-    """What JSON can express; ``None`` where nobody gave any."""
+    """A JSON-serializable value, or ``None`` if no state was provided."""
     last_event_id: int
-    """The last event that the state takes account of; 0: none."""
+    """The last event included in the state, or 0 for none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """What a client builds on after a resync."""
+    """The state and cursor from which a client continues after a resync."""
 
     state: Any
-    """The state to take over."""
+    """The state that replaces the client's own."""
     last_event_id: int
     """The cursor with which to reopen the stream."""
     complete: bool
-    """Whether no event is missing between the state and the stream from there."""
+    """Whether the stream continues from the state without a gap."""
 
 
 NOTHING = Snapshot(None, 0)
 
 
 def accept_snapshot(stored: Snapshot | None, offered: Snapshot, head: int) -> Snapshot:
-    """Decide whether a snapshot may take the place of the stored one.
-
-    Args:
-        stored: the one in force.
-        offered: the new one.
-        head: the channel's last event id.
+    """Return `offered` if it may replace `stored`. `head` is the channel's last event id.
 
     Raises:
-        SnapshotConflict: it is ahead of the channel or behind the one in force.
+        SnapshotConflict: it is ahead of the channel or behind the stored snapshot.
     """
     low = 0 if stored is None else stored.last_event_id
     if not low <= offered.last_event_id <= head:
@@ -137,19 +128,15 @@ def accept_snapshot(stored: Snapshot | None, offered: Snapshot, head: int) -> Sn
 
 
 def load(snapshot: Snapshot | None, *, first: int, head: int) -> Loaded:
-    """Decide from where a client goes on after it took over a snapshot.
+    """Determine where a client resumes after loading a snapshot.
 
-    If events between the snapshot and the ring are gone, the client goes on at the ring
-    all the same, told that its state is incomplete: another resync would change nothing.
-
-    Args:
-        snapshot: the one in force.
-        first: the first event id that can be replayed; ``head + 1`` if none.
-        head: the channel's last event id.
+    `first` is the oldest replayable id (``head + 1`` if there is none), and `head` is the latest
+    id. If events after the snapshot have left the ring, the client resumes at the ring's start with
+    ``complete=False``, since another resync would not help.
 
     Raises:
-        SnapshotConflict: the snapshot is ahead of the channel, so that reopening there
-            would end in the next resync.
+        SnapshotConflict: the snapshot is ahead of the channel, so resuming would cause another
+            resync.
     """
     snapshot = snapshot or NOTHING
     position = snapshot.last_event_id

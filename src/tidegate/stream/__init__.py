@@ -1,6 +1,6 @@
-"""One SSE response to one client: `EventStream`, and what ends it in good order.
+"""SSE responses (`EventStream`) and their graceful shutdown (`Drain`).
 
-Needs the extra ``server`` (Starlette); `DetachProtocol` needs uvicorn as well.
+Requires the ``server`` extra (Starlette). `DetachProtocol` also requires uvicorn.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ del _starlette
 
 
 def __getattr__(name: str) -> Any:
-    # Not above: streams run under any ASGI server, also where uvicorn is not installed.
+    # Imported lazily: streams work under any ASGI server, even without uvicorn installed.
     if name == "DetachProtocol":
         try:
             from tidegate.stream._uvicorn.protocol import DetachProtocol  # noqa: PLC0415

@@ -1,4 +1,4 @@
-"""What a stream takes of the server that counts it: the argument ``place`` of `EventStream`."""
+"""Admission control for streams: the ``place`` argument of `EventStream`."""
 
 from __future__ import annotations
 
@@ -10,32 +10,29 @@ __all__ = ["AdmissionSlot", "AdmittedStream"]
 
 
 class AdmittedStream(DrainableStream, Protocol):
-    """A stream as its place knows it."""
+    """An open stream, as passed to `AdmissionSlot.began`."""
 
     @property
     def name(self) -> str:
-        """Its id."""
+        """The stream id."""
 
 
 class AdmissionSlot(Protocol):
-    """One stream's place among those that a server has.
+    """One stream's slot within a server's stream limits.
 
-    All is called on the event loop, must be quick, and raises nothing but what is said here.
+    Methods run on the event loop, must be fast and may raise only the documented errors.
     """
 
     def take(self) -> None:
-        """Take the place, before anything is done for the stream.
+        """Acquire the slot, before any other work for the stream.
 
         Raises:
-            OpeningRefused: there is none now: the client may come back later.
-            OpeningDenied: there will be none.
+            OpeningRefused: no slot is free. The client may retry later.
+            OpeningDenied: the refusal is permanent.
         """
 
     def began(self, stream: AdmittedStream) -> None:
-        """The stream is open. At most once, behind `take`."""
+        """Register the open stream. Called at most once, after `take`."""
 
     def ended(self) -> None:
-        """The place is free again: once for each `take` that has not raised, however it ended.
-
-        Also if the stream has never begun.
-        """
+        """Release the slot. Called once per successful `take`, even if the stream never opened."""

@@ -1,4 +1,4 @@
-"""One stream on its way to one client through ASGI ``send``."""
+"""Writes a stream through ASGI ``send`` when its socket cannot be detached."""
 
 from __future__ import annotations
 
@@ -26,20 +26,18 @@ _END_SECONDS: Final = 0.1
 
 
 class AsgiWriter:
-    """Writes a feed to a client, serially, and knows when to stop waiting for it.
+    """Writes a feed to one client serially, with heartbeats and timeouts.
 
-    It runs in the task of its request. One timer serves heartbeats and deadlines and
-    moves itself lazily: an event costs no timer work. Everything else is called from the
-    same event loop, also from inside ``publish``, and neither waits nor raises.
+    One lazily rescheduled timer handles heartbeats and deadlines, so events cause no timer work.
+    All methods except `run` may be called inside ``publish`` on the same event loop, and neither
+    block nor raise.
 
     Args:
-        feed: what to write.
-        send: the request's ASGI ``send``.
-        transport: what the server offers beyond ASGI.
-        name: for the log.
-        heartbeat: seconds without a write after which a comment is written.
-        write_timeout: seconds that one write may be blocked.
-        clock: the time in seconds since 1970.
+        transport: the server's ``tidegate.transport`` extension, if available.
+        name: stream id for logging.
+        heartbeat: idle seconds before a heartbeat comment is written.
+        write_timeout: seconds that a write may stay blocked.
+        clock: returns Unix time.
     """
 
     __slots__ = (
@@ -86,8 +84,8 @@ class AsgiWriter:
         self._write_timeout = write_timeout
         self._clock = clock
         self._loop = asyncio.get_running_loop()
-        # One scope for the whole stream: moving its deadline to now interrupts whatever
-        # it waits for. (A scope per write would cost two objects for each event.)
+        # One timeout scope covers the stream, and expiring it interrupts any await. A scope per
+        # write would allocate two objects per event.
         self._scope = asyncio.timeout(None)
         self._waiter: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -104,24 +102,19 @@ class AsgiWriter:
         self._abandoned = False
 
     async def run(self, start: dict[str, Any] | None, first: bytes) -> None:
-        """Write the head, ``first`` and the feed until it ends, the client is gone or cut.
+        """Write `start`, `first` and the feed until the stream ends or the client disconnects.
 
-        Args:
-            start: the ``http.response.start`` message; ``None`` if that has been sent.
-            first: bytes to go out with the head.
-
-        Raises:
-            Exception: what ``send`` raised, unless it was an `OSError`, which only means
-                that the client is gone.
+        `start` is the ``http.response.start`` message, or ``None`` if it was already sent.
+        Exceptions from ``send`` propagate, except `OSError`, which means a disconnect.
         """
         self._feed.on_ready = self
         if self._timer is None:
-            # Else its end was decided before it began.
+            # An existing timer means that a close deadline was set before the start.
             seconds = min(self._heartbeat, self._write_timeout)
             self._timer = self._loop.call_later(seconds, self._tick)
         try:
             if self._stopped:
-                # The client was gone before it began.
+                # The client disconnected before the start.
                 return
             async with self._scope:
                 self._running = True
@@ -137,7 +130,7 @@ class AsgiWriter:
                     _log.exception("stream %s failed", self.name)
                     await self._write(_body(self._internal_error(), more=False))
         except OSError:
-            # Interrupted by us (TimeoutError is one), or the client is gone.
+            # Our own interrupt (TimeoutError is an OSError), or a client disconnect.
             if self._abandoned:
                 await self._end_unread()
         finally:
@@ -146,22 +139,20 @@ class AsgiWriter:
                 self._timer.cancel()
             self._feed.on_ready = None
 
-    # -- what others may ask of it -------------------------------------------------------
+    # -- closing and eviction ------------------------------------------------------------
 
     def gone(self) -> None:
-        """Stop at once: the client has gone."""
-        # Behind the last byte servers call every client gone.
+        """Stop immediately because the client disconnected."""
+        # Servers also report a disconnect after every complete response.
         if not self._stopped and not self._complete:
             self._stopped = True
             self._feed.abort()
             self._interrupt()
 
     def farewell(self, frame: bytes, seconds: float) -> None:
-        """Write what waits, then ``frame``, and end; a blocked client is cut instead.
+        """Write the backlog and `frame`, then close.
 
-        Args:
-            frame: the last bytes.
-            seconds: how long that may take before the client is cut.
+        The client is disconnected after `seconds`, or immediately if it is already blocked.
         """
         if self._stopped or self._closing_frame is not None:
             return
@@ -173,7 +164,7 @@ class AsgiWriter:
         self._wake()
 
     def cut(self) -> None:
-        """Close the connection without another word, as far as the server lets us."""
+        """Abort the connection without a closing frame, as far as the server supports it."""
         if self._stopped:
             return
         self._stopped = True
@@ -183,7 +174,7 @@ class AsgiWriter:
             self._transport["reset"]()
         self._interrupt()
 
-    # -- the writer ----------------------------------------------------------------------
+    # -- writing -------------------------------------------------------------------------
 
     async def _pump(self, pending: bytes) -> None:
         feed = self._feed
@@ -200,7 +191,7 @@ class AsgiWriter:
                 await self._write(_body(chunk, more=True))
             elif self._beat_due:
                 await self._write(_body(HEARTBEAT, more=True))
-            # Asked before the feed is read again, which costs more and mostly finds nothing.
+            # Arm first: another read costs more and usually finds nothing.
             if self._may_wait() and feed.arm():
                 self._waiter = self._loop.create_future()
                 try:
@@ -220,31 +211,31 @@ class AsgiWriter:
         await self._send(message)
         transport = self._transport
         if self._complete and transport is not None and transport["buffered"]():
-            # Else the server keeps, for ever, a connection whose peer does not read.
+            # Otherwise the server would keep a non-reading client's connection forever.
             await transport["flush"]()
-        # Not in a ``finally``: a write that failed tells so by still being in progress.
+        # Not in a ``finally``: run() recognizes a failed write by this still being set.
         self._writing_since = None
         self._last_write = self._loop.time()
 
     async def _end_unread(self) -> None:
-        # Where nothing can cut a blocked writer, the response ends all the same; what the
-        # peer does not read is then the server's to keep.
+        # Without the transport extension a blocked write cannot be aborted. End the response anyway
+        # and leave the unread data to the server.
         with suppress(OSError):
             async with asyncio.timeout(_END_SECONDS):
                 await self._send(_body(b"", more=False))
 
     def _internal_error(self) -> bytes:
-        error = "the stream failed on the server's side; come back with your cursor"
+        error = "internal server error; reconnect with your cursor"
         return control_bytes(stream_error(int(self._clock() * 1000), kind="internal", error=error))
 
-    # -- being woken ---------------------------------------------------------------------
+    # -- wakeups -------------------------------------------------------------------------
 
     def __call__(self) -> None:
         """Wake the writer. This is the feed's ``on_ready`` callback."""
         if self._feed.evicted and not self._evicted:
             self._evicted = True
             if self.full:
-                # Its frame could only queue up behind what the client does not read.
+                # The eviction frame would only queue behind unread data.
                 self.cut()
                 return
             self._expire_in(_EVICTION_SECONDS)
@@ -256,7 +247,7 @@ class AsgiWriter:
         if self._writing_since is None:
             return False
         if self._transport is not None:
-            # Nothing buffered: it is only on its way through a middleware.
+            # An empty buffer means that the write is still passing through middleware.
             return self._transport["buffered"]() > 0
         return self._loop.time() - self._writing_since >= _BLOCKED_SECONDS
 
@@ -268,7 +259,7 @@ class AsgiWriter:
         if self._running:
             self._scope.reschedule(self._loop.time())
 
-    # -- the timer -----------------------------------------------------------------------
+    # -- timer ---------------------------------------------------------------------------
 
     def _expire_in(self, seconds: float) -> None:
         deadline = self._loop.time() + seconds
@@ -280,7 +271,7 @@ class AsgiWriter:
 
     def _tick(self) -> None:
         if self._deadline is not None:
-            # Whoever set it moved the timer there.
+            # _expire_in() moved the timer to the deadline.
             self.cut()
             return
         now = self._loop.time()
@@ -294,19 +285,19 @@ class AsgiWriter:
                 self.cut()
                 self._feed.evict("write_timeout")
                 return
-            # A write that ends right now is followed by a heartbeat no earlier than that.
+            # If the write finished now, this is the earliest that a heartbeat would be due.
             later = min(limit, now + self._heartbeat)
         elif now >= self._last_write + self._heartbeat:
             self._beat_due = True
             self._wake()
             later = now + min(self._heartbeat, self._write_timeout)
         else:
-            # A write that starts right now times out no earlier than that.
+            # If a write started now, this is the earliest that it would time out.
             later = min(self._last_write + self._heartbeat, now + self._write_timeout)
         self._timer = self._loop.call_at(later, self._tick)
 
     def _check_progress(self, now: float) -> None:
-        """Count a write as blocked since the client has read something last, where that shows."""
+        """Restart the write timeout if the transport shows that the client has read data."""
         if self._transport is not None:
             unsent = self._transport["buffered"]()
             if self._unsent is not None and unsent < self._unsent:

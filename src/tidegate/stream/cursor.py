@@ -1,4 +1,4 @@
-"""Where a request wants its stream to begin, and how much may wait for it. Pure."""
+"""Parses and validates a request's resume cursor and ``maxQueued`` parameter. No I/O."""
 
 from __future__ import annotations
 
@@ -19,39 +19,37 @@ __all__ = [
 ]
 
 MAX_QUEUED_RANGE: Final = (16, 2048)
-"""What ``?maxQueued`` may ask for: the least and the most live frames that may wait."""
+"""Inclusive bounds for ``?maxQueued``, the backlog limit in live frames."""
 
 _MAX_ID: Final = 2**53 - 1
 _EPOCH = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
-# [0-9], never \d: other scripts have digits too, and int() would take them.
+# Not \d, which matches non-ASCII digits that int() would accept.
 _DIGITS = re.compile(r"[0-9]+", re.ASCII)
 _SHOWN: Final = 82
 
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
-    """What a client said of the place where it stopped reading."""
+    """The position from which a client wants to resume."""
 
     last_event_id: int | None = None
-    """The id seen last; ``None``: live events only."""
+    """The last id received, or ``None`` for live events only."""
     epoch: str | None = None
-    """The epoch in which it was seen, if told."""
+    """The epoch of that id, if the client sent one."""
     rejected: str | None = None
-    """What was given in place of a cursor, escaped and clipped for a log."""
+    """An invalid cursor value, escaped and truncated for logging."""
 
 
 def is_epoch(text: str) -> bool:
-    """Tell whether ``text`` can name an epoch: 1 to 128 of ``A-Z a-z 0-9 . _ ~ -``."""
+    """Return whether `text` is a valid epoch: 1 to 128 of ``A-Z a-z 0-9 . _ ~ -``."""
     return _EPOCH.fullmatch(text) is not None
 
 
 def given_cursor(header: bytes | None, query: str | None) -> str | None:
-    """Return what a request gives as its cursor: the header, unless empty, else the query.
+    """Return ``Last-Event-ID`` if it is not empty, otherwise ``?lastEventId=``.
 
-    Args:
-        header: the raw value of ``Last-Event-ID``. Browsers send it as UTF-8, whatever a
-            framework decodes headers as.
-        query: the value of ``?lastEventId=``.
+    The header is passed as bytes because browsers send UTF-8, regardless of how the framework
+    decodes headers.
     """
     return (header or b"").decode("utf-8", "replace") or query or None
 
@@ -63,18 +61,18 @@ def parse_cursor(
     epoch_header: str | None = None,
     epoch_query: str | None = None,
 ) -> Cursor:
-    """Read a session's cursor; never fails.
+    """Parse a session cursor. Never raises.
 
-    A cursor is ASCII digits, at most 2^53 - 1, leading zeros allowed, or such digits
-    behind ``<epoch>-``. Anything else is ignored, which leaves a stream of live events
-    only, and reported in ``rejected``; nothing or an empty text is no cursor.
+    A cursor is an ASCII decimal up to 2^53 - 1, optionally with leading zeros and an ``<epoch>-``
+    prefix. An invalid value is reported in ``rejected`` and selects live events only. An empty
+    value means no cursor.
 
     Args:
-        header: the raw value of ``Last-Event-ID``; it goes before ``query`` unless empty.
-        query: the value of ``?lastEventId=``.
-        epoch_header: the epoch of a plain cursor, from ``Tidegate-Epoch``; one that cannot
-            be an epoch becomes ``""``, which is nobody's.
-        epoch_query: the same from ``?epoch=``, for want of the header.
+        header: raw ``Last-Event-ID``. Takes precedence over `query` unless empty.
+        query: value of ``?lastEventId=``.
+        epoch_header: ``Tidegate-Epoch``, for a cursor without a prefix. An invalid epoch becomes
+            ``""``, which matches no channel.
+        epoch_query: value of ``?epoch=``, used if the header is missing.
     """
     given = given_cursor(header, query)
     if given is None:
@@ -90,23 +88,16 @@ def parse_cursor(
     if epoch is None:
         epoch = next((e for e in (epoch_header, epoch_query) if e), None)
         if epoch is not None and not is_epoch(epoch):
-            # It cannot be ours: the number belongs to another life. (Ignoring it would
-            # let a number pass that means nothing here.)
+            # Force an epoch mismatch. Ignoring the epoch would accept an id from another history.
             epoch = ""
     return Cursor(number, epoch)
 
 
 def parse_max_queued(values: Sequence[str]) -> int | None:
-    """Read ``?maxQueued``.
-
-    Args:
-        values: every value that the query gives for it.
-
-    Returns:
-        The cap asked for; ``None`` if none was.
+    """Parse all values of ``?maxQueued``. Return ``None`` if there are none.
 
     Raises:
-        ValueError: empty, no decimal number, repeated, or out of `MAX_QUEUED_RANGE`.
+        ValueError: the value is empty, not decimal, repeated or outside `MAX_QUEUED_RANGE`.
     """
     if not values:
         return None
@@ -120,7 +111,7 @@ def parse_max_queued(values: Sequence[str]) -> int | None:
 def _parse_id(text: str) -> int | None:
     if _DIGITS.fullmatch(text) is None:
         return None
-    # Stripped first: int() of a long text takes quadratic time, or refuses.
+    # Check the length first: int() of a long string takes quadratic time or raises.
     significant = text.lstrip("0")
     if len(significant) > len(str(_MAX_ID)):
         return None
@@ -129,5 +120,5 @@ def _parse_id(text: str) -> int | None:
 
 
 def _escape(text: str) -> str:
-    # Cut first as well: escaping grows a text up to tenfold.
+    # Truncate before escaping too, which can grow a string tenfold.
     return ascii(text[:_SHOWN])[:_SHOWN]

@@ -1,6 +1,6 @@
-"""What is counted of events that are written to streams. Pure.
+"""Delivery counters and the latency histogram. No I/O.
 
-A write of one event to ten thousand streams is one call here, not ten thousand.
+Writing one event to 10,000 streams is recorded in a single call.
 """
 
 from __future__ import annotations
@@ -17,19 +17,16 @@ DELIVERY_SECONDS: Final = (
     *(0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05),
     *(0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
 )
-"""Up to which times deliveries are told apart."""
+"""Upper bounds of the delivery latency buckets."""
 
 
 class Histogram:
-    """How often values of which size were seen.
-
-    Args:
-        bounds: up to which values they are told apart, growing; each belongs to its own bucket.
+    """A histogram that can record many equal observations at once.
 
     Attributes:
-        bounds: as given.
-        counts: of each bucket, and at the end of what lies above all bounds.
-        sum: of all values.
+        bounds: inclusive upper bounds of the buckets, ascending.
+        counts: observations per bucket, followed by the overflow bucket.
+        sum: total of all observed values.
     """
 
     __slots__ = ("bounds", "counts", "sum")
@@ -40,18 +37,18 @@ class Histogram:
         self.sum = 0.0
 
     def observe(self, value: float, times: int = 1) -> None:
-        """Count a value that was seen so many times."""
+        """Record `times` observations of `value`."""
         self.counts[bisect_left(self.bounds, value)] += times
         self.sum += value * times
 
 
 class Deliveries:
-    """Events that were written to streams, each counted once for every stream.
+    """Statistics on written events, counted once per stream.
 
     Attributes:
-        events: how many.
-        seconds: how long after their publication, of those that were written as they came: what
-            a client had missed before it returned is late through no fault of the server.
+        events: number of deliveries.
+        seconds: publish-to-write latency of live events. Replayed events are excluded, because the
+            server did not cause their delay.
     """
 
     __slots__ = ("events", "seconds")

@@ -1,4 +1,4 @@
-"""How many file descriptors this process may have, and how many are left."""
+"""The process's file descriptor limit and remaining budget."""
 
 from __future__ import annotations
 
@@ -17,23 +17,22 @@ _log = logging.getLogger("tidegate.stream")
 
 _OPEN_FILES: Final = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
 RESERVE: Final = 64
-"""Descriptors that no stream gets: those who publish, ask or are refused need some too."""
+"""Descriptors withheld from streams, for publishes, other requests and refusals."""
 
-# Counting by listing takes a part of the time that is no more than one in so many.
+# Wait this multiple of a directory listing's duration before listing again.
 _PAUSE: Final = 100
 _FEW: Final = 4096
 _RECOUNT_AFTER: Final = 256
 
 
 def raise_limit() -> int | None:
-    """Raise the soft limit of open files to the hard one, and tell the log what it is.
+    """Raise the soft open-file limit to the hard limit, and log it.
 
-    A stream is a descriptor, and the soft limit is 1024 on most systems for the sake of
-    programs that use ``select``. It is the process's: only a program that is a server by
-    itself should do this.
+    Each stream needs a descriptor, and most systems default to 1024 for the sake of ``select``. The
+    limit is process-wide, so only a standalone server should call this.
 
     Returns:
-        The soft limit; ``None``: there is none, or none that this system tells.
+        The soft limit, or ``None`` if it is unlimited or unknown.
     """
     if sys.platform == "win32":
         return None
@@ -44,28 +43,24 @@ def raise_limit() -> int | None:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         except (OSError, ValueError) as error:
-            # macOS has a lower limit than the one it tells.
-            _log.warning("open files: limited to %d, which cannot be raised: %s", soft, error)
+            # macOS enforces a lower limit than it reports.
+            _log.warning("cannot raise the open-file limit from %d: %s", soft, error)
             return soft
     if hard == resource.RLIM_INFINITY:
         return None
-    # Where it is enough that is no news for a terminal, where a server says one line: where it is.
+    # Stay quiet if the limit is sufficient: a normal start prints only the URL.
     level = logging.WARNING if hard < _FEW else logging.DEBUG
-    advice = "; each stream takes one: raise the hard limit" if hard < _FEW else ""
-    _log.log(level, "open files: limited to %d, which was %d%s", hard, soft, advice)
+    advice = "; each stream needs one, so raise the hard limit" if hard < _FEW else ""
+    _log.log(level, "open files: limited to %d (was %d)%s", hard, soft, advice)
     return hard
 
 
 class DescriptorCount:
-    """Counts this process's open files, cheaply.
+    """Counts this process's open descriptors cheaply.
 
-    Linux tells since 6.2, in a few microseconds. Elsewhere they are listed, which takes longer the
-    more there are, and is done so seldom that it takes 1 % of the time; what was counted
-    last is told between.
-
-    Args:
-        folder: where the system shows them.
-        clock: a time in seconds that never goes back.
+    Linux 6.2 and later report the count in a few microseconds. Elsewhere `folder` is listed, which
+    takes linear time, so the result is cached to keep listing below 1% of elapsed time. `clock`
+    must be monotonic.
     """
 
     __slots__ = ("_clock", "_count", "_due", "_folder")
@@ -79,37 +74,34 @@ class DescriptorCount:
         self._due = 0.0
 
     def __call__(self) -> int | None:
-        """Return how many are open; ``None`` where that cannot be known. Never raises."""
+        """Return the count, or ``None`` if it is unknown. Never raises."""
         try:
             if count := self.size():
                 return count
             began = self._clock()
             if self._count is None or began >= self._due:
-                # The folder's own is among them.
+                # Exclude the descriptor used for the listing.
                 self._count = len(os.listdir(self._folder)) - 1  # noqa: PTH208 - names are enough
                 ended = self._clock()
                 self._due = ended + _PAUSE * (ended - began)
         except OSError:
-            # Not shown here, or no descriptor left to look with: then the last one counts.
+            # No such directory, or no descriptor left to open it. Use the last count.
             return self._count
         return self._count
 
     def size(self) -> int:
-        """Return how many the system says there are; 0 if it does not."""
-        return os.stat(self._folder).st_size if sys.platform == "linux" else 0  # noqa: PTH116 - a Path for each?
+        """Return the count reported by the kernel, or 0 if unsupported."""
+        return os.stat(self._folder).st_size if sys.platform == "linux" else 0  # noqa: PTH116 - avoids allocating a Path
 
 
 _count: Final = DescriptorCount()
 
 
 def descriptors_left() -> int | None:
-    """Estimate how many more descriptors this process may open; from any thread.
+    """Estimate how many more descriptors this process can open. Thread-safe.
 
-    Others may open and close some meanwhile, and the whole system has a limit too: opening
-    one can fail all the same.
-
-    Returns:
-        The number, 0 or more; ``None``: there is no limit, or the system does not tell.
+    Opening one can still fail, because of concurrent use or the system-wide limit. Returns ``None``
+    if the limit is infinite or unknown.
     """
     if sys.platform == "win32":
         return None
@@ -123,14 +115,14 @@ def descriptors_left() -> int | None:
 
 
 class FdBudget:
-    """Tells whether the process has a descriptor for one stream more. It belongs to one thread.
+    """Decides whether enough descriptors remain for another stream. Not thread-safe.
 
-    It looks again when half of what was left the last time has been given: a stream may need two
-    for a moment, and others open some as well.
+    It recounts after granting at most half of the remainder, because a stream may briefly need two
+    descriptors and other code opens files too.
 
     Args:
-        left: how many descriptors are left; ``None``: as many as one likes.
-        reserve: how many of them no stream gets.
+        left: returns the remaining descriptors, or ``None`` for unlimited.
+        reserve: descriptors withheld from streams.
     """
 
     __slots__ = ("_granted", "_left", "_reserve")
@@ -143,7 +135,7 @@ class FdBudget:
         self._granted = 0
 
     def take(self) -> bool:
-        """Tell whether a stream may begin, and count it."""
+        """Account for one more stream. Return false if the budget is exhausted."""
         if self._granted <= 0:
             left = self._left()
             if left is not None and left <= self._reserve:

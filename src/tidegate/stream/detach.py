@@ -1,26 +1,24 @@
-"""Taking a response's socket from its server: the extension ``tidegate.detach``.
+"""The ``tidegate.detach`` ASGI extension, which takes a response's socket from the server.
 
-A stream that lasts for hours needs a descriptor, and nothing else of what a server keeps
-for a request. A server that can give it away offers, in
-``scope["extensions"]["tidegate.detach"]``, a dict of
+A long-lived stream needs only a descriptor, not the server's per-request state. A supporting server
+puts a dict with these keys in ``scope["extensions"]["tidegate.detach"]``:
 
 ``version``
-    1. Another one is another interface.
-``prepare``
-    callable without arguments, called before ``http.response.start`` is sent. False: this
-    request's socket cannot be taken; the response goes through ASGI. True: the next head
-    that is written is watched. Either way an HTTP/1.0 request gets an identity body.
-``take``
-    coroutine function of ``timeout`` in seconds (5 by default), awaited by the request's
-    own task after ``http.response.start``, and one empty body message with ``more_body``
-    for middleware that holds the start back until then. It waits until the head is in the
-    kernel whole, and returns a `DetachedSocket`: from then on ``send`` does nothing,
-    ``receive`` says ``http.disconnect``, and the application just returns. ``None``: it was
-    not possible; nothing was lost, and the response goes on through ASGI. Cancelled, it
-    has taken nothing.
+    Always 1. Other versions are incompatible.
 
-`tidegate.stream.DetachProtocol` offers it under uvicorn. ``docs/detach.md`` is for others
-who want to.
+``prepare()``
+    Call before ``http.response.start``. If true, the server watches for the response head. If
+    false, respond through ASGI. Either way, HTTP/1.0 gets an identity body.
+
+``await take(timeout=5)``
+    Await in the request's task, after ``http.response.start`` and one empty ``more_body`` message
+    (some middleware delays the head until then). Returns a `DetachedSocket` once the kernel has the
+    whole head. Afterwards ``send`` does nothing, ``receive`` returns ``http.disconnect`` and the
+    application should return. On ``None`` or cancellation nothing was taken, and the response can
+    continue through ASGI.
+
+`tidegate.stream.DetachProtocol` implements it for uvicorn. ``docs/detach.md`` is the full
+specification.
 """
 
 from __future__ import annotations
@@ -42,14 +40,12 @@ class DetachedSocket:
     """The socket of a response whose head has been written.
 
     Attributes:
-        fd: the descriptor, non-blocking and not inherited by child processes. Whoever has
-            it closes it: nobody else knows of it.
-        chunked: whether what follows is to be written in HTTP/1.1 chunks; else as it is, and
-            the connection's end is the body's.
-        peer: who is at the other end, for the log: ``127.0.0.1:40312``; ``"unix"`` for a
-            Unix socket.
-        tasks: those that the server waits for when it stops: what is to be done behind the
-            stream goes there. ``None``: it does not say.
+        fd: non-blocking, non-inheritable descriptor. The holder must close it.
+        chunked: whether the body needs HTTP/1.1 chunked encoding. Otherwise closing the connection
+            ends the body.
+        peer: client address for logging, such as ``127.0.0.1:40312`` or ``unix``.
+        tasks: tasks that the server awaits at shutdown, if it exposes them. Add background work
+            here.
     """
 
     __slots__ = ("chunked", "fd", "peer", "tasks")
@@ -67,10 +63,10 @@ class DetachedSocket:
 
 
 class Take(Protocol):
-    """What ``take`` is."""
+    """The signature of ``take``."""
 
     def __call__(self, timeout: float = 5.0) -> Awaitable[DetachedSocket | None]:
-        """Take the socket within ``timeout`` seconds, or not at all."""
+        """Take the socket within `timeout` seconds, or return ``None``."""
 
 
 class DetachExtension(TypedDict):
@@ -82,7 +78,7 @@ class DetachExtension(TypedDict):
 
 
 def detach_of(scope: Mapping[str, Any]) -> DetachExtension | None:
-    """Return what the server offers for this request, or ``None``: also for other versions."""
+    """Return the request's detach extension, or ``None`` if it is missing or incompatible."""
     extensions = scope.get("extensions") or {}
     offered: DetachExtension | None = extensions.get(EXTENSION)
     if offered is None or offered.get("version") != VERSION:

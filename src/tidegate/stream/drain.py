@@ -1,4 +1,4 @@
-"""Ending all streams in good order when the process is told to stop."""
+"""Graceful shutdown: closes all streams and staggers their clients' reconnects."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 __all__ = ["STATE_KEY", "Drain", "DrainableStream", "drain_of", "reconnect_delay_ms"]
 
 STATE_KEY: Final = "tidegate.drain"
-"""Where a lifespan puts its drain for streams to find: ``yield {"tidegate.drain": drain}``."""
+"""Lifespan state key under which streams find the drain: ``yield {"tidegate.drain": drain}``."""
 
 _log = logging.getLogger("tidegate.stream")
 
@@ -26,51 +26,48 @@ _CLOSE_SECONDS: Final = 1.0
 _SETTLE_SECONDS: Final = 0.5
 _SLICE: Final = 0.002
 _PAUSE: Final = 0.01
-"""Streams whose time comes within so many seconds end together."""
+"""Streams due within this many seconds of each other are closed together."""
 
 _MAX_RATE: Final = 1000.0
-"""Clients a second that are asked back: half of what a node lets in."""
+"""Target reconnects per second, half of a node's admission rate."""
 
 _MAX_SPREAD: Final = 10.0
-"""Seconds by which the last client waits longer than the first, where it need not be more."""
+"""Maximum seconds between the shortest and longest delay, unless the rate limit needs more."""
 
 
 class DrainableStream(Protocol):
-    """What a drain needs of a stream."""
+    """The interface that `Drain` requires of a stream."""
 
     def farewell(self, frame: bytes, seconds: float) -> None:
-        """Write ``frame`` and end, or be cut after ``seconds``."""
+        """Write `frame` and close. Disconnect if that takes longer than `seconds`."""
 
     def cut(self) -> None:
-        """End now."""
+        """Abort the connection immediately."""
 
 
 class Drain:
-    """Knows the open streams of one event loop and ends them when it is time.
+    """Tracks the open streams of one event loop and closes them at shutdown.
 
-    As an async context manager in an application's lifespan it hears SIGTERM and SIGINT before
-    the server does, where it is entered in the main thread. The first signal ends the streams,
-    each with a ``stream_error`` of kind ``draining``; then the handler that was there before gets
-    the signal, and the server stops as it always does. A second signal cuts what is left and goes
-    straight through. Servers wait for open responses before they end an application's lifespan,
-    so nothing later is early enough. Several drains of one loop are drained at the same time.
-    Leaving the context drains too, and with the last one the former handlers come back.
-    It can then be entered again, on any loop.
+    Enter it as an async context manager in the application's lifespan. In the main thread it
+    intercepts SIGTERM and SIGINT, because servers wait for open responses before they run lifespan
+    shutdown. The first signal closes each stream with a ``stream_error`` of kind ``draining`` and
+    is then forwarded to the previous handler. A second signal disconnects the remaining streams and
+    is forwarded immediately. Drains on the same loop run concurrently.
 
-    Where there are no signals, as in a server run in a thread, await `drain`.
+    Exiting the context also drains, and the last drain to exit restores the signal handlers. It can
+    then be entered again, on any loop.
 
-    Cancelling `drain` leaves it undone but repeatable. All of it belongs to one loop.
+    Without signals, such as in a server thread, await `drain`. A cancelled call can be repeated.
 
     Args:
-        seconds: over which to spread the ends.
-        retry_ms: what clients are told to wait before they return, where nothing asks for more.
-            Each is told its own time, so that they return at a flat rate: see
-            `tidegate.stream.returning`.
-        alone: there is no other node to return to: nobody is to come back within ``seconds``.
-        farewell_seconds: how long one stream may take to write its last frames before it
-            is cut; one that is blocked already is cut at once.
-        rng: draws from [0, 1), for the jitter.
-        clock: the time in seconds since 1970.
+        seconds: period over which streams are closed.
+        retry_ms: base reconnect delay. Each client gets its own delay, so that reconnects arrive at
+            an even rate (see `reconnect_delay_ms`).
+        alone: this is the only node, so clients must not reconnect within `seconds`.
+        farewell_seconds: time allowed for a stream's closing frames before it is disconnected. A
+            blocked stream is disconnected immediately.
+        rng: returns a number in [0, 1), for jitter.
+        clock: returns Unix time.
     """
 
     def __init__(
@@ -98,17 +95,17 @@ class Drain:
 
     @property
     def draining(self) -> bool:
-        """Whether new streams are to be refused: true from the first moment of a drain on."""
+        """Whether a drain has started, so that new streams must be refused."""
         return self._draining
 
     @property
     def seconds(self) -> float:
-        """Over which the ends are spread."""
+        """The period over which streams are closed."""
         return self._seconds
 
     @property
     def open_streams(self) -> int:
-        """How many streams are open."""
+        """The number of open streams."""
         return len(self._streams)
 
     async def __aenter__(self) -> Self:
@@ -120,7 +117,7 @@ class Drain:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        assert self._chain is not None  # noqa: S101 - entered
+        assert self._chain is not None  # noqa: S101 - set by __aenter__
         try:
             await self._chain.settled()
             await self.drain()
@@ -133,10 +130,10 @@ class Drain:
         self._draining = True
 
     async def drain(self) -> None:
-        """Refuse new streams and end the open ones; returns when they have ended.
+        """Refuse new streams, close the open ones and wait for them to end.
 
-        Bounded by ``seconds`` + ``farewell_seconds`` and half a second more. A concurrent
-        call waits for the same end.
+        Takes at most ``seconds + farewell_seconds + 0.5`` seconds. Concurrent calls wait for the
+        same drain.
         """
         self._draining = True
         while self._in_progress is not None:
@@ -163,7 +160,7 @@ class Drain:
                     return
                 horizon = due + _PAUSE
             elif now >= until:
-                # Thousands of farewells are not to hold up all else.
+                # Closing thousands of streams must not block the event loop.
                 await asyncio.sleep(0)
                 until = loop.time() + _SLICE
             farewell = self._closing_frame((number + self._rng()) / len(streams))
@@ -171,31 +168,31 @@ class Drain:
         if not await self._all_ended(self._close_seconds):
             self.cut()
             if not await self._all_ended(_SETTLE_SECONDS):
-                _log.warning("streams that did not end in time: %d", len(self._streams))
+                _log.warning("streams still open after the drain timeout: %d", len(self._streams))
 
     async def __call__(self) -> None:
-        """The same as `drain`: what has a drain as its attribute is drained by calling that."""
+        """Run `drain`, so that a ``drain`` attribute can be called like a method."""
         await self.drain()
 
     def cut(self) -> None:
-        """Cut every open stream, without a word to its client."""
+        """Abort every open stream without a closing frame."""
         for stream in list(self._streams):
             stream.cut()
 
     def add(self, stream: DrainableStream) -> None:
-        """Take note of an open stream."""
+        """Register an open stream."""
         if not self._streams and self._chain is not None:
             self._chain.guard()
         self._streams[stream] = None
 
     def discard(self, stream: DrainableStream) -> None:
-        """Forget a stream that has ended."""
+        """Unregister a stream that has ended."""
         self._streams.pop(stream, None)
         if not self._streams and self._empty is not None and not self._empty.done():
             self._empty.set_result(None)
 
     def end(self, stream: DrainableStream) -> None:
-        """End a stream that came while the drain was under way."""
+        """Close a stream that opened after the drain started."""
         stream.farewell(self._closing_frame(self._rng()), self._close_seconds)
 
     def _closing_frame(self, place: float) -> bytes:
@@ -209,7 +206,7 @@ class Drain:
         frame = stream_error(
             int(self._clock() * 1000),
             kind="draining",
-            error="the server is shutting down; come back with your cursor",
+            error="the server is shutting down; reconnect with your cursor",
         )
         return retry_bytes(retry) + control_bytes(frame)
 
@@ -231,28 +228,19 @@ def drain_of(scope: Mapping[str, Any]) -> Drain | None:
 def reconnect_delay_ms(
     place: float, count: int, *, seconds: float, retry_ms: float, alone: bool
 ) -> float:
-    """Return how long a client is to wait, so that all of them come back at a flat rate.
+    """Return a reconnect delay that makes drained clients reconnect at an even rate.
 
-    The streams end one after the other over ``seconds`` = D: the one at place p, from 0 to 1 in
-    their order, at D·p. A wait drawn without regard to p would make the time of return the sum of
-    two independent uniform numbers: for equal spans a triangle, whose peak is twice the average.
-    So the wait grows with p as well: it is a + b·p, and the client returns at
-
-        D·p + a + b·p = a + (D + b)·p,
-
-    which is uniform from a to a + D + b, since p is uniform from 0 to 1.
+    Streams close in order over D seconds, so the stream at position p in [0, 1] closes at D·p. An
+    independent random delay over an equal span would give a triangular distribution with a peak of
+    twice the average rate. The delay is therefore a + b·p. The client reconnects at a + (D + b)·p,
+    which is uniform from a to a + D + b.
 
     Args:
         place: p.
-        count: how many streams there are; with very many, b grows until no more than 1,000 of them
-            return in a second.
-        seconds: over which they end.
-        retry_ms: what clients wait at other times. a is 80 % of it, and b at least 40 %.
-        alone: there is no other node: nobody is to return before this one is done, so a is longer
-            by D.
-
-    Returns:
-        Milliseconds.
+        count: number of streams. b grows to keep reconnects within 1,000 per second.
+        seconds: D.
+        retry_ms: the normal reconnect delay. a is 80% of it, and b at least 40%.
+        alone: this is the only node. Adds D to a, so that no client reconnects during the drain.
     """
     first = 0.8 * retry_ms + (1000 * seconds if alone else 0.0)
     spread = max(min(seconds, _MAX_SPREAD), count / _MAX_RATE - seconds)

@@ -1,4 +1,4 @@
-"""`EventStream`: channels as the response of any Starlette or FastAPI route."""
+"""`EventStream`: an SSE response for any Starlette or FastAPI route."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ __all__ = [
 ]
 
 SHORT_QUERY: Final = 512
-"""Bytes of a query that many clients may have alike: what was read of it is remembered."""
+"""Parsed query strings up to this many bytes are cached, since many clients send the same one."""
 
 EXPOSED_HEADERS: Final = (
     "Last-Event-ID",
@@ -57,7 +57,7 @@ EXPOSED_HEADERS: Final = (
     "Tidegate-Stream-Id",
     "X-Qwen-Event-Epoch",
 )
-"""Response headers that a browser shows to scripts of another origin only if told to."""
+"""Response headers that cross-origin scripts can read only if CORS exposes them."""
 
 _log = logging.getLogger("tidegate.stream")
 
@@ -65,61 +65,54 @@ _LAST_SECONDS: Final = 5.0
 _LONGEST: Final = 3650 * 86400.0
 _SSE_HEADERS: Final = [(name.encode(), value.encode()) for name, value in SSE_HEADERS.items()]
 _LATE_HEADERS: Final = ("tidegate-stream-id", "last-event-id")
-"""Headers that say what is not known before the client is subscribed."""
-_FULL: Final = "the server has as many streams as its limit of open files allows; come back later"
+"""Headers whose values are known only after subscribing."""
+_FULL: Final = "the server has reached its limit of open files; retry later"
 _fd_budget: Final = FdBudget()
-_DRAINING: Final = "the server is shutting down; come back later"
+_DRAINING: Final = "the server is shutting down; retry later"
 
 
 class EventStream(Response):
-    """Streams a channel, or several, to one client as Server-Sent Events, with resume.
+    """Streams one or more channels to a client as resumable Server-Sent Events.
 
-    Return it from a route. The cursor is read from the request (``Last-Event-ID``, else
-    ``?lastEventId=``); a client without one gets live events only. The client is
-    subscribed when the response is sent and released when that ends, however it ends: at
-    the channel's end, by eviction, disconnect, drain or cancellation.
+    Return it from a route. The cursor comes from ``Last-Event-ID`` or ``?lastEventId=``. Without
+    one, the client receives live events only. The subscription starts when the response is sent,
+    and is released on channel close, eviction, disconnect, drain or cancellation.
 
-    A client that cannot be served now (``max_subscribers``, a drain, a broker that is away, a
-    process that has no descriptor left but a reserve)
-    is refused in the form that its kind understands; see `tidegate.stream.refusal.refuse`.
-    ``HEAD`` gets the same answer without the stream.
+    A client is refused temporarily at ``max_subscribers``, during a drain, while the broker is
+    unavailable or when file descriptors run low (see `tidegate.stream.refuse`). ``HEAD`` gets the
+    same response without a body.
 
     Args:
-        source: a `Channel`, what has one as ``channel``, or a gateway's subscription, which
-            says by itself where a client without a cursor starts.
-        request: the request to answer.
-        max_queued: live frames that may wait for this client; ``None``: as the source
-            says, which is 256 unless it was told otherwise.
-        heartbeat: seconds of silence after which a comment is written.
-        retry_ms: what the client is told to wait before it comes back, ± 20 %.
-        write_timeout: seconds that one write may be blocked before the client is evicted.
-        ids: ``"plain"``: ids are numbers; ``"epoch"``: they are ``<epoch>-<number>``,
-            with which a native EventSource notices a restart; ``"auto"``: plain, unless
-            the request says ``?ids=epoch``. Not for a gateway's subscription: its ids are
-            cursors.
-        drain: what ends the stream when the process is to stop; by default the one of
-            the source, else the one in the application's lifespan state, if any.
-        headers: further response headers.
-        refusal: ``"status"`` refuses every client by the plain status.
-        max_age: seconds after which the stream ends in good order, ± 10 %, so that the client
-            comes back, to another node perhaps; ``None``: never.
-        expires: when the client's credentials end, in seconds since 1970. The stream then ends
-            with a ``stream_error`` of kind ``token_expired``, and the client comes back with new
-            ones and its cursor. ``None``: never.
-        place: the stream's place among those of a server that counts them; by it the stream is
-            refused, seen and ended. See `tidegate.stream.place`.
-        background: run after the stream's end.
-        rng: draws from [0, 1), for jitter.
-        clock: the time in seconds since 1970.
+        source: a `Channel`, an object with a ``channel`` attribute, or a gateway subscription. A
+            subscription sets its own start position for clients without a cursor.
+        max_queued: backlog limit in live frames. ``None`` uses the source's (256 by default).
+        heartbeat: idle seconds before a heartbeat comment is written.
+        retry_ms: reconnect delay sent to the client, with ±20% jitter.
+        write_timeout: seconds that a write may stay blocked before the client is evicted.
+        ids: ``"plain"`` sends numbers. ``"epoch"`` sends ``<epoch>-<number>``, so that a native
+            EventSource detects a restart. ``"auto"`` is plain unless the request has
+            ``?ids=epoch``. Ignored for gateway subscriptions, whose ids are cursors.
+        drain: closes the stream at shutdown. Defaults to the source's drain, then to the one in the
+            lifespan state.
+        headers: additional response headers.
+        refusal: ``"status"`` refuses all clients, including EventSource, with an HTTP status.
+        max_age: seconds (±10%) until the stream closes gracefully, so that the client reconnects,
+            possibly to another node. ``None`` disables it.
+        expires: Unix time at which the credentials expire, if they do. The stream then ends with a
+            ``stream_error`` of kind ``token_expired``, and the client resumes with new credentials.
+        place: admission slot through which a server limits, lists and closes the stream. See
+            `tidegate.stream.admission`.
+        background: task to run after the stream ends.
+        rng: returns a number in [0, 1), for jitter.
+        clock: returns Unix time.
 
     Attributes:
-        stream_id: names the stream in the head and the log. That of a gateway's subscription is
-            known when it begins.
+        stream_id: identifies the stream in headers and logs. For a gateway subscription it is set
+            when the stream opens.
 
     Raises:
-        TypeError: ``source`` is none of these.
-        ValueError: a duration is not positive, or the channel's epoch has characters
-            that may not stand in an id.
+        TypeError: `source` has an unsupported type.
+        ValueError: a duration is not positive, or the channel's epoch is not valid in an id.
     """
 
     media_type = "text/event-stream"
@@ -168,27 +161,27 @@ class EventStream(Response):
                 theirs.pop(name, None)
             self.init_headers({**theirs, **SSE_HEADERS, **own})
         else:
-            # The same, and 8 µs less.
+            # Equivalent to init_headers(), but 8 µs faster.
             self.raw_headers = [*_SSE_HEADERS, *_encoded(own)]
         if isinstance(self._opener, ChannelOpener):
-            # A gateway's subscription brings its own.
+            # A gateway subscription supplies its own id.
             self._name()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer the request: the ASGI face of a response."""
+        """Send the response."""
         drain = drain_of(scope) if self._drain is None else self._drain
         if drain is not None and drain.draining:
             await self._refuse(scope, "draining", _DRAINING)(scope, receive, send)
         elif (refusal := self._acquire_slot(scope)) is not None:
             await refusal(scope, receive, send)
         elif await self._stream_with_slot(scope, receive, send, drain):
-            # It goes on without us.
+            # The engine now owns the stream and runs the background task.
             return
         if self.background is not None:
             await self.background()
 
     def _acquire_slot(self, scope: Scope) -> Response | None:
-        """Take the stream's place, or return what its client is told."""
+        """Acquire the admission slot. Return the refusal response on failure."""
         if self._slot is not None:
             try:
                 self._slot.take()
@@ -201,11 +194,11 @@ class EventStream(Response):
     async def _stream_with_slot(
         self, scope: Scope, receive: Receive, send: Send, drain: Drain | None
     ) -> bool:
-        """Do as `_stream` does, and free the place at the end, unless the engine will."""
+        """Run `_stream`, then release the slot unless the engine has taken over."""
         handed_over = False
         try:
             if scope["method"] == "HEAD" and not isinstance(self._opener, ChannelOpener):
-                # Subscribing may make channels: whoever serves them has asked what GET would say.
+                # Subscribing could create channels. The route has already run GET's checks.
                 self._name()
                 await self._send_head(send)
             else:
@@ -218,12 +211,12 @@ class EventStream(Response):
     async def _stream(
         self, scope: Scope, receive: Receive, send: Send, drain: Drain | None
     ) -> bool:
-        """Write the stream; or hand it over to the engine, and return ``True``."""
+        """Write the stream through ASGI, or hand it to the engine and return ``True``."""
         if not _fd_budget.take():
             await self._refuse(scope, "stream_limit", _FULL)(scope, receive, send)
             return False
         try:
-            # Not before: a response that is never sent must not hold a place.
+            # Subscribe only now, so that an unsent response holds no subscription.
             opened = await self._opener.open()
         except OpeningRefused as refused:
             await self._refuse(scope, refused.kind, refused.error)(scope, receive, send)
@@ -235,7 +228,7 @@ class EventStream(Response):
         assert feed is not None  # noqa: S101 - only `open_now` joins a group
         # No suspension point from here to the try below.
         if drain is not None and drain.draining:
-            # It has begun meanwhile and does not know of this stream.
+            # The drain started while this stream was opening and has not seen it.
             feed.abort()
             await self._refuse(scope, "draining", _DRAINING)(scope, receive, send)
             return False
@@ -258,7 +251,7 @@ class EventStream(Response):
                 return True
         start = None if started else self._start()
         shared = SharedFeed(engine_of_loop(), feed)
-        # With its like it soon needs neither, and would have them for as long as it lasts.
+        # Drop these references so that the feed is freed when the stream joins a group.
         del opened, feed
         await self._deliver(
             scope, receive, send, drain=drain, shared=shared, start=start, retry=retry
@@ -266,17 +259,13 @@ class EventStream(Response):
         return False
 
     def open_now(self, scope: Scope) -> Opened | None:
-        """Subscribe the client if that needs no waiting; for a server that drives it by hand.
+        """Admit and subscribe the client synchronously, for a server that bypasses ASGI.
 
-        It is subscribed then, and has its place: `write_to` must follow without a suspension
-        point.
-
-        Args:
-            scope: the request's.
+        On success, call `write_to` without an ``await`` in between.
 
         Returns:
-            ``None`` if it has to wait, or will be refused: the response is to be called as
-            usual, which finds out. Nothing is left behind.
+            ``None`` if opening would wait or be refused. Nothing is held in that case, and the
+            caller should send the response through ASGI.
         """
         drain = drain_of(scope) if self._drain is None else self._drain
         if (
@@ -298,24 +287,20 @@ class EventStream(Response):
         return opened
 
     def write_to(self, taken: DetachedSocket, opened: Opened, scope: Scope, head: bytes) -> None:
-        """Write the stream to a socket that the engine owns from here on.
+        """Hand the socket to the engine, which writes `head` and then the stream.
 
-        Args:
-            taken: the socket.
-            opened: what `open_now` has returned.
-            scope: the request's.
-            head: the head of the response, as bytes.
+        `opened` is the result of `open_now`, and `head` is the encoded HTTP response head.
         """
         drain = drain_of(scope) if self._drain is None else self._drain
         retry = retry_bytes(self._retry())
         self._hand_over(scope, taken, opened, retry, drain=drain, head=head)
 
     def _begins(self, opened: Opened) -> None:
-        """Say in the head what is known by now."""
+        """Add the response headers that depend on the subscription."""
         if not self.stream_id:
             self._name(opened.stream_id)
         self.raw_headers += _encoded(opened.headers)
-        _log.debug("stream %s begins", self.stream_id)
+        _log.debug("stream %s opened", self.stream_id)
 
     def _name(self, stream_id: str | None = None) -> None:
         self.stream_id = stream_id or os.urandom(16).hex()
@@ -323,7 +308,7 @@ class EventStream(Response):
 
     async def _take_socket(self, detach: DetachExtension, send: Send) -> DetachedSocket | None:
         await send(self._start())
-        # A middleware may hold the head back until a body comes.
+        # Middleware may delay the head until the first body message.
         await send({"type": "http.response.body", "body": b"", "more_body": True})
         return await detach["take"]()
 
@@ -339,7 +324,7 @@ class EventStream(Response):
     ) -> None:
         seconds, with_token = self._lifetime()
         group = opened.group
-        # Looking for the loop's takes 1 µs.
+        # Using the group's engine saves a 1 µs lookup.
         engine = engine_of_loop() if group is None else cast("Engine", group.engine)
         connection = engine.add(
             taken,
@@ -354,20 +339,20 @@ class EventStream(Response):
             place=self._slot,
             max_age=seconds,
             with_token=with_token,
-            # Told when it is over for its age; a number of its own takes 32 bytes.
+            # Only used at expiry. A separate jittered integer costs 32 bytes per stream.
             retry_ms=self._retry_ms if seconds is None else round(self._retry()),
             on_end=self._at_end(taken),
         )
         transport = transport_of(scope)
         if transport is not None:
-            # Whoever wants to cut this connection finds it there still.
+            # Keep the transport extension's reset working after the detach.
             transport["reset"] = connection.cut
         if drain is not None and drain.draining:
-            # It has begun meanwhile and does not know of this stream.
+            # The drain started while this stream was opening and has not seen it.
             drain.end(connection)
 
     def _at_end(self, taken: DetachedSocket) -> Callable[[], None] | None:
-        """Return what starts the work that is to be done behind the stream, if there is any."""
+        """Return a callback that starts the background task, if there is one."""
         background = self.background
         if background is None:
             return None
@@ -404,18 +389,16 @@ class EventStream(Response):
         if drain is not None:
             drain.add(asgi_writer)
             if drain.draining:
-                # It has begun while the socket could not be taken.
+                # The drain started during the failed detach attempt.
                 drain.end(asgi_writer)
-        # The stream is written in a task of its own, and the request's listens. The other way round
-        # each event would wake, beneath this one, the dozen coroutines of the application and its
-        # middleware: 40 µs a delivery to 1,000 streams instead of 31.
+        # Write in a new task and listen in the request's. Otherwise each event would resume the
+        # whole middleware stack: 40 µs per delivery instead of 31, at 1,000 streams.
         writer = loop.create_task(asgi_writer.run(start, retry))
         try:
             await _listen_until(writer, receive, asgi_writer)
         finally:
-            # All that matters first, and without a suspension point: under cancellation
-            # the await below may not get its turn.
-            _log.debug("stream %s ends: %s", self.stream_id, shared.statistics())
+            # Clean up synchronously first, because cancellation may interrupt the await below.
+            _log.debug("stream %s closed: %s", self.stream_id, shared.statistics())
             shared.abort()
             if drain is not None:
                 drain.discard(asgi_writer)
@@ -426,10 +409,7 @@ class EventStream(Response):
         writer.result()
 
     def _lifetime(self) -> tuple[float | None, bool]:
-        """Return how many seconds the stream may last from now on, and why it ends then.
-
-        That is true if the client's credentials end, and false if the stream is old.
-        """
+        """Return the remaining seconds, and whether credential expiry (not age) sets that limit."""
         if self._expires is None:
             return self._max_age, False
         left = min(max(0.0, self._expires - self._clock()), _LONGEST)
@@ -447,7 +427,7 @@ class EventStream(Response):
         asgi_writer.farewell(last, _LAST_SECONDS)
 
     def _retry(self) -> float:
-        """Draw how long the client is to wait before it comes back."""
+        """Return a jittered reconnect delay in milliseconds."""
         return jittered(0.8 * self._retry_ms, 1.2 * self._retry_ms, self._rng)
 
     async def _send_head(self, send: Send) -> None:
@@ -469,13 +449,13 @@ class EventStream(Response):
 
 
 def raw_cursor_of(request: Request) -> str | None:
-    """Return what a request gives as its cursor, unchecked; ``None`` if nothing."""
+    """Return the request's unvalidated cursor, or ``None``."""
     header = raw_header(request.scope, b"last-event-id")
     return given_cursor(header, query_of(request).get("lastEventId"))
 
 
 def query_of(request: Request) -> QueryParams:
-    """Return a request's query: as its ``query_params``, which reads it anew for each request."""
+    """Return ``request.query_params``, cached across requests for short query strings."""
     raw: bytes = request.scope["query_string"]
     return _read_query(raw) if len(raw) <= SHORT_QUERY else request.query_params
 
@@ -486,7 +466,7 @@ def _read_query(raw: bytes) -> QueryParams:
 
 
 def cursor_of(request: Request) -> Cursor:
-    """Read a request's cursor; one that is none leaves a breadcrumb in the log."""
+    """Parse the request's cursor, logging a warning if it is invalid."""
     cursor = parse_cursor(
         raw_header(request.scope, b"last-event-id"),
         query_of(request).get("lastEventId"),
@@ -496,7 +476,7 @@ def cursor_of(request: Request) -> Cursor:
         epoch_query=query_of(request).get("epoch"),
     )
     if cursor.rejected is not None:
-        _log.warning("ignored a cursor that is none, live events only: %s", cursor.rejected)
+        _log.warning("invalid cursor ignored; sending live events only: %s", cursor.rejected)
     return cursor
 
 
@@ -520,13 +500,13 @@ def _opener(
             cursor_of(request),
             with_epoch=ids == "epoch",
             max_queued=max_queued,
-            # What a session has, and a plain channel does not.
+            # Sessions count deliveries. Plain channels do not.
             deliveries=getattr(source, "deliveries", None),
         )
-    # Not isinstance, which takes 10 µs with a protocol.
+    # isinstance() on a protocol would take 10 µs.
     if hasattr(source, "open_wire"):
         wire = cast("WireSource", source)
-        # One that was made of this request has read it already.
+        # A source built from this request has already parsed the cursor.
         known = getattr(source, "knows_cursor", False)
         return WireOpener(wire, None if known else raw_cursor_of(request), max_queued)
     raise TypeError(
@@ -538,12 +518,12 @@ def _opener(
 async def _listen_until(
     writer: asyncio.Task[None], receive: Receive, asgi_writer: AsgiWriter
 ) -> None:
-    """Listen to the client until the writer of its stream has ended."""
+    """Watch for a client disconnect until the writer task ends."""
     loop = asyncio.get_running_loop()
     listening = True
 
     def stop(_: asyncio.Task[None]) -> None:
-        # It may have been on its way when the client went.
+        # This callback may run after a disconnect has already exited the scope.
         if listening:
             scope.reschedule(loop.time())
 
@@ -558,10 +538,10 @@ async def _listen_until(
 
 
 async def _listen(receive: Receive, asgi_writer: AsgiWriter) -> None:
-    """Wait for the client to go. Whatever else it sends is of no interest."""
+    """Wait for the client to disconnect, ignoring other messages."""
     try:
         while (await receive())["type"] != "http.disconnect":
             pass
-    except Exception:  # noqa: BLE001 - a server that cannot say whether the client is there
-        _log.debug("receive() failed; the client counts as gone", exc_info=True)
+    except Exception:  # noqa: BLE001 - the connection state is unknown
+        _log.debug("receive() failed; treating the client as disconnected", exc_info=True)
     asgi_writer.gone()

@@ -1,4 +1,4 @@
-"""What one stream has to say, as bytes: the side of a stream that knows its channel."""
+"""Feeds: subscriptions that are read as encoded SSE frames."""
 
 from __future__ import annotations
 
@@ -18,120 +18,113 @@ if TYPE_CHECKING:
 __all__ = ["LEADING_BYTES", "LEADING_FRAMES", "Feed", "ReadFeed", "WireFeed"]
 
 LEADING_FRAMES: Final = 8192
-"""Frames that may wait for a sweep: what many streams share is not theirs to be slow with."""
+"""Backlog limit of a group's feed. It is high because a delay there is no single client's fault."""
 
 LEADING_BYTES: Final = 32 * 1024 * 1024
-"""Their bytes."""
+"""The corresponding limit in bytes."""
 
 _BATCH_FRAMES: Final = 512
 _BATCH_BYTES: Final = 32 * 1024
 
 
 class ReadFeed(Protocol):
-    """What a stream has to say, as one reader takes it: ready bytes, and no suspension point.
+    """A source of encoded frames for one reader.
 
-    Everything is called on the event loop, and nothing waits.
+    All methods run on the event loop and never block.
     """
 
     on_ready: Callable[[], None] | None
-    """Called when an armed feed has something to read, and whenever the end comes. It is called
-    inside other calls of the subscription: it must be cheap and must not raise. A single
-    stream's callback also has a ``full`` attribute, true while its socket accepts no more."""
+    """Called when an armed feed has data, and always when the feed ends. It runs inside other
+    subscription calls, so it must be cheap and must not raise. A single stream's callback also has
+    a ``full`` attribute, true while its socket accepts no more."""
 
     @property
     def done(self) -> bool:
-        """Nothing waits, and nothing more will come."""
+        """Whether the feed has ended and its backlog is empty."""
 
     @property
     def evicted(self) -> bool:
-        """The subscriber was cut; its eviction frame is the last of what waits."""
+        """Whether the subscriber was evicted. The eviction frame is then last in the backlog."""
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes of live events that wait."""
+        """Size of the queued live events in bytes."""
 
     def chunk(self) -> bytes:
-        """Return the next batch of whole frames; empty when nothing waits."""
+        """Return the next batch of complete frames, or empty bytes."""
 
     def rest(self) -> bytes:
-        """Return what waits at this moment, bounded, as whole frames."""
+        """Return the current backlog as complete frames, up to a size limit."""
 
     def arm(self) -> bool:
-        """Say that the wire waits; ``False`` when something is there already or has ended."""
+        """Request an `on_ready` call. Return false if the feed already has data or has ended."""
 
     def disarm(self) -> None:
-        """Say that the wire does not wait any more."""
+        """Cancel `arm`."""
 
     def evict(self, reason: EvictionReason) -> None:
-        """Cut the subscriber for a reason that only its wire knows."""
+        """Evict the subscriber for a reason detected by the writer."""
 
     def abort(self) -> None:
-        """Drop what waits and end now. Idempotent."""
+        """Drop the backlog and end the feed. Idempotent."""
 
     def statistics(self) -> object:
-        """Return the counters at this moment, to be logged."""
+        """Return the current counters, for logging."""
 
 
 class WireFeed(ReadFeed, Protocol):
-    """A subscription that one stream reads, or many together."""
+    """A feed that can be shared by a group and forked."""
 
     def frames(self) -> list[tuple[bytes, object]]:
-        """Return the next batch as frames, each with what `fork` knows it by; empty: none waits."""
+        """Return the next batch as (frame, token) pairs. `fork` and `put_back` take the tokens."""
 
     def put_back(self, unsent: Sequence[object]) -> None:
-        """Let frames wait again that could not be written: a backlog counts events, not writes.
+        """Requeue unwritten frames, so that they count against the backlog limit.
 
-        Args:
-            unsent: the last ones of what `frames` returned last, as `fork` knows them.
+        `unsent` holds the trailing tokens of the last `frames` batch.
         """
 
     def written(
         self, batch: Sequence[tuple[bytes, object]], streams: int, ago: float = 0.0
     ) -> None:
-        """Count what has been written to so many streams; never raises.
+        """Record that `batch` was written to `streams` streams, `ago` seconds ago.
 
-        Args:
-            batch: what `frames` returned, or a part of it.
-            streams: how many.
-            ago: how many seconds since.
+        `batch` is all or part of a `frames` result. Never raises.
         """
 
     def last_words(self) -> list[bytes]:
-        """Drop what waits but for the warning and the eviction frame, and return these."""
+        """Drop the backlog and return only its slow-client warning and eviction frames."""
 
     @property
     def idle(self) -> bool:
-        """It has given all there is, and nothing is to be told."""
+        """Whether the feed is caught up and has no pending control frames."""
 
     def share_key(self) -> Hashable | None:
-        """Return what it has in common with feeds that go on exactly as it does.
+        """Return a key shared by feeds with identical future output, or ``None`` unless idle.
 
-        ``None`` unless it is idle: two feeds with the same key at the same moment can be exchanged
-        for each other. It is always the same key.
+        Idle feeds with equal keys are interchangeable. A feed's key never changes.
         """
 
     def lead(self) -> None:
-        """From here on many streams are written what it gives: more may wait."""
+        """Become a group's feed, with higher backlog limits."""
 
     def weigh(self, streams: int) -> None:
-        """So many more streams are written what it gives, or fewer: they count for limits."""
+        """Adjust how many streams this feed counts as in limits. `streams` may be negative."""
 
     def fork(self, unsent: Sequence[object]) -> WireFeed:
-        """Return a feed of its own that goes on from where this one stands.
+        """Return an independent feed that continues from this feed's position.
 
-        Args:
-            unsent: of the last batches of `frames` those that the new one has yet to give, all
-                behind the first of them included. They wait in it as live events do.
+        `unsent` holds the tokens of a contiguous tail of recent `frames` output. The new feed
+        queues those frames as live events.
         """
 
 
 class Feed:
-    """A channel's subscription, read as ready SSE frames.
+    """Adapts a channel subscription to `WireFeed`, and aborts it when the stream must end.
 
     Args:
-        subscription: what to read; the feed aborts it where a wire must end.
-        prefix: what goes before the number in ``id:`` lines.
-        deliveries: where to count what is written, if anywhere.
+        prefix: precedes the number in ``id:`` lines.
+        deliveries: optional counters for written events.
     """
 
     __slots__ = ("_caps", "_deliveries", "_prefix", "_subscription")
@@ -158,7 +151,7 @@ class Feed:
 
     @property
     def done(self) -> bool:
-        """Nothing waits, and nothing more will come."""
+        """Whether the feed has ended and its backlog is empty."""
         return self._subscription.ended
 
     @property
@@ -168,14 +161,14 @@ class Feed:
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes of live events that wait."""
+        """Size of the queued live events in bytes."""
         return self._subscription.statistics().queued_bytes
 
     def chunk(self) -> bytes:
-        """Return the next batch of whole frames; empty when nothing waits.
+        """Return the next batch of complete frames, or empty bytes.
 
-        Where a replay stopped at its budget the feed ends behind ``replay_complete``:
-        the client resumes at its cursor, so that nothing is lost.
+        If a replay exhausted its budget, the feed ends after ``replay_complete``. The client then
+        resumes by cursor and loses nothing.
         """
         batch = self._frames(65536)
         self.written(batch, 1)
@@ -192,7 +185,7 @@ class Feed:
         return events
 
     def frames(self) -> list[tuple[bytes, object]]:
-        """See `WireFeed.frames`; a frame is known by its event."""
+        """See `WireFeed.frames`. Each token is the frame's event."""
         return self._frames(_BATCH_BYTES)
 
     def _frames(self, max_bytes: int) -> list[tuple[bytes, object]]:
@@ -211,13 +204,13 @@ class Feed:
     def written(
         self, batch: Sequence[tuple[bytes, object]], streams: int, _ago: float = 0.0
     ) -> None:
-        """See `WireFeed.written`; how long it took is not known of these."""
+        """See `WireFeed.written`. Latency is not available for these events."""
         if self._deliveries is not None:
             events = [e for _, e in cast("Sequence[tuple[bytes, ChannelEvent]]", batch) if e.id]
             self._deliveries.events += len(events) * streams
 
     def last_words(self) -> list[bytes]:
-        """See `WireFeed.last_words`."""
+        """See `WireFeed.eviction_frames`."""
         frames: list[ChannelEvent] = []
         dropped: int | None = None
         while events := self._subscription.take():
@@ -225,7 +218,7 @@ class Feed:
                 if event.id is not None:
                     dropped = dropped or event.id
                 elif event.type == CLIENT_EVICTED and dropped is not None:
-                    # What was to come before it does not: that is where the client's gap begins.
+                    # The queued events are dropped too, so the client's gap starts earlier.
                     data = event.data | {"firstDroppedId": dropped}
                     frames.append(ChannelEvent(None, event.type, data, event.meta))
                 elif event.type in {SLOW_CLIENT_WARNING, CLIENT_EVICTED}:
@@ -238,7 +231,7 @@ class Feed:
         return self._subscription.idle
 
     def share_key(self) -> Hashable | None:
-        """See `WireFeed.share_key`: the same channel, form of ids and caps."""
+        """See `WireFeed.share_key`. The key covers the channel, id format and backlog limits."""
         subscription = self._subscription
         if not subscription.idle:
             return None
@@ -259,7 +252,7 @@ class Feed:
         return Feed(twin, self._prefix, self._deliveries)
 
     def rest(self) -> bytes:
-        """Return all that waits at this moment; the backlog's caps bound it."""
+        """Return the whole backlog, which its limits keep bounded."""
         chunks: list[bytes] = []
         while chunk := self.chunk():
             chunks.append(chunk)

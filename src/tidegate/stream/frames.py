@@ -1,4 +1,4 @@
-"""The bytes of an SSE stream. Pure."""
+"""Encodes event, control and closing frames as SSE bytes. No I/O."""
 
 from __future__ import annotations
 
@@ -23,19 +23,14 @@ __all__ = [
 ]
 
 HEARTBEAT: Final = encode(comment="hb")
-"""What is written when nothing else was for a while."""
+"""The comment written to idle streams."""
 
 
 def event_bytes(event: ChannelEvent, body: bytes, prefix: bytes) -> bytes:
-    """Frame an event, or a control frame, which carries no ``id:`` line.
+    """Encode an event with its JSON envelope `body`. Control frames get no ``id:`` line.
 
-    Not by `tidegate.sse.encode`: this is the hot path, and nothing here needs its checks.
-    The id is a number, the type was checked, and compact JSON holds no line break.
-
-    Args:
-        event: whose id and wire type to write.
-        body: its envelope.
-        prefix: what goes before the number in the ``id:`` line: ``<epoch>-``, or nothing.
+    `prefix` is ``<epoch>-`` or empty. This hot path skips the checks of `tidegate.sse.encode`: the
+    id is a number, the type is validated and compact JSON has no line breaks.
     """
     event_type = event.wire_type.encode("ascii")
     if event.id is None:
@@ -44,33 +39,28 @@ def event_bytes(event: ChannelEvent, body: bytes, prefix: bytes) -> bytes:
 
 
 def control_bytes(frame: ChannelEvent) -> bytes:
-    """Frame a control frame of a stream's own."""
+    """Encode a control frame."""
     return event_bytes(frame, frame.to_json(), b"")
 
 
 def retry_bytes(milliseconds: float) -> bytes:
-    """Tell the client how long to wait before it comes back."""
+    """Encode the client's reconnect delay."""
     return b"retry: %d\n\n" % round(milliseconds)
 
 
 def jittered(low: float, high: float, rng: Callable[[], float]) -> float:
-    """Return a number between ``low`` and ``high``, so that clients do not return as one."""
+    """Return a random number between `low` and `high`, to spread out reconnects."""
     return low + (high - low) * rng()
 
 
 def token_expired_bytes(retry_ms: float, now_ms: int) -> bytes:
-    """Say that the credentials have ended, and with them the stream.
-
-    Args:
-        retry_ms: how long the client is to wait.
-        now_ms: the time to stamp.
-    """
-    error = "your credentials have expired; come back with new ones, and your cursor"
+    """Encode the closing frames for expired credentials, including the reconnect delay."""
+    error = "your credentials have expired; reconnect with new credentials and your cursor"
     frame = stream_error(now_ms, kind="token_expired", error=error)
     return retry_bytes(retry_ms) + control_bytes(frame)
 
 
 def revoked_bytes(now_ms: int) -> bytes:
-    """Say that the client is no longer welcome."""
+    """Encode the closing frame for revoked credentials."""
     error = "your credentials have been revoked"
     return control_bytes(stream_error(now_ms, kind="revoked", error=error))

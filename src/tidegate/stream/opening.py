@@ -1,4 +1,4 @@
-"""How a stream begins: what finds its source, subscribes the client and says what the head says."""
+"""Opens a stream: subscribes the client to a source and determines the response headers."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ __all__ = [
 
 
 class OpeningRefused(Exception):
-    """The client cannot be served now, and is welcome later.
+    """A temporary refusal. The client should retry.
 
     Attributes:
-        kind: why, by name.
-        error: why, as a sentence.
+        kind: machine-readable reason.
+        error: human-readable message.
     """
 
     def __init__(self, kind: StreamErrorKind, error: str) -> None:
@@ -48,12 +48,11 @@ class OpeningRefused(Exception):
 
 
 class OpeningDenied(Exception):
-    """The client asks for what it will not get: the answer is a plain status.
+    """A permanent refusal, sent as an HTTP status.
 
     Attributes:
-        status: the HTTP status.
-        code: for programs, ``snake_case``.
-        error: a sentence for people.
+        code: machine-readable ``snake_case`` code.
+        error: human-readable message.
     """
 
     def __init__(self, status: int, code: str, error: str) -> None:
@@ -65,15 +64,13 @@ class OpeningDenied(Exception):
 
 @dataclass(slots=True, kw_only=True)
 class Opened:
-    """A client that has been subscribed; whoever has it aborts its feed in the end.
+    """An open subscription. The holder must eventually abort its feed.
 
     Attributes:
-        feed: what the stream writes.
-        stream_id: the stream's id, where the source has given it one.
-        headers: what the head says beyond what was known before.
-        group: instead of a feed: who writes to it, together with others; only where nothing is
-            awaited between opening and writing.
-        first: with a group: the frames that are the stream's own.
+        stream_id: the id assigned by the source, if any.
+        headers: response headers that depend on the subscription.
+        group: a group to join instead of reading `feed`. Valid only until the next ``await``.
+        first: the stream's own opening frames, used with `group`.
     """
 
     feed: WireFeed | None = None
@@ -83,13 +80,13 @@ class Opened:
     first: Sequence[bytes] = ()
 
     def abort(self) -> None:
-        """End it without its having been written to."""
+        """Release a subscription that was never streamed."""
         if self.feed is not None:
             self.feed.abort()
 
 
 class StreamSource(Protocol):
-    """What has a channel to stream, such as a session."""
+    """An object with a channel to stream, such as a session."""
 
     @property
     def channel(self) -> Channel:
@@ -98,39 +95,38 @@ class StreamSource(Protocol):
 
 @runtime_checkable
 class WireSource(Protocol):
-    """What subscribes each client by itself, such as a gateway's subscription."""
+    """A source that subscribes clients itself, such as a gateway subscription."""
 
     @property
     def drain(self) -> Drain | None:
-        """What ends its streams when the process is to stop, if it has such a thing."""
+        """The drain that closes this source's streams at shutdown, if any."""
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
-        """Subscribe a client; bounded in time, and nothing is left behind when it raises.
+        """Subscribe a client. Must finish in bounded time and hold nothing after a failure.
 
         Args:
-            cursor: where the client stopped reading, as it was sent; it goes before one that
-                the source has already.
-            max_queued: live frames that may wait for it; ``None``: as the source says.
+            cursor: the client's raw cursor, which overrides the source's.
+            max_queued: backlog limit in live frames, or ``None`` for the source's default.
 
         Raises:
-            OpeningDenied: the client may not have it.
-            OpeningRefused: the client may come back later.
+            OpeningDenied: the refusal is permanent.
+            OpeningRefused: the client may retry later.
         """
 
 
 class ImmediateSource(WireSource, Protocol):
-    """A `WireSource` that can often do without waiting.
+    """A `WireSource` that can often subscribe synchronously.
 
     Attributes:
-        knows_cursor: it was made of the client's request and has read its cursor: it is given none.
+        knows_cursor: the source has already read the request's cursor, so none is passed to it.
     """
 
     knows_cursor: bool
 
     def open_wire_now(self, cursor: str | None, *, max_queued: int | None) -> Opened | None:
-        """Subscribe a client as `open_wire` does; ``None``: it would have to wait, or to refuse.
+        """Like `open_wire`, but return ``None`` instead of waiting or refusing.
 
-        Nothing is left behind then.
+        Nothing is held in that case.
         """
 
 
@@ -138,37 +134,30 @@ class Opener(Protocol):
     """Subscribes one client, once.
 
     Attributes:
-        headers: what the head says of the source before the client is subscribed.
-        drain: what ends the source's streams, if it says so.
+        headers: response headers that are known before subscribing.
+        drain: the source's drain, if any.
     """
 
     headers: Mapping[str, str]
     drain: Drain | None
 
     async def open(self) -> Opened:
-        """Subscribe the client.
-
-        Raises:
-            OpeningDenied: as `WireSource.open_wire` does.
-            OpeningRefused: likewise.
-        """
+        """Subscribe the client. Raises the same errors as `WireSource.open_wire`."""
 
     def open_now(self) -> Opened | None:
-        """Subscribe the client without waiting; ``None``: that cannot be, or is not known."""
+        """Subscribe the client synchronously, or return ``None`` if `open` is needed."""
 
 
 class ChannelOpener:
-    """Subscribes a client to a channel. It never suspends.
+    """Subscribes a client to a channel without suspending.
 
     Args:
-        channel: which.
-        cursor: where the client stopped reading.
-        with_epoch: ids are ``<epoch>-<number>``, not numbers alone.
-        max_queued: live frames that may wait; ``None``: as the channel says.
-        deliveries: where to count what is written, if anywhere.
+        with_epoch: format ids as ``<epoch>-<number>``.
+        max_queued: backlog limit in live frames, or ``None`` for the channel's default.
+        deliveries: optional counters for written events.
 
     Raises:
-        ValueError: the channel's epoch has characters that may not stand in an id.
+        ValueError: the channel's epoch is not valid in an id.
     """
 
     def __init__(
@@ -181,7 +170,7 @@ class ChannelOpener:
         deliveries: Deliveries | None = None,
     ) -> None:
         if not is_epoch(channel.epoch):
-            raise ValueError("an epoch that goes into ids must be 1 to 128 of A-Z a-z 0-9 . _ ~ -")
+            raise ValueError("a channel's epoch must be 1 to 128 characters of A-Z a-z 0-9 . _ ~ -")
         self._channel = channel
         self._cursor = cursor
         self._prefix = f"{channel.epoch}-" if with_epoch else ""
@@ -194,11 +183,7 @@ class ChannelOpener:
         self.drain: Drain | None = None
 
     async def open(self) -> Opened:
-        """Subscribe the client.
-
-        Raises:
-            OpeningRefused: the channel has as many subscribers as it may have.
-        """
+        """Subscribe the client. Raises `OpeningRefused` at the channel's subscriber limit."""
         return self._open()
 
     def open_now(self) -> Opened | None:
@@ -221,20 +206,14 @@ class ChannelOpener:
         subscription.allow_bursts()
         opened = Opened(feed=Feed(subscription, self._prefix.encode("ascii"), self._deliveries))
         if self._cursor.last_event_id is None:
-            # Where a live stream starts: a client that is cut before its first event can
-            # come back to this place, and misses nothing.
+            # Send the start position, so that a client that is disconnected before its first event
+            # can resume without a gap.
             opened.headers = {"last-event-id": f"{self._prefix}{channel.last_event_id}"}
         return opened
 
 
 class WireOpener:
-    """Lets a source subscribe a client by itself.
-
-    Args:
-        source: which.
-        cursor: where the client stopped reading, as it was sent.
-        max_queued: see `WireSource.open_wire`.
-    """
+    """Opens a stream from a `WireSource`. See `WireSource.open_wire` for the arguments."""
 
     def __init__(self, source: WireSource, cursor: str | None, max_queued: int | None) -> None:
         self._source = source
@@ -249,7 +228,7 @@ class WireOpener:
 
     def open_now(self) -> Opened | None:
         """Subscribe the client without waiting, if its source can do that."""
-        # Not isinstance, which takes 10 µs with a protocol.
+        # isinstance() on a protocol would take 10 µs.
         if not hasattr(self._source, "open_wire_now"):
             return None
         source = cast("ImmediateSource", self._source)

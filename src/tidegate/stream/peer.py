@@ -1,4 +1,4 @@
-"""What the kernel knows of the other end of a connection, by its descriptor."""
+"""Socket-level helpers: dead-peer detection, unacknowledged bytes and resets."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ _NUMBER: Final = struct.Struct("@I")
 _RETRANSMITS_AT: Final = 2
 _PROBES_AT: Final = 3
 _LAST_ACK_AT: Final = 56
-"""Where ``tcpi_retransmits``, ``tcpi_probes`` and ``tcpi_last_ack_recv`` stand in Linux's
-``struct tcp_info``."""
+"""Offsets of ``tcpi_retransmits``, ``tcpi_probes`` and ``tcpi_last_ack_recv`` in Linux's ``struct
+tcp_info``."""
 
 _UNANSWERED: Final = 3
-"""How often in a row the kernel has to have asked in vain: more than a second at least."""
+"""Consecutive unanswered retransmits or probes that mark a dead peer. They take over a second."""
 
 
 class borrowed:  # noqa: N801 - used like a function
-    """A descriptor as a socket object for a moment; it stays open."""
+    """Temporarily wraps a descriptor in a socket object without closing it."""
 
     def __init__(self, fd: int) -> None:
-        # With everything given it asks the kernel nothing. None of what is done here depends on
-        # the family.
+        # Passing every argument avoids kernel queries. No operation used here depends on the
+        # family.
         self._sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=fd)
 
     def __enter__(self) -> socket.socket:
@@ -42,16 +42,13 @@ class borrowed:  # noqa: N801 - used like a function
 
 
 def has_vanished(fd: int, seconds: float) -> bool:
-    """Tell whether a peer does not answer any more, and has not been heard of for so long.
+    """Return whether the peer ignores retransmits or probes and has been silent for `seconds`.
 
-    What is unacknowledged says little: something may be on its way to a client that had nothing to
-    acknowledge for an hour, and while a client's window is closed nothing is. The kernel asks again
-    in both cases. A client that is there but does not read answers that: it is slow, and not gone.
-    (``TCP_USER_TIMEOUT`` does not see the difference, and cuts both.)
+    Unacknowledged data is a poor signal: it may be in flight to a long-idle client, and a closed
+    window has none. The kernel retries in both cases, and a live client responds even if it is not
+    reading. ``TCP_USER_TIMEOUT`` would disconnect slow and dead clients alike.
 
-    Args:
-        fd: of a connection that is written to now and then; other sockets never vanish.
-        seconds: of silence.
+    This works only on TCP connections that are written to periodically.
     """
     if _TCP_INFO is None:
         return False
@@ -78,9 +75,9 @@ def unread(fd: int) -> int:
 
 
 def reset_on_close(sock: socket.socket) -> None:
-    """Let closing discard what is unsent, and reset: a peer that never reads notices that too.
+    """Make close discard unsent data and send a reset, which even a non-reading peer notices.
 
     Raises:
-        OSError: it is closed, or no socket that can be reset.
+        OSError: the socket is closed or cannot be reset.
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ZERO)

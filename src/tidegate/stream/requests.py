@@ -1,4 +1,4 @@
-"""What clients send: decoded with errors that say what is wrong. Pure."""
+"""Reads request headers and bodies, with size limits, timeouts and JSON validation."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ __all__ = [
 ]
 
 GRANT: Final = "tidegate.grant"
-"""Where a scope has the `Grant` of its client, if that is known before the request is routed."""
+"""Scope key for the client's `Grant`, if it is known before routing."""
 
 RECHECK: Final = "tidegate.recheck"
-"""Where a scope may have what raises when its client's credentials no longer count."""
+"""Optional scope key for a callable that raises if the credentials are no longer valid."""
 
 FIRST: Final = "tidegate.headers"
-"""Where a scope may have the first header of each name, by name: a dozen are asked for."""
+"""Optional scope key for a dict of each header's first value, which speeds up repeated lookups."""
 
 _SHOWN: Final = 80
 _SPARE_LEVELS: Final = 64
@@ -55,17 +55,17 @@ _SPARE_LEVELS: Final = 64
 T = TypeVar("T")
 
 BODY: Final = "tidegate.body"
-"""Where a scope has its request's body, if that was read with the head."""
+"""Scope key for a request body that has already been read."""
 
 _SECONDS: Final = 30.0
 
 
 class BadInput(Exception):
-    """What a client sent is not what the route takes.
+    """The request is invalid.
 
     Attributes:
-        code: for programs, ``snake_case``.
-        error: a sentence for people.
+        code: machine-readable ``snake_case`` code.
+        error: human-readable message.
     """
 
     def __init__(self, code: str, error: str) -> None:
@@ -91,7 +91,7 @@ def decoded(decoder: msgspec.json.Decoder[T], body: bytes) -> T:
         problem = f"the body is not valid {error.encoding} at byte {error.start}; send UTF-8"
         raise BadInput("invalid_json", problem) from None
     except msgspec.ValidationError as error:
-        raise BadInput("invalid_body", f"the body does not fit: {error}") from None
+        raise BadInput("invalid_body", f"invalid request body: {error}") from None
     except msgspec.DecodeError as error:
         raise BadInput("invalid_json", f"the body is not JSON: {error}") from None
     except RecursionError:
@@ -99,10 +99,10 @@ def decoded(decoder: msgspec.json.Decoder[T], body: bytes) -> T:
 
 
 def check_depth(value: object) -> None:
-    """See that what could be decoded can also be encoded later, with room to spare.
+    """Check that a decoded value is shallow enough to be encoded later, with a margin.
 
-    Both stop at the interpreter's recursion limit, and between the two lie some levels at
-    which a value would be accepted and then be nothing that a wire can carry.
+    Decoding and encoding both stop at the recursion limit, but at different depths. Without a
+    margin, a value could be accepted and then be impossible to send.
 
     Raises:
         BadInput: ``invalid_json``.
@@ -117,17 +117,17 @@ def check_depth(value: object) -> None:
 
 
 def header_of(scope: Mapping[str, Any], name: bytes) -> str | None:
-    """Return the first of a request's headers that has a name, in lower case, or ``None``."""
+    """Return the first value of a header, or ``None``. `name` must be lowercase."""
     value = raw_header(scope, name)
     return None if value is None else value.decode("latin-1")
 
 
 def raw_header(scope: Mapping[str, Any], name: bytes) -> bytes | None:
-    """Return the same as it was sent."""
+    """Like `header_of`, but without decoding."""
     first: Mapping[bytes, bytes] | None = scope.get(FIRST)
     if first is not None:
         return first.get(name)
-    # Not Headers(scope=scope).get: that takes 3 µs for one that is not there.
+    # Headers(scope=scope).get() takes 3 µs for a missing header.
     for given, value in scope["headers"]:
         if given == name:
             found: bytes = value
@@ -136,36 +136,32 @@ def raw_header(scope: Mapping[str, Any], name: bytes) -> bytes | None:
 
 
 def shown(text: str) -> str:
-    """Make what was sent safe to show: quoted ASCII, clipped."""
+    """Quote, escape and truncate client input for use in a message."""
     clipped = ascii(text[:_SHOWN])
     return clipped if len(text) <= _SHOWN else clipped + "..."
 
 
 class BodyError(Exception):
-    """The body was not read."""
+    """The request body could not be read."""
 
 
 class BodyTooLarge(BodyError):
-    """The body is larger than allowed.
-
-    Args:
-        limit: the most bytes that it may have.
-    """
+    """The request body exceeds `limit` bytes."""
 
     def __init__(self, limit: int) -> None:
         super().__init__(f"the body is larger than {limit} bytes")
 
 
 class BodyInterrupted(BodyError):
-    """The process is to stop; the rest of the body is not awaited."""
+    """Shutdown interrupted the read."""
 
 
 class BodyTooSlow(BodyError):
-    """The body did not come in time."""
+    """Reading the request body timed out."""
 
 
 class _BodyRead:
-    """A body being read, as a drain knows it: it is simply interrupted."""
+    """Lets a `Drain` interrupt a body read."""
 
     __slots__ = ("interrupted", "scope")
 
@@ -184,24 +180,18 @@ class _BodyRead:
 async def read_body(
     request: Request, limit: int, seconds: float = _SECONDS, *, drain: Drain | None = None
 ) -> bytes:
-    """Read a body of at most ``limit`` bytes.
+    """Read a request body of at most `limit` bytes within `seconds`.
 
-    It is counted while it is read: what ``Content-Length`` says can only shorten that, and
-    a chunked body says nothing.
-
-    Args:
-        request: whose body to read.
-        limit: in bytes.
-        seconds: how long it may take.
-        drain: what interrupts it when the process is to stop; a client that sends slowly
-            would hold that up.
+    Bytes are counted as they arrive, because a chunked body declares no length. ``Content-Length``
+    only allows an earlier rejection. `drain` interrupts the read, so that a slow client cannot
+    delay shutdown.
 
     Raises:
-        BodyInterrupted: the process is to stop.
-        BodyTooLarge: it is larger; the rest is not read.
-        BodyTooSlow: it did not come in time.
-        ClientDisconnect: the client went before the end.
-        AccessDenied: the client's credentials were revoked, or have expired, meanwhile.
+        BodyInterrupted: the process is shutting down.
+        BodyTooLarge: the limit was exceeded. The remainder is not read.
+        BodyTooSlow: the read timed out.
+        ClientDisconnect: the client disconnected first.
+        AccessDenied: the credentials expired or were revoked during the read.
     """
     whole: bytes | None = request.scope.get(BODY)
     if whole is not None:
@@ -235,19 +225,14 @@ async def read_body(
 
 
 def body_error_response(error: BodyError, *, rng: Callable[[], float] = random.random) -> Response:
-    """Say to the client why its body was not read.
-
-    Args:
-        error: why.
-        rng: draws from [0, 1), for jitter.
-    """
+    """Build the response for a failed body read. `rng` jitters ``Retry-After``."""
     if isinstance(error, BodyTooLarge):
-        # The connection stays: closed with bytes unread it would be reset, and the
-        # client might not see this answer.
+        # Keep the connection open. Closing it with unread bytes sends a reset, and the client might
+        # miss this response.
         return error_response(413, "body_too_large", str(error))
     if isinstance(error, BodyInterrupted):
         headers = {**retry_after(rng), "connection": "close"}
-        sentence = "the server is shutting down; come back later"
+        sentence = "the server is shutting down; retry later"
         return error_response(503, "draining", sentence, headers)
-    sentence = "the body did not come in time"
+    sentence = "timed out reading the request body"
     return error_response(408, "body_too_slow", sentence, {"connection": "close"})

@@ -1,4 +1,4 @@
-"""JSON answers: what every route says, and how every route says no."""
+"""JSON responses, error responses and stream refusals shared by all routes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ __all__ = [
     "retry_after",
 ]
 
-INTERNAL: Final = "the server failed; the reason is in its log"
+INTERNAL: Final = "internal server error; see the server log for details"
 
 RefusalForm = Literal["auto", "status"]
 
@@ -51,14 +51,14 @@ SSE_HEADERS: Final = {
     "cache-control": "no-cache, no-transform",
     "x-accel-buffering": "no",
 }
-"""What every event stream is sent with."""
+"""Response headers of every event stream."""
 
 REVOKED: Final = "revoked"
-"""The code of those who are to stop for good."""
+"""The error code that tells a client to stop reconnecting."""
 
 _RETRY_SECONDS: Final = (10.0, 30.0)
 
-# The only weight that takes a name back.
+# Only q=0 excludes a listed media type.
 _ZERO = re.compile(rb"0+(\.0*)?")
 
 _STATUS: Final[dict[str, int]] = {
@@ -74,13 +74,7 @@ _STATUS: Final[dict[str, int]] = {
 def json_response(
     payload: object, status: int = 200, headers: Mapping[str, str] | None = None
 ) -> Response:
-    """Answer with JSON.
-
-    Args:
-        payload: what msgspec can encode.
-        status: the HTTP status.
-        headers: further headers.
-    """
+    """Build a JSON response from any payload that msgspec can encode."""
     return Response(dump_json(payload), status, headers, "application/json")
 
 
@@ -91,31 +85,24 @@ def error_response(
     headers: Mapping[str, str] | None = None,
     **facts: object,
 ) -> Response:
-    """Answer with an error: a sentence for people, a code for programs.
+    """Build a JSON error response.
 
-    Args:
-        status: the HTTP status.
-        code: ``snake_case``; clients may rely on it.
-        error: a sentence that says what to do.
-        headers: further headers.
-        facts: further fields.
+    `code` is a stable ``snake_case`` identifier for programs, and `error` tells a person what to
+    do. `facts` become additional fields.
     """
     return json_response({"error": error, "code": code, **facts}, status, headers)
 
 
 def interrupted_response() -> Response:
-    """Answer a request that did not end before the process had to."""
-    sentence = "the server is shutting down; it is not known what became of this"
+    """Build the response for a request that was interrupted by shutdown."""
+    sentence = "the server is shutting down; the outcome of this request is unknown"
     return error_response(503, "draining", sentence, {"connection": "close"})
 
 
 def by_method(endpoints: Mapping[str, Endpoint]) -> Endpoint:
-    """Make one endpoint of several, so that one route knows all methods of its path.
+    """Combine per-method endpoints into one. ``HEAD`` uses the ``GET`` endpoint.
 
-    With a route for each method, the answer 405 would name those of the first only.
-
-    Args:
-        endpoints: by method; ``HEAD`` goes where ``GET`` does.
+    With a separate route per method, a 405 response would list only the first route's methods.
     """
 
     async def endpoint(request: Request) -> Response:
@@ -126,18 +113,18 @@ def by_method(endpoints: Mapping[str, Endpoint]) -> Endpoint:
 
 
 def json_errors() -> dict[Any, Any]:
-    """Return Starlette exception handlers that answer with JSON, never with a traceback."""
+    """Return Starlette exception handlers that respond with JSON, never with a traceback."""
     return {HTTPException: _http_error, Exception: _internal_error}
 
 
 _MESSAGES: Final = {
-    404: "there is nothing at this path",
-    405: "this path does not take this method; see the header Allow",
+    404: "no route matches this path",
+    405: "method not allowed for this path; see the Allow header",
 }
 
 
 async def _http_error(_: Request, error: Exception) -> Response:
-    assert isinstance(error, HTTPException)  # noqa: S101 - what it was registered for
+    assert isinstance(error, HTTPException)  # noqa: S101 - registered for this type
     status = error.status_code
     try:
         code = HTTPStatus(status).name.lower()
@@ -159,19 +146,19 @@ def refuse(
     rng: Callable[[], float] = random.random,
     clock: Callable[[], float] = time.time,
 ) -> Response:
-    """Refuse a stream for now: the client is welcome later.
+    """Refuse a stream temporarily.
 
-    A browser's EventSource never comes back after a status other than 200. A client that
-    names ``text/event-stream`` in ``Accept`` therefore gets a stream that says why, asks
-    for 10 to 30 s of patience and ends; any other gets the status.
+    A browser's EventSource never reconnects after a status other than 200. A client that lists
+    ``text/event-stream`` in ``Accept`` therefore gets a short stream with the reason and a
+    reconnect delay of 10 to 30 s. Other clients get an HTTP error status.
 
     Args:
         scope: the request's ASGI scope.
-        kind: why, by name.
-        error: why, as a sentence.
-        form: ``"status"`` gives every client the plain status.
-        rng: draws from [0, 1), for the jitter.
-        clock: the time in seconds since 1970.
+        kind: machine-readable reason.
+        error: human-readable message.
+        form: ``"status"`` sends the HTTP status to every client.
+        rng: returns a number in [0, 1), for jitter.
+        clock: returns Unix time.
     """
     if form == "auto" and is_event_source(scope):
         body = retry_bytes(1000 * jittered(*_RETRY_SECONDS, rng)) + control_bytes(
@@ -184,17 +171,10 @@ def refuse(
 def deny(
     scope: Scope, status: int, code: str, error: str, *, form: RefusalForm = "auto"
 ) -> Response:
-    """Refuse what a client will not get, however often it asks.
+    """Refuse a request permanently.
 
-    Who has been revoked is told so in the form that ends his attempts: a browser's EventSource
-    by 204, any other client by the status.
-
-    Args:
-        scope: the request's ASGI scope.
-        status: for those who read one.
-        code: why, for programs.
-        error: why, as a sentence.
-        form: ``"status"`` gives every client the plain status.
+    An EventSource with revoked credentials gets 204, which stops its reconnects, unless `form` is
+    ``"status"``. All other clients get `status`.
     """
     if code == REVOKED and form == "auto" and is_event_source(scope):
         return Response(status_code=204)
@@ -208,16 +188,12 @@ def retry_after(rng: Callable[[], float] = random.random) -> dict[str, str]:
 
 
 def is_event_source(scope: Scope) -> bool:
-    """Tell whether a request's ``Accept`` names ``text/event-stream``, as an EventSource's does."""
+    """Return whether the request accepts ``text/event-stream``, as an EventSource does."""
     return accepts_event_stream([value for key, value in scope["headers"] if key == b"accept"])
 
 
 def accepts_event_stream(accept: Iterable[bytes]) -> bool:
-    """Tell whether ``Accept`` names ``text/event-stream``; a wildcard does not name it.
-
-    Args:
-        accept: the raw values of the header, one for each time it was sent.
-    """
+    """Return whether any raw ``Accept`` value lists ``text/event-stream``, ignoring wildcards."""
     return any(_is_event_stream(entry) for value in accept for entry in value.lower().split(b","))
 
 

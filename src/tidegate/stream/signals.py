@@ -1,8 +1,7 @@
-"""Hearing SIGTERM and SIGINT before the server does, and telling it later.
+"""Intercepts SIGTERM and SIGINT, drains streams, then forwards the signal to the server.
 
-A server that is told to stop closes its door first, and an application's lifespan ends last: too
-early and too late for streams. So their signals are heard here first, and passed on when all that
-was to be done before has been done.
+A stopping server closes its listener first and runs lifespan shutdown last. For draining, the first
+is too early and the second too late.
 """
 
 from __future__ import annotations
@@ -28,36 +27,33 @@ _log = logging.getLogger("tidegate.stream")
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 _ECHO_SECONDS: Final = 1.0
-"""Ctrl-C, and a service manager, tell a whole group of processes to stop. The parent of a worker
-then tells it once more, within half a second: that is no second wish."""
+"""A worker ignores repeated signals for this long. Ctrl-C and service managers signal the whole
+process group, and the parent then signals each worker again within half a second."""
 
 
 class Drainable(Protocol):
-    """What is to be done before a server stops."""
+    """A component that must be drained before the server stops."""
 
     def refuse(self) -> None:
-        """Take in nothing new from now on."""
+        """Stop accepting new work."""
 
     async def drain(self) -> None:
-        """End what there is; return when that is done."""
+        """Finish the current work and wait for it to end."""
 
     def cut(self) -> None:
-        """End it at once."""
+        """Abort the remaining work immediately."""
 
 
 class SignalChain:
-    """What one event loop does about SIGTERM and SIGINT before the former handlers hear of them.
+    """Handles SIGTERM and SIGINT for one event loop, ahead of the previous handlers.
 
-    The first signal drains all that was added, at the same time, and then the former handler gets
-    it. A second one cuts what is left, and goes straight through. It stands in front of
-    the handlers only while it has something to drain, and only in the main thread.
-
-    Args:
-        loop: whose.
+    The first signal runs all drains concurrently and is then forwarded. A second signal disconnects
+    the remaining streams and is forwarded immediately. Handlers are installed only in the main
+    thread, and only while a drain is registered.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        # Weak: the table of chains must not keep it alive.
+        # Weak, so that the entry in _chains does not keep its loop alive.
         self._loop_ref = ref(loop)
         self._drains: dict[Drainable, None] = {}
         self._chained: dict[int, tuple[Any, Any]] = {}
@@ -68,14 +64,14 @@ class SignalChain:
         self._forced = False
 
     def add(self, drain: Drainable) -> None:
-        """Drain something when a signal comes."""
+        """Register a drain to run on a signal."""
         if not self._drains and threading.current_thread() is threading.main_thread():
             for number in _SIGNALS:
                 self._chain(number)
         self._drains[drain] = None
 
     def remove(self, drain: Drainable) -> None:
-        """Forget it; with the last one the former handlers come back."""
+        """Unregister a drain. Removing the last one restores the previous handlers."""
         self._drains.pop(drain, None)
         if self._drains or self._over:
             return
@@ -83,7 +79,7 @@ class SignalChain:
         if self._wakeups is not None:
             self._wakeups.release()
         for number, (handler, former) in self._chained.items():
-            # Somebody may have chained in front of us: then ours stays, and passes on.
+            # If another handler was installed after ours, keep ours in the chain to forward.
             if signal.getsignal(number) is handler:
                 signal.signal(number, former)
         loop = self._loop_ref()
@@ -91,14 +87,15 @@ class SignalChain:
             del _chains[loop]
 
     async def settled(self) -> None:
-        """Return when no signal is being obeyed."""
+        """Wait for any signal-triggered drain to finish."""
         if self._task is not None:
             await self._task
 
     def guard(self) -> None:
-        """Keep signals from handlers that the event loop calls by itself; called with its streams.
+        """Intercept signals registered with `loop.add_signal_handler`.
 
-        It has to be done while the loop runs that serves: some servers run it several times.
+        Called when a stream opens, because it must happen during the loop run that serves requests.
+        Some servers run their loop several times.
         """
         loop = self._loop_ref()
         if loop is None or self._over or self._signalled_at is not None:
@@ -108,12 +105,12 @@ class SignalChain:
         if self._wakeups is None or not self._wakeups.in_place:
             self._wakeups = _Wakeups(loop, self._chained)
 
-    # -- the handlers ----------------------------------------------------------------------
+    # -- signal handlers -----------------------------------------------------------------
 
     def _chain(self, number: int) -> None:
         former = signal.getsignal(number)
-        # None: a handler that Python cannot call, and could not put back. Ignored
-        # signals stay ignored: whoever started the process wants it so.
+        # None is a non-Python handler, which cannot be called or restored. Signals that the parent
+        # process chose to ignore stay ignored.
         if former is None or former is signal.SIG_IGN:
             return
 
@@ -124,7 +121,7 @@ class SignalChain:
         signal.signal(number, handler)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        # Between two bytecodes of the main thread: no more than to wake the loop.
+        # This can interrupt any bytecode in the main thread, so defer the work to the loop.
         loop = self._loop_ref()
         if self._over or loop is None or loop.is_closed():
             self._forward(number, frame)
@@ -141,18 +138,18 @@ class SignalChain:
         self._forward(number, frame)
 
     def _begin(self, number: int, frame: FrameType | None) -> None:
-        # Before anything can suspend: whoever asks is told from now on.
+        # Refuse new streams before the first await.
         for drain in self._drains:
             drain.refuse()
         self._task = asyncio.get_running_loop().create_task(self._drain_then_forward(number, frame))
 
     async def _drain_then_forward(self, number: int, frame: FrameType | None) -> None:
-        _log.info("signal %d: the streams are to end", number)
+        _log.info("received signal %d; draining streams", number)
         try:
             await asyncio.gather(*(drain.drain() for drain in self._drains))
         finally:
             if not self._forced:
-                # Not from the task: what raises KeyboardInterrupt must stop the loop.
+                # Forward outside the task, so that a KeyboardInterrupt stops the loop.
                 asyncio.get_running_loop().call_soon(self._forward, number, frame)
 
     def _cut(self) -> None:
@@ -164,7 +161,7 @@ class SignalChain:
         loop = self._loop_ref()
         if loop is not None and _is_loop_handler(former, loop):
             if self._wakeups is None or not self._wakeups.in_place:
-                # Nothing kept it from the loop.
+                # The signal was not intercepted, so the loop already has it.
                 return
             self._wakeups.release()
         elif callable(former):
@@ -175,14 +172,10 @@ class SignalChain:
 
 
 class _Wakeups:
-    """Stands where Python tells an event loop of signals, and keeps some of them back.
+    """Replaces the signal wakeup descriptor to withhold the `kept` signals from the loop.
 
-    `loop.add_signal_handler` does not call through the handlers of the `signal` module: the loop
-    reads the numbers of signals off a descriptor. This takes the place of that, until its release.
-
-    Args:
-        loop: which; it runs, in the main thread.
-        kept: the signals of which the loop is not to hear.
+    `loop.add_signal_handler` bypasses the `signal` module's handlers: the loop reads signal numbers
+    from that descriptor. The loop must be running in the main thread.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, kept: Container[int]) -> None:
@@ -197,7 +190,7 @@ class _Wakeups:
 
     @property
     def in_place(self) -> bool:
-        """Whether nobody has taken the place since; a loop does when it is run again."""
+        """Whether our wakeup descriptor is still installed. Restarting a loop replaces it."""
         if self._fd < 0:
             return False
         current = signal.set_wakeup_fd(-1)
@@ -205,7 +198,7 @@ class _Wakeups:
         return current == self._fd
 
     def release(self) -> None:
-        """Let the loop hear all signals again. Idempotent, and safe in a signal's handler."""
+        """Restore the loop's wakeup descriptor. Idempotent and safe in a signal handler."""
         if self._fd < 0:
             return
         if self.in_place:
@@ -232,7 +225,7 @@ _chains: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, SignalChain]] = Weak
 
 
 def chain_of_loop() -> SignalChain:
-    """Return the running loop's chain: one for all that is to be drained there."""
+    """Return the running loop's chain, which all its drains share."""
     loop = asyncio.get_running_loop()
     chain = _chains.get(loop)
     if chain is None:
@@ -241,7 +234,7 @@ def chain_of_loop() -> SignalChain:
 
 
 def _is_loop_handler(handler: object, loop: asyncio.AbstractEventLoop) -> bool:
-    """Tell whether a handler is but a sign that the loop has one: uvloop's method, asyncio's."""
+    """Return whether `handler` is uvloop's or asyncio's placeholder for a loop-level handler."""
     return (
         getattr(handler, "__self__", None) is loop
         or getattr(handler, "__module__", None) == "asyncio.unix_events"

@@ -1,26 +1,26 @@
-"""What a stream may ask of its socket beyond ASGI: the extension ``tidegate.transport``.
+"""The ``tidegate.transport`` ASGI extension, which gives a stream control over its socket.
 
-ASGI alone cannot cut a writer that is blocked by a client that does not read. A server
-that can offers, in ``scope["extensions"]["tidegate.transport"]``, a dict of
+Plain ASGI cannot abort a write that is blocked by a non-reading client. A supporting server puts a
+dict of these callables in ``scope["extensions"]["tidegate.transport"]``:
 
-``reset``
-    callable without arguments: close the connection at once, so that the peer sees a
-    reset, whatever is still unsent. Idempotent; never raises; calls nothing back.
-``vanished``
-    callable with seconds: whether the peer owes an acknowledgement, and nothing at all has been
-    heard of it for so long. A peer that is there and does not read has not vanished.
-``buffered``
-    callable without arguments: how many bytes the operating system has not taken yet.
-``flush``
-    coroutine function without arguments: returns when it has taken all, or the
-    connection is gone.
-``hold``
-    callable without arguments, for a response that has begun and lasts: from here on
-    what the client sends is read, so that its leaving is noticed, and thrown away; past
-    64 KiB of it the connection is reset. If anything was, the connection ends with the
-    response.
+``reset()``
+    Reset the connection and discard unsent data. Idempotent, never raises and runs no callbacks.
 
-`tidegate.stream.DetachProtocol` offers it under uvicorn.
+``vanished(seconds)``
+    Whether the peer owes an acknowledgement and has been silent for that long. False for a live
+    peer that is not reading.
+
+``buffered()``
+    The number of bytes that the kernel has not accepted yet.
+
+``await flush()``
+    Wait until the kernel has accepted everything or the connection is closed.
+
+``hold()``
+    Call after starting a long-lived response. Client input is then read, to detect a disconnect,
+    and discarded. Any input disables keep-alive, and more than 64 KiB resets the connection.
+
+`tidegate.stream.DetachProtocol` implements it for uvicorn.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class TransportExtension(TypedDict):
 
 
 def transport_of(scope: Mapping[str, Any]) -> TransportExtension | None:
-    """Return what the server offers for this request, or ``None``."""
+    """Return the request's transport extension, or ``None``."""
     extensions = scope.get("extensions") or {}
     offered: TransportExtension | None = extensions.get(EXTENSION)
     return offered

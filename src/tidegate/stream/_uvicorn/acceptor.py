@@ -1,4 +1,4 @@
-"""Where connections come in: streams that can begin at once do, all others go to uvicorn."""
+"""Accepts connections, opens fast-path streams directly and passes the rest to uvicorn."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ HAS_EPOLL: Final = hasattr(select, "epoll")
 
 _SLICE: Final = 0.002
 _BATCH: Final = 16
-"""Connections that are served together, a millisecond for all of them."""
+"""Connections handled per batch, about a millisecond of work."""
 
 _READ: Final = 16 * 1024
 _FULL_SECONDS: Final = 1.0
@@ -39,18 +39,16 @@ _FULL: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOME
 
 
 class Acceptor:
-    """Accepts the connections of a listener; an async context manager.
+    """Async context manager that accepts connections on one event loop without blocking.
 
-    A connection that has not sent anything yet costs a descriptor and an entry in a dict. All
-    belongs to one event loop, and nothing waits.
+    A connection that has sent nothing costs only a descriptor and a dict entry.
 
     Args:
-        listener: non-blocking. It is not closed.
-        server: the uvicorn server that gets what is not begun here, started.
-        fast_path: begins streams.
-        now: a time in seconds that only grows.
-        patience: seconds that a connection may send nothing at all before it is closed.
-        room: tells whether one more may be silent; when it says no, the oldest one is closed.
+        listener: non-blocking socket. The caller closes it.
+        server: the started uvicorn server, which handles everything `fast_path` declines.
+        now: monotonic clock.
+        idle_timeout: seconds to wait for a connection's first byte.
+        fd_budget: when it is exhausted, the oldest silent connection is closed.
     """
 
     def __init__(
@@ -94,7 +92,7 @@ class Acceptor:
             await asyncio.wait(self._tasks)
 
     def close(self) -> None:
-        """Accept nothing more, and close what has not sent anything. Idempotent."""
+        """Stop accepting and close connections that have sent nothing. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -107,10 +105,10 @@ class Acceptor:
             os.close(fd)
         self._silent.clear()
 
-    # -- who comes in ------------------------------------------------------------------------
+    # -- accepting -----------------------------------------------------------------------
 
     def _on_connections(self) -> None:
-        # In slices, as sweeps are: who is here already is not to wait for all who come.
+        # Limit the time spent, so that a connection burst does not starve open streams.
         until = self._now() + _SLICE
         while self._now() < until:
             accepted = self._accept_some()
@@ -133,13 +131,13 @@ class Acceptor:
 
     def _cannot_accept(self, error: OSError) -> None:
         if error.errno not in _FULL:
-            _log.warning("a connection could not be accepted: %s", error)
+            _log.warning("cannot accept a connection: %s", error)
             return
         now = self._now()
         if now >= self._warned_at + _WARNING_INTERVAL:
             self._warned_at = now
-            _log.warning("no connection can be accepted for now: %s", error)
-        # The listener stays readable: without a pause this would be all that is done.
+            _log.warning("out of resources; pausing new connections: %s", error)
+        # The listener stays readable, so the loop would spin without a pause.
         self._loop.remove_reader(self._listener.fileno())
         self._loop.call_later(_FULL_SECONDS, self._accept_again)
 
@@ -148,10 +146,10 @@ class Acceptor:
             self._loop.add_reader(self._listener.fileno(), self._on_connections)
 
     def _serve(self, accepted: Iterable[tuple[int, tuple[str, int], float]]) -> None:
-        """Read what some connections say, and then do it.
+        """Read a batch of requests, then handle them.
 
-        A step at a time for all of them: kernel and interpreter drive each other's code out of the
-        processor's caches, and a stream after the other takes a quarter more time.
+        Alternating between kernel and interpreter for each connection evicts CPU caches and takes
+        25% longer.
         """
         requests = [
             (fd, client, self._read(fd, client, deadline)) for fd, client, deadline in accepted
@@ -161,7 +159,7 @@ class Acceptor:
                 self._take(fd, client, data)
 
     def _read(self, fd: int, client: tuple[str, int], deadline: float) -> bytes:
-        """Return what a connection says; nothing: it is silent, or over."""
+        """Read from a connection. Return empty bytes if it is silent or closed."""
         data = b""
         try:
             data = os.read(fd, _READ)
@@ -192,19 +190,19 @@ class Acceptor:
         peer = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         begun.write_to(DetachedSocket(fd, chunked=True, peer=peer))
 
-    # -- who says nothing yet ------------------------------------------------------------------
+    # -- connections awaiting their first byte -------------------------------------------
 
     def _wait(self, fd: int, client: tuple[str, int], deadline: float) -> None:
         try:
             self._epoll.register(fd, select.EPOLLIN | select.EPOLLRDHUP)
         except OSError as error:
-            # The system has no room for it; those who came with it are served all the same.
-            _log.warning("a connection could not be watched: %s", error)
+            # Out of kernel resources. Continue with the rest of the batch.
+            _log.warning("cannot register a connection with epoll: %s", error)
             os.close(fd)
             return
         self._silent[fd] = client, deadline
         if not self._fd_budget.take():
-            # What is left is for those who have something to say.
+            # Keep the remaining descriptors for clients that send requests.
             self._close_oldest()
         if self._timer is None:
             self._timer = self._loop.call_later(self._idle_timeout, self._on_timer)
@@ -228,13 +226,13 @@ class Acceptor:
             self._close_oldest()
 
     def _close_oldest(self) -> None:
-        # They stand in the order in which they came.
+        # The dict is in arrival order.
         fd = next(iter(self._silent))
         del self._silent[fd]
         self._epoll.unregister(fd)
         os.close(fd)
 
-    # -- who goes on to uvicorn ------------------------------------------------------------------
+    # -- handover to uvicorn -------------------------------------------------------------
 
     def _hand_over(self, fd: int, data: bytes) -> None:
         task = self._loop.create_task(self._connect(socket.socket(fileno=fd), data))
@@ -257,19 +255,18 @@ class Acceptor:
         try:
             await self._loop.connect_accepted_socket(protocol, sock)
         except (OSError, RuntimeError) as error:
-            _log.debug("a connection could not be taken over: %s", error)
+            _log.debug("cannot pass a connection to uvicorn: %s", error)
             sock.close()
 
 
 def _accepted(listener: socket.socket) -> tuple[int, Any]:
-    """Accept a connection that does not block: its descriptor, and who is at the other end."""
+    """Accept a connection. Return its non-blocking descriptor and the peer address."""
     accept: Any = getattr(listener, "_accept", None)
     if accept is None:
         sock, address = listener.accept()
         fd = sock.detach()
     else:
-        # What socket.accept() is made of. That makes an object that knows its family, which
-        # takes as long again as the system call.
+        # socket.accept() wraps this call in a socket object, which doubles the cost.
         fd, address = accept()
     os.set_blocking(fd, False)
     return fd, address

@@ -1,4 +1,4 @@
-"""The protocol of the server's connections: uvicorn's, and calls of endpoints without it."""
+"""The uvicorn protocol of ``tidegate serve``, which calls fast-path endpoints directly."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _log = logging.getLogger("tidegate.server")
 
 _MAX_WAITING: Final = 64 * 1024
 _UNREAD_SECONDS: Final = 30.0
-"""How long a client may not read its answers before it is cut."""
+"""Seconds that a client may leave responses unread before it is disconnected."""
 
 
 class _Stream(Protocol):
@@ -54,14 +54,13 @@ class FastHandler(Protocol):
 
 
 class FastProtocol(DetachProtocol):
-    """Reads requests, and answers those whose endpoint `FastPath` knows in a task of their own.
+    """Runs fast-path endpoints in their own task and leaves other requests to uvicorn.
 
-    All others, and every request that has not come whole and alone, are uvicorn's: its parser
-    sees none of what is answered here, which it could not tell from a pause.
+    Incomplete and pipelined requests also go to uvicorn. Its parser never sees fast-path requests,
+    so to uvicorn the connection just appears idle.
 
     Args:
-        fast_path: knows endpoints.
-        first: what was read of the connection before.
+        first: bytes that the acceptor has already read.
     """
 
     def __init__(self, *args: Any, fast_path: FastHandler, first: bytes, **kwargs: Any) -> None:
@@ -72,13 +71,13 @@ class FastProtocol(DetachProtocol):
         self._is_last = False
         self._waiting = b""
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as uvicorn's
-        """Begin a connection with what was read of it before the loop reads on."""
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
+        """Process the bytes that were already read, before the loop reads more."""
         super().connection_made(transport)
         first, self._first = self._first, b""
         self.data_received(first)
         if self.flow.read_paused:
-            # uvloop begins to read behind this call, whether it was told to pause or not.
+            # uvloop starts reading after this call, even if reading was paused.
             self.loop.call_soon(self._pause_again)
 
     def _pause_again(self) -> None:
@@ -86,7 +85,7 @@ class FastProtocol(DetachProtocol):
             self.transport.pause_reading()
 
     def data_received(self, data: bytes) -> None:
-        """Take what the client sends."""
+        """Route input to the fast path or uvicorn, or buffer it while a call is running."""
         if self._answering:
             self._waiting += data
             if len(self._waiting) > _MAX_WAITING:
@@ -106,7 +105,7 @@ class FastProtocol(DetachProtocol):
         super().data_received(data)
 
     def shutdown(self) -> None:
-        """End the connection, behind the answer that is under way."""
+        """Close the connection after the current response."""
         if self._answering:
             self._is_last = True
         else:
@@ -132,8 +131,8 @@ class FastProtocol(DetachProtocol):
         try:
             data, is_last = await call.answer()
         except asyncio.CancelledError:
-            # The shutdown's time is over.
-            _log.warning("a request did not end before the shutdown")
+            # The graceful shutdown timed out.
+            _log.warning("shutdown interrupted a request")
             if not self.transport.is_closing():
                 data, _ = call.encoded(interrupted_response())
                 self.transport.write(data)
@@ -147,7 +146,7 @@ class FastProtocol(DetachProtocol):
             return
         if self.flow.write_paused:
             try:
-                # Not more answers than the client reads.
+                # Apply backpressure until the client reads its responses.
                 async with asyncio.timeout(_UNREAD_SECONDS):
                     await self.flow.drain()
             except TimeoutError:

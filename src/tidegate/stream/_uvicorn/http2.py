@@ -1,9 +1,8 @@
-"""HTTP/2 over TLS, experimental: uvicorn's protocol, with a bound for what clients do not read.
+"""Experimental HTTP/2 over TLS: uvicorn's protocol with backpressure.
 
-A browser's streams share one connection here. uvicorn writes an HTTP/2 response as fast as the
-application sends it, and what the client has given no credit for waits in memory without a bound.
-Here ``send`` waits instead, so that a client that does not read is noticed and evicted as over
-HTTP/1.1, and cutting one stream leaves the others of its connection be.
+A browser's streams share one connection. uvicorn buffers data beyond the client's flow-control
+window without limit. Here ``send`` waits instead, so a slow client is evicted as it is over
+HTTP/1.1. Aborting one stream does not affect the others on its connection.
 """
 
 from __future__ import annotations
@@ -25,19 +24,19 @@ if TYPE_CHECKING:
 __all__ = ["Http2Protocol", "TlsProtocol"]
 
 _MAX_WAITING: Final = 64 * 1024
-"""Bytes of one response that may wait for the client's credit before ``send`` does."""
+"""Bytes that one response may buffer beyond the flow-control window before ``send`` waits."""
 
 
 class TlsProtocol(asyncio.Protocol):
-    """Speaks what was agreed on when the connection was encrypted: HTTP/2 or HTTP/1.1."""
+    """Selects HTTP/2 or HTTP/1.1 from the ALPN result."""
 
     alpn_protocols: ClassVar[list[str]] = ["h2", "http/1.1"]
 
     def __init__(self, **options: Any) -> None:
         self._options = options
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as uvicorn's
-        """Give the connection to the protocol that serves it."""
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
+        """Pass the connection to the negotiated protocol."""
         encrypted = transport.get_extra_info("ssl_object")
         is_http2 = encrypted is not None and encrypted.selected_alpn_protocol() == "h2"
         protocol: asyncio.Protocol = (Http2Protocol if is_http2 else DetachProtocol)(
@@ -55,15 +54,15 @@ class Http2Protocol(ZttpH2Protocol):
         self.app = _BackpressureApp(self.app)
         self._window_changed = asyncio.Event()
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as uvicorn's
-        """Begin a connection, which ends soon if the client says nothing."""
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
+        """Start the timeout for the first request."""
         super().connection_made(transport)
         self.timeout_keep_alive_task = self.loop.call_later(
             DetachProtocol.head_seconds, self.timeout_keep_alive_handler
         )
 
     def handle_request(self, event: Any) -> None:
-        """Begin a request, and add the extension to its scope before the application sees it."""
+        """Start a request and add the extension before the application sees its scope."""
         super().handle_request(event)
         cycle = self.cycles.get(event.stream_id)
         if cycle is None:
@@ -79,19 +78,19 @@ class Http2Protocol(ZttpH2Protocol):
         extensions[EXTENSION] = transport
 
     def data_received(self, data: bytes) -> None:
-        """Take what the client sends, which may be credit."""
+        """Process input, which may contain window updates."""
         super().data_received(data)
         self._notify()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End a connection."""
+        """Stop waiting for the disconnected client."""
         super().connection_lost(exc)
         self._notify()
 
-    # -- for the extension -----------------------------------------------------------------
+    # -- extension support ---------------------------------------------------------------
 
     def _reset(self, cycle: RequestResponseCycle) -> None:
-        """End one stream at once, and leave the others of the connection."""
+        """Reset one stream without affecting the others on the connection."""
         if not cycle.disconnected and not cycle.response_complete:
             cycle.abort_stream()
             cycle.message_event.set()
@@ -103,7 +102,7 @@ class Http2Protocol(ZttpH2Protocol):
         return fd >= 0 and has_vanished(fd, seconds)
 
     def _buffered(self, cycle: RequestResponseCycle) -> int:
-        # What the socket has yet to take is everybody's; it matters when it holds up all.
+        # All streams share the socket's buffer. Count it only while it blocks them.
         shared = self.transport.get_write_buffer_size() if self.flow.write_paused else 0
         return (cycle.stream.pending_bytes or 0) + shared
 
@@ -115,12 +114,12 @@ class Http2Protocol(ZttpH2Protocol):
             await self._window_changed.wait()
 
     def _notify(self) -> None:
-        """Let those who wait for credit look again."""
+        """Wake the writers that are waiting for a window update."""
         self._window_changed.set()
 
 
 class _BackpressureApp:
-    """An application whose ``send`` waits for the client."""
+    """Wraps an application so that ``send`` waits for a slow client."""
 
     def __init__(self, app: Any) -> None:
         self._app: ASGIApp = app
@@ -131,7 +130,7 @@ class _BackpressureApp:
 
         async def paced(message: Message) -> None:
             await send(message)
-            # Behind its last message a response is not the application's any more.
+            # After the last message, the server is responsible for flushing.
             if message.get("more_body") and transport["buffered"]() > _MAX_WAITING:
                 await transport["flush"]()
 
@@ -139,4 +138,4 @@ class _BackpressureApp:
 
 
 def _nothing() -> None:
-    """Hold nothing: what a client sends behind a request is bounded by HTTP/2 itself."""
+    """Implement ``hold`` as a no-op: HTTP/2 flow control already bounds client input."""

@@ -1,7 +1,7 @@
-"""uvicorn's protocol with an end to its patience: for heads that do not come, and unread answers.
+"""uvicorn protocol with header limits, a write timeout and safe handling of ``Upgrade``.
 
-uvicorn waits for ever for the rest of a request's head, however long that grows, and for a client
-that does not read its answer. Each such client holds a descriptor, and costs its owner nothing.
+uvicorn waits indefinitely for incomplete request headers of any size, and for a client that does
+not read its response. Such clients can exhaust file descriptors at no cost to themselves.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ _FRAMING: Final = frozenset({b"content-length", b"transfer-encoding"})
 
 
 class BoundedProtocol(HttpToolsProtocol):
-    """uvicorn's own HTTP/1.1 protocol; it lets go of clients that are too slow.
+    """uvicorn's HTTP/1.1 protocol, extended to disconnect slow clients.
 
-    A subclass may have other limits. A request whose head comes in one piece costs no timer but
-    the connection's first one.
+    Subclasses may override the limits. Headers that arrive in one read need no timer beyond the
+    connection's initial one.
 
     Attributes:
-        head_seconds: how long the head of a request may take: from the connection on, and of later
-            requests from the first byte.
-        head_bytes: how long a head may grow that does not end.
-        unread_seconds: how long a client may not read any of an answer that waits for it.
-        begun: how many messages the client has begun to send.
-        completed: how many of them have come whole.
+        head_seconds: timeout for request headers, measured from connect for the first request and
+            from the first byte for later ones.
+        head_bytes: maximum size of incomplete request headers.
+        unread_seconds: how long a client may read nothing of a buffered response.
+        begun: number of requests that the client has started sending.
+        completed: number of requests fully received.
     """
 
     head_seconds: ClassVar[float] = 10.0
@@ -54,7 +54,7 @@ class BoundedProtocol(HttpToolsProtocol):
 
     parser: RequestParser
 
-    # Of each connection; here they cost those nothing that do not change them.
+    # Per-connection state. Class-level defaults use no instance memory until assigned.
     begun: int = 0
     completed: int = 0
     _headed: int = 0
@@ -66,81 +66,81 @@ class BoundedProtocol(HttpToolsProtocol):
         super().__init__(*args, **kwargs)
         self.parser = RequestParser(self)
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as uvicorn's
-        """Begin a connection, and wait for a head."""
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
+        """Start the header timeout."""
         super().connection_made(transport)
         self._await_head()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End a connection."""
+        """Stop waiting for the disconnected client."""
         self.wait_no_longer()
         super().connection_lost(exc)
 
     def on_message_begin(self) -> None:
-        """Begin to read a request."""
+        """Count the new request."""
         self.begun += 1
         super().on_message_begin()
 
     def on_headers_complete(self) -> None:
-        """Take note that the head is whole."""
+        """Stop the header timeout and dispatch the request."""
         self._headed = self.begun
         self.head_came()
         super().on_headers_complete()
 
     def on_message_complete(self) -> None:
-        """Take note that the parser stands between two requests."""
+        """Count the completed request, unless the callback is premature."""
         if not self.parser.is_early:
             self.completed += 1
             super().on_message_complete()
 
     def data_received(self, data: bytes) -> None:
-        """Take what the client sends, and see whether a head has begun that is not whole."""
+        """Parse the data and enforce the limits on incomplete headers."""
         if self.begun != self._headed:
             self._head_size += len(data)
         super().data_received(data)
         if self._head_size > self.head_bytes:
             self._on_long_head()
         elif self._head_timer is None and (self.begun != self._headed or not self._is_busy()):
-            # What stands between two requests, or behind one that was answered early, is no head;
-            # but from here on one is awaited as well.
+            # Filler between requests, or body data after an early response, is not a header but
+            # also starts the timeout.
             self._await_head()
 
     def on_response_complete(self) -> None:
-        """Go on to the next request, and see whether the client reads this one's answer."""
+        """Continue with the next request, and start the write timeout if data is buffered."""
         super().on_response_complete()
         if self.transport.get_write_buffer_size():
             self._await_reading()
 
     def pause_writing(self) -> None:
-        """Write no more until the client has read, which has to be soon."""
+        """Pause writing and start the write timeout."""
         super().pause_writing()
         self._await_reading()
 
     @property
     def takes_offer(self) -> bool:
-        """See `tidegate.stream.offers.Reader`: true for a websocket where those are served."""
+        """Whether the ``Upgrade`` is accepted: true for WebSocket, if that is enabled."""
         return self._should_upgrade()
 
     def head_came(self) -> None:
-        """Wait for no head: there is a request to answer."""
+        """Cancel the header timeout."""
         self._head_size = 0
         if self._head_timer is not None:
             self._head_timer.cancel()
             self._head_timer = None
 
     def wait_no_longer(self) -> None:
-        """Watch the connection no more."""
+        """Cancel the header and write timeouts."""
         self.head_came()
         if self._unread_timer is not None:
             self._unread_timer.cancel()
             self._unread_timer = None
 
     def is_patient(self) -> bool:
-        """Tell whether somebody else sees to it that the client reads."""
+        """Return whether the current response enforces its own write timeout."""
         return False
 
     def end_with(self, status: int, code: str, error: str) -> None:
-        """Answer what is no request that could be read, and close the connection."""
+        """Send an error response for an unreadable request and close the connection."""
         body = bytes(error_response(status, code, error).body)
         head = (
             f"HTTP/1.1 {status} {_PHRASES[status]}\r\ncontent-type: application/json\r\n"
@@ -150,22 +150,22 @@ class BoundedProtocol(HttpToolsProtocol):
         self.transport.close()
 
     def reset(self) -> None:
-        """Close the connection at once; the client sees that, whether it reads or not."""
+        """Reset the connection, which a client notices even if it is not reading."""
         transport = self.transport
         sock = transport.get_extra_info("socket")
         try:
             reset_on_close(sock)
         except (OSError, ValueError, AttributeError):
-            # Closed already (uvloop and asyncio say so differently), or no socket at all.
+            # Already closed (uvloop and asyncio raise different errors), or not a socket.
             _log.debug("no SO_LINGER on %r", transport)
         transport.abort()
 
     def _is_busy(self) -> bool:
-        """Tell whether an answer is under way, into which nothing else may be written."""
+        """Return whether a response is in progress, so that nothing else may be written."""
         cycle: Any = self.cycle
         return cycle is not None and not cycle.response_complete
 
-    # -- heads -----------------------------------------------------------------------------
+    # -- header limits -------------------------------------------------------------------
 
     def _await_head(self) -> None:
         self._head_timer = self.loop.call_later(self.head_seconds, self._on_late_head)
@@ -173,14 +173,14 @@ class BoundedProtocol(HttpToolsProtocol):
     def _on_late_head(self) -> None:
         self._head_timer = None
         transport = self.transport
-        # A websocket's connection has another protocol by now.
+        # A WebSocket upgrade has replaced this protocol.
         if transport.is_closing() or transport.get_protocol() is not self:
             return
         if self._is_busy():
-            # The head that has begun behind its request has to wait.
+            # The pipelined request must wait for the current response.
             self._await_head()
         elif self.begun != self._headed:
-            error = f"the head of the request did not come within {self.head_seconds:g} seconds"
+            error = f"the request headers did not arrive within {self.head_seconds:g} seconds"
             self.end_with(408, "head_too_slow", error)
         else:
             transport.close()
@@ -189,10 +189,10 @@ class BoundedProtocol(HttpToolsProtocol):
         if self._is_busy():
             self.reset()
         elif not self.transport.is_closing():
-            error = f"the head of the request is longer than {self.head_bytes} bytes"
+            error = f"the request headers exceed {self.head_bytes} bytes"
             self.end_with(431, "head_too_large", error)
 
-    # -- answers ---------------------------------------------------------------------------
+    # -- write timeout -------------------------------------------------------------------
 
     def _await_reading(self) -> None:
         if self._unread_timer is None:
@@ -211,11 +211,11 @@ class BoundedProtocol(HttpToolsProtocol):
 
 
 class Reader(Protocol):
-    """What a parser calls, and what it needs to know.
+    """The callbacks and state that `RequestParser` requires.
 
     Attributes:
-        headers: those of the request that is read.
-        parser: what reads the rest of the connection.
+        headers: headers of the current request.
+        parser: parser for the rest of the connection.
     """
 
     headers: list[tuple[bytes, bytes]]
@@ -223,55 +223,55 @@ class Reader(Protocol):
 
     @property
     def takes_offer(self) -> bool:
-        """Whether the connection goes on in the protocol that the request offers."""
+        """Whether the request's ``Upgrade`` is accepted."""
 
     def on_message_begin(self) -> None:
-        """A request begins."""
+        """Handle the start of a request."""
 
     def on_url(self, url: bytes) -> None:
-        """A piece of its URL."""
+        """Handle part of the URL."""
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """One of its headers."""
+        """Handle one header."""
 
     def on_headers_complete(self) -> None:
-        """Its head is whole."""
+        """Handle the end of the headers."""
 
     def on_body(self, body: bytes) -> None:
-        """A piece of its body."""
+        """Handle part of the body."""
 
     def on_message_complete(self) -> None:
-        """It is whole."""
+        """Handle the end of the request."""
 
 
 class RequestParser(httptools.HttpRequestParser):
-    """httptools' parser, which reads on behind an offer that is not taken.
+    """An httptools parser that continues after a declined ``Upgrade``.
 
-    Behind the head of such a request it calls ``on_message_complete`` early, while `is_early` is
-    true: that is to be passed over.
+    A server may ignore ``Upgrade`` (RFC 9110, 7.8), but httptools stops after such a request's
+    headers. The body would be lost or parsed as the next request, which allows request smuggling
+    behind a proxy.
 
-    Args:
-        reader: whose connection it reads.
-        calls: what it calls; by default the reader.
+    The reader must ignore ``on_message_complete`` while `is_early` is true. Callbacks go to
+    `calls`, which defaults to `reader`.
     """
 
     def __init__(self, reader: Reader, calls: _SkipSyntheticHead | None = None) -> None:
         super().__init__(reader if calls is None else calls)
-        # As uvicorn has it, to answer what came before a mistake.
+        # Same as uvicorn, so that requests preceding invalid data get a response.
         self.set_dangerous_leniencies(lenient_data_after_close=True)
         self._reader = reader
 
     @property
     def is_early(self) -> bool:
-        """Whether the body of the request is still to come, whatever httptools says."""
+        """Whether the body is still unread although httptools reported the request complete."""
         return self.should_upgrade() and not self._reader.takes_offer
 
     def feed_data(self, data: bytes | bytearray | memoryview[int] | array[int]) -> None:
-        """Read on.
+        """Parse more data.
 
         Raises:
-            HttpParserError: that is no request.
-            HttpParserUpgrade: what follows is in another protocol, which the reader takes.
+            HttpParserError: the request is malformed.
+            HttpParserUpgrade: the reader accepts the upgrade.
         """
         try:
             super().feed_data(data)
@@ -279,8 +279,8 @@ class RequestParser(httptools.HttpRequestParser):
             reader = self._reader
             if reader.takes_offer:
                 raise
-            # httptools cannot be told to go on: another one reads the body, behind a head that
-            # says no more than how long that is.
+            # httptools cannot resume. Parse the body with a new parser, primed with a synthetic
+            # head that has only the framing headers.
             reader.parser = RequestParser(reader, _SkipSyntheticHead(reader))
             lines = [b": ".join(one) + b"\r\n" for one in reader.headers if one[0] in _FRAMING]
             head = b"POST / HTTP/1.1\r\n%b\r\n" % b"".join(lines)
@@ -288,7 +288,7 @@ class RequestParser(httptools.HttpRequestParser):
 
 
 class _SkipSyntheticHead:
-    """Passes on what is read behind a head that the reader knows already."""
+    """Forwards parser callbacks, except those for the synthetic head."""
 
     __slots__ = ("_known", "_reader")
 

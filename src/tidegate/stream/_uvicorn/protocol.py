@@ -1,4 +1,4 @@
-"""The uvicorn protocol that lets a stream reach its socket."""
+"""The uvicorn protocol that detaches sockets for streams."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _MAX_DISCARDED: Final = 64 * 1024
 
 
 SEND_BUFFER: Final = 64 * 1024
-"""Bytes that the kernel may hold for one stream. It books twice as many, for its own needs."""
+"""``SO_SNDBUF`` of a stream's socket. The kernel doubles it for bookkeeping."""
 
 _HAS_EPOLL: Final = hasattr(select, "epoll")
 _WITHOUT_CHUNKS: Final = frozenset({"0.9", "1.0"})
@@ -63,13 +63,12 @@ _CYCLE_ATTRIBUTES: Final = (
 
 
 class DetachProtocol(BoundedProtocol):
-    """uvicorn's own HTTP/1.1 protocol, with two extensions added for streams, and time limits.
+    """uvicorn's HTTP/1.1 protocol with stream extensions and slow-client timeouts.
 
-    Use it as ``uvicorn app:app --http tidegate.stream:DetachProtocol``. Every request's
-    scope gets ``tidegate.transport`` and ``tidegate.detach`` (see `tidegate.stream.transport`
-    and `tidegate.stream.detach`), and clients have the limits of `BoundedProtocol`; all else is
-    uvicorn's. With a version of uvicorn that it was not tested with it says so once, and streams
-    go through ASGI.
+    Use it as ``uvicorn app:app --http tidegate.stream:DetachProtocol``. It adds
+    `tidegate.stream.transport` and `tidegate.stream.detach` to every request's scope and applies
+    the limits of `BoundedProtocol`. If the installed uvicorn fails a self-check, it logs one
+    warning and streams fall back to ASGI.
     """
 
     def __init__(self, *args: Any, _probing: bool = False, **kwargs: Any) -> None:
@@ -80,26 +79,26 @@ class DetachProtocol(BoundedProtocol):
         self._parse_failed = False
         self._discarded = 0
         self.detaches = _probing or can_detach(DetachProtocol)
-        """Whether sockets are given away: that depends on how uvicorn works inside."""
+        """Whether sockets can be detached from the installed uvicorn."""
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as uvicorn's
-        """Begin a connection, whose heads can be watched."""
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
+        """Wrap the transport so that response heads can be inspected."""
         super().connection_made(WatchedTransport(transport))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End a connection, and leave nothing of it to the garbage collector."""
+        """Release the connection's state and break its reference cycles."""
         super().connection_lost(exc)
         if isinstance(self.transport, WatchedTransport):
-            # Whoever waits for a head waits no longer.
+            # Wake any take() that is waiting for the head.
             self.transport.unwatch()
         self._forget()
 
     def on_headers_complete(self) -> None:
-        """Begin the next request, and add the extensions to its scope."""
+        """Start the request and add the extensions to its scope."""
         super().on_headers_complete()
         scope: Any = getattr(self, "scope", None)
         cycle: Any = getattr(self, "cycle", None)
-        # What a later uvicorn makes elsewhere goes without, and so does a websocket.
+        # Skip WebSocket requests, and scopes that a future uvicorn builds elsewhere.
         if getattr(cycle, "scope", None) is not scope or not isinstance(scope, dict):
             return
         handover = Handover(self, cycle, self.begun)
@@ -120,9 +119,9 @@ class DetachProtocol(BoundedProtocol):
         extensions[DETACH] = detach
 
     def data_received(self, data: bytes) -> None:
-        """Take what the client sends; behind the request of a stream it is of no use."""
+        """Parse client input, or discard it while a stream is open."""
         if self._held is not None:
-            # The connection cannot serve another request: part of it has been thrown away.
+            # Input is being discarded, so the connection cannot be reused.
             self._held.keep_alive = False
         elif not self._parse_failed:
             super().data_received(data)
@@ -132,7 +131,7 @@ class DetachProtocol(BoundedProtocol):
             self.reset()
 
     def on_response_complete(self) -> None:
-        """Go on to the next request; behind the last one that could be read comes the end."""
+        """Start the next request, or close if this was the last one before a parse error."""
         self._held = None
         is_last = self._parse_failed and not self.pipeline
         super().on_response_complete()
@@ -140,10 +139,10 @@ class DetachProtocol(BoundedProtocol):
             self.transport.close()
 
     def send_400_response(self, msg: str) -> None:
-        """Answer what is no HTTP request, in the form of all our errors.
+        """Respond to a malformed request in the standard JSON error format.
 
-        Requests that came whole before it have their answers first, and then the connection ends:
-        who has published must not be told that it was in vain.
+        Complete earlier requests get their responses before the connection closes, so that a
+        successful publish is never reported as failed.
         """
         cycle: Any = self.cycle
         if cycle is None or cycle.response_complete:
@@ -151,7 +150,7 @@ class DetachProtocol(BoundedProtocol):
         elif not cycle.more_body:
             self._parse_failed = True
         elif self.pipeline:
-            # The one with the mistake waits for others, and is not begun.
+            # The malformed request is still queued and has not started.
             self.pipeline.popleft()
             self._parse_failed = True
         elif cycle.response_started:
@@ -160,15 +159,15 @@ class DetachProtocol(BoundedProtocol):
             self.end_with(400, "bad_request", msg)
 
     def is_patient(self) -> bool:
-        """Tell whether a stream is written, which has a time limit of its own."""
+        """Return whether a stream, which has its own write timeout, is open."""
         return self._held is not None
 
-    # -- for the extensions --------------------------------------------------------------
+    # -- extension support ---------------------------------------------------------------
 
     def hold(self, cycle: RequestResponseCycle) -> None:
-        """Read on behind a request that lasts, and throw away what comes."""
-        # A request that was pipelined behind the stream's has made uvicorn stop reading
-        # and look at that one: it would not notice any more that the client goes.
+        """Keep reading during a long-lived response, and discard the input."""
+        # A pipelined request makes uvicorn pause reading and switch cycles, after which it would
+        # miss the client's disconnect.
         if self.pipeline:
             self.pipeline.clear()
             self.cycle = cycle
@@ -177,27 +176,27 @@ class DetachProtocol(BoundedProtocol):
         self.flow.resume_reading()
 
     async def flush(self) -> None:
-        """Return when the kernel has taken all that was written, or the connection is gone."""
-        # uvloop raises on a transport that has been closed: then all is flushed.
+        """Wait until the kernel has accepted all written data or the connection is closed."""
+        # uvloop raises on a closed transport, which has nothing left to flush.
         with suppress(RuntimeError):
             # With a high-water mark of zero "paused" means "not all written".
             self.transport.set_write_buffer_limits(high=0)
             try:
                 await self.flow.drain()
             finally:
-                # It may be closed by now, which must not hide a cancellation.
+                # An error from a closed transport must not mask a cancellation.
                 with suppress(RuntimeError):
                     self.transport.set_write_buffer_limits()
 
     def leave(self, cycle: RequestResponseCycle) -> None:
-        """Be done with the connection: the socket of ``cycle``'s request has been taken."""
+        """Remove the connection from uvicorn after its socket was detached."""
         self.wait_no_longer()
         self._unset_keepalive_if_required()
         self.connections.discard(self)
         self.server_state.total_requests += 1
         cycle.disconnected = True
         cycle.message_event.set()
-        # It holds this protocol's methods.
+        # Break the reference cycle through the parser's callbacks.
         self.parser = None  # type: ignore[assignment]
         self._forget()
 
@@ -210,16 +209,16 @@ class DetachProtocol(BoundedProtocol):
         return self.transport.get_write_buffer_size()
 
     def _forget(self) -> None:
-        # The scope holds the extensions, and they hold this protocol.
+        # Break the reference cycle through the scope's extensions.
         self.scope = self.headers = self.cycle = None  # type: ignore[assignment]
         self._held = None
 
 
 def _defer_start(app: Any) -> Any:
-    """Let an application begin when its request is ready.
+    """Delay the application by one loop iteration.
 
-    uvicorn starts its task before that, and where tasks start eagerly the extensions and the
-    version of HTTP would come too late.
+    uvicorn creates the task before the scope is complete. An eager task would miss the extensions
+    and the HTTP version.
     """
 
     async def later(scope: Any, receive: Any, send: Any) -> None:
@@ -230,7 +229,7 @@ def _defer_start(app: Any) -> Any:
 
 
 class _NullProtocol(asyncio.Protocol):
-    """Whom the loop tells about a connection that it has no more; one is enough for all."""
+    """Receives and ignores ``connection_lost`` for all detached transports."""
 
     __slots__ = ()
 
@@ -239,13 +238,11 @@ _NULL_PROTOCOL: Final = _NullProtocol()
 
 
 class Handover:
-    """One request's part of the extension ``tidegate.detach``; see `tidegate.stream.detach`.
+    """Implements `tidegate.stream.detach` for one request.
 
     Args:
-        protocol: the connection's.
-        cycle: what uvicorn answers the request with. It is not kept alive: its scope holds
-            this object.
-        number: which of the connection's messages the request is.
+        cycle: uvicorn's request state. Referenced weakly, because its scope holds this object.
+        number: the request's sequence number on the connection.
     """
 
     __slots__ = ("_cycle", "_number", "_protocol", "_watch")
@@ -255,13 +252,13 @@ class Handover:
         try:
             self._cycle: Callable[[], RequestResponseCycle | None] = weakref.ref(cycle)
         except TypeError:
-            # A later uvicorn's may have slots: then the garbage collector has to see to it.
+            # A future uvicorn may use __slots__. The garbage collector then frees the cycle.
             self._cycle = lambda: cycle
         self._number = number
         self._watch: HeadWatch | None = None
 
     def prepare(self) -> bool:
-        """Watch the head that comes next, if the socket can be taken behind it."""
+        """Return whether the socket can be detached, and if so watch for the response head."""
         cycle = self._cycle()
         transport = self._protocol.transport
         if (
@@ -281,7 +278,7 @@ class Handover:
         )
         identity = cycle.scope["http_version"] in _WITHOUT_CHUNKS
         if identity:
-            # The end of such a body is the end of the connection.
+            # An identity body ends by closing the connection.
             cycle.keep_alive = False
         if possible or identity:
             watch = HeadWatch(identity=identity)
@@ -289,8 +286,8 @@ class Handover:
             self._watch = watch if possible else None
         return possible
 
-    async def take(self, timeout: float = 5.0) -> DetachedSocket | None:  # noqa: ASYNC109 - part of the interface, which is no cancellation
-        """Take the socket when the head has been written; ``None`` if that cannot be."""
+    async def take(self, timeout: float = 5.0) -> DetachedSocket | None:  # noqa: ASYNC109 - returns None instead of cancelling
+        """Detach the socket once the head is written. Return ``None`` if that fails."""
         watch = self._watch
         if watch is None:
             return None
@@ -301,21 +298,21 @@ class Handover:
                     await watch.seen()
                     while transport.get_write_buffer_size() and not transport.is_closing():
                         await self._protocol.flush()
-                        # A loop that understands limits otherwise must not be held up.
+                        # Avoid spinning on a loop that interprets buffer limits differently.
                         await asyncio.sleep(0)
             except TimeoutError:
                 return None
-        # No suspension point from here on: whoever awaits this has the socket, or nobody.
+        # No await from here on, so cancellation cannot leak the socket.
         return self._taken(watch)
 
     def hold(self) -> None:
-        """Read, and throw away, what the client sends; see `tidegate.stream.transport`."""
+        """Read and discard client input. See `tidegate.stream.transport`."""
         cycle = self._cycle()
         if cycle is not None and not self._protocol.transport.is_closing():
             self._protocol.hold(cycle)
 
     def _is_alone(self, cycle: RequestResponseCycle) -> bool:
-        """Tell whether the request is complete, and nothing has come behind it."""
+        """Return whether the request is fully received and nothing is pipelined after it."""
         protocol = self._protocol
         return (
             protocol.cycle is cycle
@@ -341,20 +338,20 @@ class Handover:
         try:
             sock: socket.socket = transport.get_extra_info("socket").dup()
         except OSError as error:
-            _log.debug("no descriptor for a detached socket: %s", error)
+            _log.debug("cannot duplicate a socket to detach it: %s", error)
             return None
         sock.setblocking(False)
         with suppress(OSError):
-            # As `tidegate serve` does on its listener; for a server that is not ours. Set
-            # once, it is not grown by the kernel to megabytes.
+            # Stop the kernel from growing the buffer to megabytes. `tidegate serve` sets this on
+            # its listener, but other servers do not.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
         try:
-            # Closes the loop's descriptor only. SO_LINGER is set nowhere but right before
-            # the transport is aborted: it would be seen as closing above.
+            # This closes only the loop's descriptor and sends no reset. SO_LINGER is set only just
+            # before an abort, which the is_closing() check has ruled out.
             transport.release(_NULL_PROTOCOL)
         except (OSError, RuntimeError) as error:
             sock.close()
-            _log.debug("the transport does not let go: %r", error)
+            _log.debug("cannot release the transport: %r", error)
             return None
         self._watch = None
         protocol.leave(cycle)
@@ -385,7 +382,7 @@ def _lacks_internals(protocol: DetachProtocol, cycle: RequestResponseCycle) -> b
 @cache
 def _warn_once(owner: str, name: str) -> None:
     _log.warning(
-        "uvicorn %s has no %s.%s: streams stay in their requests' tasks",
+        "uvicorn %s has no %s.%s; streams fall back to ASGI",
         ascii(uvicorn.__version__),
         owner,
         name,

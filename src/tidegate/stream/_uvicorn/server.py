@@ -26,11 +26,11 @@ _log = logging.getLogger("tidegate.server")
 
 _DATE_SECONDS: Final = 1.0
 _HANDSHAKE_SECONDS: Final = 10.0
-"""How long a client may take to agree on an encryption; asyncio has patience for a minute."""
+"""TLS handshake timeout. asyncio's default is a minute."""
 
 
 class Server(uvicorn.Server):
-    """uvicorn's server behind a `Acceptor`; it tells when it can be reached."""
+    """uvicorn's server with an optional `Acceptor` and a readiness callback."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Server(uvicorn.Server):
 
     @property
     def should_exit(self) -> bool:
-        """Whether the server is to end; may be set by a signal handler."""
+        """Whether the server should stop. May be set from a signal handler."""
         return self._should_exit
 
     @should_exit.setter
@@ -61,9 +61,9 @@ class Server(uvicorn.Server):
             loop.call_soon_threadsafe(self._exit.set)
 
     async def main_loop(self) -> None:
-        """Wait for the end. uvicorn looks ten times a second, which takes half a percent."""
+        """Wait for shutdown, avoiding uvicorn's 10 Hz polling, which costs 0.5% of a CPU."""
         self._loop = asyncio.get_running_loop()
-        # It writes the date when it counts a ten.
+        # uvicorn refreshes the Date header when the counter is a multiple of ten.
         while not await self.on_tick(0):
             if self._supervisor not in {None, os.getppid()}:
                 _log.error("the supervisor process has died; draining this worker")
@@ -83,19 +83,19 @@ class Server(uvicorn.Server):
                 await self._listen(listener)
             else:
                 await self._acceptors.enter_async_context(Acceptor(listener, self, fast_path))
-        # All that was loaded stays. Looked through again whenever some thousand streams have come,
-        # it would stop the server for 25 ms each time.
+        # Exclude startup objects from garbage collection. Rescanning them would pause the server
+        # for 25 ms every few thousand streams.
         gc.collect()
         gc.freeze()
         try:
             self._on_started()
         except Exception as error:  # noqa: BLE001 - `serve` raises it
             self.failure = error
-            # Not at once: uvicorn would not end the application's lifespan.
+            # Deferred, or uvicorn would skip lifespan shutdown.
             asyncio.get_running_loop().call_soon(setattr, self, "should_exit", True)
 
     async def _listen(self, listener: socket.socket) -> None:
-        """Accept connections as uvicorn does, with less patience."""
+        """Accept connections as uvicorn does, with a shorter TLS handshake timeout."""
         config = self.config
         protocol: Any = config.http_protocol_class
 

@@ -1,4 +1,4 @@
-"""A transport that can watch the head of the next response as it is written."""
+"""A transport wrapper that inspects the response head as uvicorn writes it."""
 
 from __future__ import annotations
 
@@ -17,11 +17,10 @@ _UNSUITABLE: Final = frozenset({b"content-encoding", b"content-length"})
 
 
 class HeadWatch:
-    """Sees one response's head, and what follows it if that is to be changed.
+    """Inspects one response head.
 
-    Args:
-        identity: whether the response must have no transfer coding, because it answers a
-            client that knows none: chunked encoding is taken off head and body.
+    With `identity`, it also removes chunked encoding from the head and body, for clients that do
+    not support it.
     """
 
     __slots__ = ("_identity", "_unchunker", "_waiter", "chunked", "over", "suitable")
@@ -31,14 +30,14 @@ class HeadWatch:
         self._unchunker: Unchunker | None = None
         self._waiter: asyncio.Future[None] | None = None
         self.suitable: bool | None = None
-        """Whether the body's bytes can be written by somebody else; ``None``: no head yet."""
+        """Whether the response can be detached. ``None`` until the head is written."""
         self.chunked = False
-        """Whether what follows the head is written in chunks."""
+        """Whether the body uses chunked encoding."""
         self.over = False
-        """Whether there is nothing more to see or to change."""
+        """Whether later writes can bypass this watcher."""
 
     def passed(self, data: bytes) -> bytes:
-        """Take note of what is written, and return what to write instead."""
+        """Inspect outgoing data and return the bytes to write in its place."""
         if self._unchunker is not None:
             return self._unchunker.feed(data)
         if _INTERIM.match(data):
@@ -73,35 +72,35 @@ class HeadWatch:
             await self._waiter
 
     def wake(self) -> None:
-        """Let whoever waits for the head go on: there may never be one."""
+        """Wake the task waiting in `seen`, even if no head was written."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
 
 class Unchunker:
-    """Takes chunked encoding off a body, piece by piece, however it is cut. Pure.
+    """Incrementally decodes a chunked body, split at any byte. No I/O.
 
-    It reads what a server of this process writes: a size that is none is a `ValueError`.
+    The input comes from this process's server. An invalid chunk size raises `ValueError`.
     """
 
     __slots__ = ("_line", "_missing", "over")
 
     def __init__(self) -> None:
         self._line = b""
-        # Of the chunk in progress, with the line's end behind it.
+        # Bytes remaining in the current chunk, including its CRLF.
         self._missing = 0
         self.over = False
-        """Whether the last chunk has come; what follows is trailers, and dropped."""
+        """Whether the last chunk was seen. Trailers are dropped."""
 
     def feed(self, data: bytes) -> bytes:
-        """Return the bytes of the body that came with ``data``."""
+        """Return the body bytes contained in `data`."""
         data = self._line + data
         self._line = b""
         at = 0
         body = []
         while at < len(data) and not self.over:
             if self._missing:
-                # Its last two are no body, in whichever piece they come.
+                # Exclude the trailing CRLF, which may be split across calls.
                 body.append(data[at : at + max(0, self._missing - 2)])
                 end = min(at + self._missing, len(data))
                 self._missing -= end - at
@@ -119,39 +118,34 @@ class Unchunker:
 
 
 class WatchedTransport(asyncio.Transport):
-    """An asyncio transport that passes all on to another one, and can be watched.
+    """Wraps the loop's transport so that writes can be inspected.
 
-    It is what the protocol is given as its transport: nothing of the loop's transport or of
-    the server is replaced. Unwatched it costs one call more for each.
-
-    Args:
-        transport: the loop's.
+    The protocol receives this wrapper, so neither the loop nor the server is patched. Without a
+    watcher it costs one extra call per operation.
     """
 
     __slots__ = ("_transport", "_watch")
 
     def __init__(self, transport: asyncio.Transport) -> None:
-        # Not super().__init__: it would make a dict that nothing reads.
+        # super().__init__() would allocate an unused dict.
         self._transport = transport
         self._watch: HeadWatch | None = None
 
     def watch(self, watch: HeadWatch) -> None:
-        """Show ``watch`` what is written from now on, until it is over."""
+        """Pass writes through `watch` until it is done."""
         self._watch = watch
 
     def unwatch(self) -> None:
-        """Show nothing any more; whoever waits for a head goes on."""
+        """Remove the watcher and wake any task waiting for the head."""
         if self._watch is not None:
             self._watch.wake()
             self._watch = None
 
     def release(self, protocol: asyncio.BaseProtocol) -> None:
-        """Have the loop close its descriptor, and be a closed transport from now on.
+        """Close the loop's descriptor and behave as a closed transport from now on.
 
-        What is unsent is lost, and a duplicate of the descriptor keeps the connection.
-
-        Args:
-            protocol: what the loop tells that the connection is lost.
+        Unsent data is lost, but a duplicate descriptor keeps the connection open. The loop calls
+        ``connection_lost`` on `protocol`.
         """
         transport = self._transport
         transport.set_protocol(protocol)
@@ -160,18 +154,18 @@ class WatchedTransport(asyncio.Transport):
         self._watch = None
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """See `asyncio.WriteTransport.write`; what comes behind the end is dropped."""
+        """See `asyncio.WriteTransport.write`. Writes after close are dropped."""
         watch = self._watch
         if watch is not None:
             data = watch.passed(bytes(data))
             if watch.over:
                 self._watch = None
-        # uvloop raises behind the end. Of several requests uvicorn notices of the last one alone
-        # that its client has gone.
+        # uvloop raises after close, and uvicorn reports a disconnect only to the last of several
+        # pipelined requests.
         with suppress(RuntimeError):
             self._transport.write(data)
 
-    # ``writelines`` is the base class's: it joins, and calls ``write``.
+    # The inherited ``writelines`` joins its input and calls ``write``.
 
     def get_write_buffer_size(self) -> int:
         """See `asyncio.WriteTransport.get_write_buffer_size`."""
@@ -231,7 +225,7 @@ class WatchedTransport(asyncio.Transport):
 
 
 class _ClosedTransport(asyncio.Transport):
-    """What is left of a transport that was let go: nothing, and it never complains."""
+    """A no-op replacement for a released transport."""
 
     __slots__ = ()
 

@@ -1,4 +1,4 @@
-"""The socket engine: detached streams, written to without a task for any of them."""
+"""The socket engine, which writes to detached streams without a task per stream."""
 
 from __future__ import annotations
 

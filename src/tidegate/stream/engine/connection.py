@@ -1,10 +1,9 @@
-"""One detached stream: a descriptor, and what is written to it next.
+"""Detached connections, and the groups that fan out to their sockets.
 
-A record is in one of four states. It is *grouped* while it has all that there is and others want
-the same: then its group writes to it, and it has nothing of its own. It has a *feed of its own*
-while it replays, catches up, or is alone with what it wants. It is *blocked* while its socket is
-full: then it has a feed of its own, whose backlog grows until the client is cut. And it *lingers*
-when everything has been written, until the client has read it.
+A connection has four states. It is *grouped* while caught up and sharing a subscription with
+others, and then has no feed or buffer. It has a *private feed* while it replays, catches up or has
+a unique subscription. It is *blocked* while its send buffer is full, and its backlog then grows
+until eviction. It *lingers* after the last write, until the client has read everything.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ _MAX_DISCARDED: Final = 64 * 1024
 _READ: Final = 4096
 _REST_BYTES: Final = 2 * 1024 * 1024
 _LINGER_SECONDS: Final = 4.8
-"""Not 5: the wheel may be a grain late."""
+"""Just under 5 seconds, because the timing wheel may fire one `GRAIN` late."""
 _FINAL_SEND_BUFFER: Final = 256 * 1024
 
 
@@ -71,20 +70,17 @@ class _SocketScheduler(Scheduler, Protocol):
 
 
 class Connection:
-    """A detached stream, as its engine and its drain know it.
-
-    Everything belongs to the engine's event loop, and nothing waits or raises.
+    """One detached stream. Methods run on the engine's loop and neither block nor raise.
 
     Attributes:
-        fd: the socket's descriptor; -1 as soon as it is closed, so that nobody writes to a
-            stranger who got the same number.
-        feed: what it reads by itself; ``None`` in a group, and at the end.
-        group: who writes to it.
-        at: its place in its group.
-        written_at: when something was written last, by its group's sweeps excepted.
-        blocked: its socket is full.
-        ending: nothing more than what waits will be written.
-        due: when the wheel is to look at it; what it finds earlier is of no account.
+        fd: socket descriptor. Set to -1 on close, so that a reused number is never written to.
+        feed: its private feed. ``None`` while grouped and after closing.
+        group: the group that writes to it.
+        at: its index in the group.
+        written_at: time of the last write, excluding fan-out passes.
+        blocked: set while the send buffer is full.
+        ending: set once the connection is closing and takes no new events.
+        due: time of the next tick. Earlier wheel entries are stale.
     """
 
     __slots__ = (
@@ -155,14 +151,12 @@ class Connection:
         if place is not None:
             place.began(self)
 
-    # -- what others may ask of it -------------------------------------------------------
+    # -- closing and eviction ------------------------------------------------------------
 
     def farewell(self, frame: bytes, seconds: float) -> None:
-        """Write what waits, then ``frame``, and end; a blocked client is cut instead.
+        """Write the backlog and `frame`, then close.
 
-        Args:
-            frame: the last bytes.
-            seconds: how long that may take before the client is cut.
+        The client is disconnected after `seconds`, or immediately if it is already blocked.
         """
         self._start_closing(frame, seconds, graceful=False)
 
@@ -175,7 +169,7 @@ class Connection:
         if self.fd < 0:
             return
         ending = self._expire_in(seconds, graceful=graceful)
-        # Who is sent away by hand is not: he may have lost his rights.
+        # Only a drain allows slow reading. A client closed explicitly may have lost access.
         ending.may_finish_reading = self._drain is not None and self._drain.draining
         group = self.group
         if group is not None:
@@ -186,7 +180,7 @@ class Connection:
             self._finish()
 
     def cut(self) -> None:
-        """Close the connection without another word: the client sees a reset."""
+        """Reset the connection without a closing frame."""
         if self.fd >= 0:
             self._reset_on_close()
             self.close()
@@ -198,18 +192,18 @@ class Connection:
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes that wait for its socket, unless it is ending: then they are soon gone."""
+        """Backlog size in bytes. A closing stream reports 0, as its backlog is soon freed."""
         if self.feed is None or self.feed.evicted:
             return 0
         rest = 0 if self.blocked is None else len(self.blocked.rest)
         return rest + self.feed.waiting_bytes
 
     def evict(self, reason: EvictionReason) -> None:
-        """Cut it as one that is too slow: its client is told, if the socket still takes that."""
+        """Evict a slow client, sending the eviction frame if the socket accepts it."""
         if self.feed is not None:
             self.feed.evict(reason)
 
-    # -- its group -----------------------------------------------------------------------
+    # -- grouping ------------------------------------------------------------------------
 
     @property
     def over(self) -> bool:
@@ -220,23 +214,19 @@ class Connection:
         """See `Member.new_group`."""
         return SocketGroup(self.engine, key, own, feed, chunked=self.chunked)
 
-    # -- its own feed --------------------------------------------------------------------
+    # -- private feed --------------------------------------------------------------------
 
     @property
     def on_ready(self) -> Callable[[], None]:
-        """What its feed is to call: the record itself. A bound method would take 64 bytes."""
+        """The feed's callback. Using the connection itself saves a 64-byte bound method."""
         return self
 
     def __call__(self) -> None:
-        """There is something to write, or the end has come."""
+        """Schedule the connection because its feed has data or has ended."""
         self.engine.enqueue(self)
 
     def work(self, _until: float) -> bool:
-        """Write one batch of its own feed.
-
-        Returns:
-            Whether there is nothing more to do now.
-        """
+        """Write one batch from the private feed. Return whether no work remains."""
         feed = self.feed
         if feed is None or self.fd < 0:
             return True
@@ -249,8 +239,8 @@ class Connection:
             self._write_batch(feed, pieces)
             return self.blocked is not None
         if feed.done:
-            # Also of one that was evicted, if its socket took all that there was: that is no cut,
-            # and clients that know nothing of evictions see no error.
+            # An evicted stream also ends cleanly if its socket accepted everything, so clients
+            # unaware of evictions see no error.
             self._expire_in(_LINGER_SECONDS, graceful=not feed.evicted)
             self._finish()
             return True
@@ -260,7 +250,7 @@ class Connection:
         return True
 
     def begin(self, head: bytes, first: Sequence[bytes]) -> None:
-        """Write the head, what stands before all frames, and what there is already, as one."""
+        """Send the response head, the opening frames and the first batch in one write."""
         head += b"".join([framed(frame, chunked=self.chunked) for frame in first])
         if self.feed is None:
             self._write(head)
@@ -270,7 +260,7 @@ class Connection:
     def _write_batch(
         self, feed: WireFeed, pieces: list[tuple[bytes, object]], head: bytes = b""
     ) -> None:
-        """Write frames of its own feed; those that the socket takes nothing of wait there again."""
+        """Write frames from the private feed, returning entirely unsent ones to the backlog."""
         chunked = self.chunked
         frames = [framed(frame, chunked=chunked) for frame, _ in pieces]
         data = head + b"".join(frames)
@@ -281,7 +271,7 @@ class Connection:
         if blocked is not None:
             sent = len(data) - len(blocked.rest)
             begun, missing = unsent_from([len(head), *map(len, frames)], sent)
-            # A copy: a view would keep all of the batch, for each slow client.
+            # Copy: a view would keep a whole batch alive per slow client.
             rest = bytes(blocked.rest[: max(missing, len(head) - sent)])
             blocked.rest = memoryview(rest)
             begun = max(begun - 1, 0)
@@ -290,7 +280,7 @@ class Connection:
         feed.written(pieces, 1)
 
     def _rest(self) -> bytes:
-        """Take all that waits, within bounds; where it is more, the cursor tells the rest."""
+        """Take the backlog up to a size limit. The client resumes by cursor for any excess."""
         parts: list[bytes] = []
         size = 0
         feed = self.feed
@@ -321,21 +311,17 @@ class Connection:
             self.block(memoryview(data)[sent:])
 
     def block(self, rest: bytes | memoryview) -> None:
-        """The socket is full.
-
-        Args:
-            rest: what is missing of frames that were begun.
-        """
+        """Enter the blocked state. `rest` is the remainder of partially written frames."""
         now = self.engine.now()
         self.blocked = Blocked(rest, now)
         self.engine.blocked(self)
         if self.feed is not None and self.feed.evicted:
-            # Its eviction frame did not go out with what stood before it: it has one more try.
+            # The eviction frame did not fit. Try once more.
             self.engine.enqueue(self)
         self.engine.at(self, now + self.timeouts.write_timeout)
 
     def writable(self) -> None:
-        """The socket has room again."""
+        """Resume writing now that the send buffer has space."""
         blocked = self.blocked
         if blocked is None:
             return
@@ -355,7 +341,7 @@ class Connection:
         self.blocked = None
         self.written_at = self.engine.now()
         self.engine.unblocked(self)
-        # The wheel has it at the end of the write's time: silence may be shorter.
+        # The pending tick is the write timeout, but a heartbeat may be due sooner.
         self.engine.at(self, self.written_at + self.timeouts.heartbeat)
         if self.feed is None:
             self._finish()
@@ -363,18 +349,15 @@ class Connection:
             self.engine.enqueue(self)
 
     def _write_final_frames(self, farewell: bytes = b"") -> None:
-        """Tell a client that is cut while its socket is full, if the socket still takes that.
+        """Drop a blocked client's backlog and try to send its final frames.
 
-        With the send buffer as small as it is, it would not: there is room for the events that
-        the client has not read, and no more. So for this it is made larger.
-
-        Args:
-            farewell: the last frames of a stream that ends in good order: its client may take its
-                time. What waits is dropped all the same, and the client's cursor tells from where.
+        The small send buffer is full of unread events, so it is enlarged first. With
+        `closing_frame` the close is graceful and the client may read slowly. It recovers the
+        dropped events by cursor.
         """
         feed, blocked = self.feed, self.blocked
-        assert feed is not None  # noqa: S101 - what has been read to its end is not cut so
-        assert blocked is not None  # noqa: S101 - the caller has seen to it
+        assert feed is not None  # noqa: S101 - callers handle a finished feed
+        assert blocked is not None  # noqa: S101 - checked by callers
         frames = [framed(frame, chunked=self.chunked) for frame in feed.last_words()]
         if farewell:
             frames.append(framed_each(farewell, chunked=self.chunked))
@@ -395,7 +378,7 @@ class Connection:
         self._expire_in(_LINGER_SECONDS, graceful=bool(farewell))
         self._linger()
 
-    # -- the end -------------------------------------------------------------------------
+    # -- closing -------------------------------------------------------------------------
 
     def _expire_in(self, seconds: float, *, graceful: bool = False) -> Ending:
         now = self.engine.now()
@@ -409,7 +392,7 @@ class Connection:
         return ending
 
     def end(self) -> None:
-        """Everything has been written: close the body, and the connection when that is read."""
+        """End the body, and close the connection once the client has read it."""
         if self.fd >= 0:
             self._expire_in(_LINGER_SECONDS, graceful=True)
             self._finish()
@@ -424,17 +407,17 @@ class Connection:
         self._linger()
 
     def _linger(self) -> None:
-        """Shut the write side, and keep the socket until the client has read all, or too long.
+        """Shut down the write side, and keep the socket until it is read or times out.
 
-        A plain close would leave what is not read with the kernel, for minutes, and a client that
-        never reads would not even see that it was cut.
+        A plain close would leave unread data in the kernel for minutes, and a non-reading client
+        would not notice the disconnect.
         """
         if self.fd < 0:
             return
         self._close_feed()
         self._over()
         if self.fd < 0:
-            # Who was told has cut it.
+            # An end callback closed the connection.
             return
         if self.ending is not None:
             self.ending.linger(self.engine.now() + _LINGER_SECONDS)
@@ -445,20 +428,22 @@ class Connection:
             self.close()
 
     def gone(self) -> None:
-        """The client has gone."""
+        """Handle a client disconnect."""
         self.close()
 
     def close(self) -> None:
-        """Close the descriptor and leave everything; what the group does is not affected."""
+        """Close the descriptor and release all resources. Other group members are unaffected."""
         fd, self.fd = self.fd, -1
         if fd < 0:
             return
-        # First: whatever fails below, nobody is left with a descriptor that he does not know of.
+        # Close first, so that a failure below cannot leak the descriptor.
         self.engine.closed(self, fd)
         try:
             os.close(fd)
         except OSError:
-            _log.warning("somebody else has closed descriptor %d, of stream %s", fd, self.name)
+            _log.warning(
+                "descriptor %d of stream %s was already closed by other code", fd, self.name
+            )
         try:
             if self.group is not None:
                 self.group.leave(self)
@@ -481,7 +466,7 @@ class Connection:
             feed.abort()
 
     def _over(self) -> None:
-        """Nobody need wait for it any more."""
+        """Leave the drain, release the admission slot and run the end callback, once each."""
         drain, self._drain = self._drain, None
         if drain is not None:
             drain.discard(self)
@@ -490,20 +475,20 @@ class Connection:
             self._notify(place.ended)
         on_end, self._on_end = self._on_end, None
         if on_end is not None:
-            _log.debug("stream %s ends", self.name)
+            _log.debug("stream %s closed", self.name)
             self._notify(on_end)
 
     def _notify(self, callback: Callable[[], None]) -> None:
-        """Tell of the end; a failure is logged, as it would be that of a whole sweep or drain."""
+        """Run an end callback. Failures are logged so that they cannot abort a pass or drain."""
         try:
             callback()
         except Exception:  # noqa: BLE001 - the callback may raise anything
-            _log.exception("what was to be told of the end of stream %s failed", self.name)
+            _log.exception("an end callback of stream %s failed", self.name)
 
-    # -- what comes from the client ------------------------------------------------------
+    # -- client input --------------------------------------------------------------------
 
     def readable(self) -> None:
-        """Throw away what the client sends; too much of it, or its end, is the end."""
+        """Discard client input. Close on EOF or when the input exceeds its limit."""
         try:
             data = os.read(self.fd, _READ)
         except BlockingIOError:
@@ -517,14 +502,10 @@ class Connection:
         if self._discarded > _MAX_DISCARDED:
             self.cut()
 
-    # -- the wheel -----------------------------------------------------------------------
+    # -- timers --------------------------------------------------------------------------
 
     def tick(self, now: float) -> float | None:
-        """Do what is due.
-
-        Returns:
-            When to look again; ``None`` at the end.
-        """
+        """Handle due deadlines and heartbeats. Return the next due time, or ``None`` if closed."""
         if self.fd < 0:
             return None
         ending, blocked = self.ending, self.blocked
@@ -555,14 +536,14 @@ class Connection:
         written_at = self.written_at if group is None else max(self.written_at, group.swept_at)
         beat = written_at + self.timeouts.heartbeat
         if now >= beat:
-            # A grouped stream has no frame half written, and one with a feed is not blocked.
+            # Safe to write: an unblocked connection has no partially written frame.
             self._send_heartbeat()
-            # It is then that a client who has vanished owes an answer.
+            # By then a dead peer will have failed to acknowledge the heartbeat.
             beat = now + min(self.timeouts.heartbeat, self.timeouts.write_timeout)
         return beat if self._expires is None else min(beat, self._expires)
 
     def _expire(self) -> None:
-        """End in good order, since the stream is old or its client's credentials are."""
+        """Close gracefully at the maximum age or when the credentials expire."""
         if self._with_token:
             farewell = token_expired_bytes(self._retry_ms, int(self.engine.clock() * 1000))
         else:
@@ -575,7 +556,7 @@ class Connection:
             self._write_final_frames(farewell)
 
     def _check_read_progress(self, ending: Ending, now: float) -> float | None:
-        """See how far the client has come with a stream that has ended in good order."""
+        """Close a finished stream once it is read, or disconnect a client that has stalled."""
         blocked = self.blocked
         left = unread(self.fd) + (0 if blocked is None else len(blocked.rest))
         if not left:
@@ -591,17 +572,16 @@ class Connection:
         if self.group is None:
             self._write(framed(HEARTBEAT, chunked=self.chunked))
         elif not self.group.over:
-            # Else its end is on its way, in a slice that is yet to come.
+            # If the group has ended, a later slice closes this connection.
             self.group.write_to(self, framed(HEARTBEAT, chunked=self.chunked))
 
 
 class SocketGroup(Group["Connection"]):
-    """Detached streams that are written to together: a system call for each, and no more.
+    """A group of detached sockets, written with one system call each.
 
-    Beside the list of its records it has their descriptors, place by place: a sweep need not look
-    at a record then, each line of which costs 0.1 µs behind a kernel that has emptied the caches.
-    The place of one that leaves is -1 before its descriptor can be used again, and a place is never
-    taken a second time.
+    Descriptors are kept in an array parallel to the member list. A pass therefore avoids touching
+    connections, which costs 0.1 µs per cache line after a system call. A departing member's slot
+    becomes -1 before its descriptor can be reused, and is never reassigned.
     """
 
     __slots__ = ("_fds",)
@@ -635,10 +615,10 @@ class SocketGroup(Group["Connection"]):
             given += written
             if begin < stop:
                 connection = self._records[begin]
-                assert connection is not None  # noqa: S101 - its descriptor is there
+                assert connection is not None  # noqa: S101 - the slot has a descriptor
                 begin += 1
                 if sent < 0:
-                    # What its end sets off may release others, which this event has yet to reach.
+                    # End callbacks may release members that have not received this batch yet.
                     self._at = begin
                     connection.gone()
                     self._at = stop
@@ -649,7 +629,7 @@ class SocketGroup(Group["Connection"]):
         return given
 
     def write_to(self, connection: Connection, data: bytes) -> None:
-        """Write something to one record between two frames."""
+        """Write to one member at a frame boundary."""
         try:
             sent = os.write(connection.fd, data)
         except BlockingIOError:

@@ -1,9 +1,9 @@
-"""The socket engine: every detached stream of one event loop, without a task for any of them.
+"""Schedules I/O and timers for all detached streams of one event loop.
 
-All sockets stand in one epoll set, whose own descriptor is the loop's single reader. Whoever has
-something to write (a stream with a feed of its own, a group) stands once in one queue; the queue
-is worked off in slices of 1.5 ms, between which the loop does everything else. Heartbeats, write
-time-outs and deadlines stand in one wheel behind one timer.
+All sockets share one epoll set, which the loop watches as a single reader. Streams and groups with
+pending output enter one work queue, at most once each. The queue runs in 1.5 ms slices and yields
+to the loop between them. Heartbeats, write timeouts and deadlines share one timing wheel and one
+timer.
 """
 
 from __future__ import annotations
@@ -41,24 +41,24 @@ __all__ = ["Engine", "EngineStatistics", "engine_of_loop"]
 _log = logging.getLogger("tidegate.stream")
 
 _SLICE: Final = 0.0015
-"""Seconds. A request waits for two or three of them. Longer ones spare some work around each, but
-no sweep was measurably faster with 2 or 4 ms."""
+"""Seconds per time slice. A request waits for two or three slices. Longer slices have less
+overhead, but fan-out was not measurably faster with 2 or 4 ms."""
 
 _EVENTS_PER_POLL: Final = 64
-"""Sockets looked at in one turn of the loop; a client that has gone costs up to 35 µs. The kernel
-tells the rest again."""
+"""Socket events handled per loop iteration, since a disconnect costs up to 35 µs. The kernel
+reports the rest again."""
 
 
 class EngineStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """What an engine has at one moment, and has done so far.
+    """A snapshot of an engine's gauges and counters.
 
     Attributes:
-        streams: open sockets, those included whose clients have still to read the end.
-        grouped: of them, streams that are written to together with others.
-        groups: how many groups there are.
-        blocked: streams whose socket is full.
-        sweeps: sweeps over a group, since the engine was made.
-        writes: writes of those sweeps.
+        streams: open sockets, including lingering ones.
+        grouped: streams that belong to a group.
+        groups: number of groups.
+        blocked: streams whose send buffer is full.
+        sweeps: total fan-out passes.
+        writes: total writes made by those passes.
     """
 
     streams: int
@@ -70,19 +70,18 @@ class EngineStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Engine:
-    """The detached streams of one event loop.
+    """Owns the detached streams of one event loop. Not thread-safe.
 
-    It holds a descriptor and a timer only while it has streams. All of it belongs to the loop.
+    It holds an epoll descriptor and a timer only while it has streams.
 
     Args:
-        loop: which.
-        now: a time in seconds that only grows, also while the loop is busy.
-        clock: the time in seconds since 1970.
+        now: monotonic clock that advances even while the loop is busy.
+        clock: returns Unix time.
 
     Attributes:
-        pressure: sees that not too much waits for all streams together.
-        sweeps: see `EngineStatistics`; ``writes`` likewise.
-        guard: what ends with the loop, and closes the engine.
+        pressure: enforces the total backlog limit.
+        sweeps: see `EngineStatistics`, as for ``writes``.
+        guard: async generator that closes the engine when the loop shuts down.
     """
 
     def __init__(
@@ -92,7 +91,7 @@ class Engine:
         now: Callable[[], float] = time.monotonic,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        # Weak, since the loop's entry in the table of engines must not keep it alive.
+        # Weak, so that the entry in _engines does not keep its loop alive.
         self._loop_ref = ref(loop)
         self.now = now
         self.clock = clock
@@ -111,16 +110,18 @@ class Engine:
         self._tasks: set[asyncio.Task[None]] = set()
         self.guard: AsyncGenerator[None, None] | None = None
         if not COMPILED:
-            _log.debug("streams are written to in Python: the part in C has not been compiled")
+            _log.debug(
+                "the C extension is not compiled; using the Python fallback for socket writes"
+            )
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop:
         loop = self._loop_ref()
-        assert loop is not None  # noqa: S101 - it is what calls
+        assert loop is not None  # noqa: S101 - only called from the loop
         return loop
 
     def statistics(self) -> EngineStatistics:
-        """Return the counters at this moment."""
+        """Return the current counters."""
         groups = [group for group in self._shared.values() if isinstance(group, SocketGroup)]
         return EngineStatistics(
             streams=len(self._records),
@@ -149,25 +150,23 @@ class Engine:
         retry_ms: int = 3000,
         on_end: Callable[[], None] | None = None,
     ) -> Connection:
-        """Take over a socket behind whose head a feed is to be written.
-
-        The engine owns both from here on, whatever happens; it never raises.
+        """Take ownership of a socket and its feed, and start writing. Never raises.
 
         Args:
-            taken: the socket.
-            feed: what to write.
-            group: instead of a feed: one of `group_of`, whose feed has had all there is since.
-            first: the frames that go out before it.
-            head: the response's, if it has yet to be written.
-            heartbeat: seconds of silence after which a comment is written.
-            write_timeout: seconds that one write may be blocked.
-            name: for the log.
-            drain: what ends it when the process is to stop.
-            place: its place among the streams of a server, which has been taken.
-            max_age: seconds after which it ends in good order.
-            with_token: its client's credentials are then over: it is told so.
-            retry_ms: what the client is then told to wait.
-            on_end: called once when all has been written or the connection is gone.
+            taken: the detached socket.
+            feed: the source of frames.
+            group: replaces `feed`. Must come from `group_of` and still be idle.
+            first: frames to write before the feed's.
+            head: the response head, if not yet written.
+            heartbeat: idle seconds before a heartbeat comment is written.
+            write_timeout: seconds that a write may stay blocked.
+            name: stream id for logging.
+            drain: closes the stream at shutdown.
+            place: the admission slot, already acquired.
+            max_age: seconds until the stream closes gracefully.
+            with_token: report `max_age` to the client as expired credentials.
+            retry_ms: reconnect delay sent at `max_age`.
+            on_end: called once, after the last write or a disconnect.
         """
         now = self.now()
         connection = Connection(
@@ -188,7 +187,7 @@ class Engine:
         try:
             self._epoll_set().register(taken.fd, EVENTS)
         except OSError as error:
-            _log.warning("a stream could not be watched: %s", error)
+            _log.warning("cannot register a stream with epoll: %s", error)
             connection.cut()
             return connection
         self.at(connection, now + (heartbeat if max_age is None else min(heartbeat, max_age)))
@@ -200,15 +199,15 @@ class Engine:
                 group.join(connection)
                 frames = [framed(frame, chunked=taken.chunked) for frame in first]
                 group.write_to(connection, head + b"".join(frames))
-        except Exception:  # noqa: BLE001 - as in the queue
+        except Exception:  # noqa: BLE001 - isolate the failure to this stream
             _log.exception("a stream failed")
             connection.cut()
         return connection
 
-    # -- the queue -------------------------------------------------------------------------
+    # -- work queue ----------------------------------------------------------------------
 
     def enqueue(self, work: Work) -> None:
-        """Let something be done in one of the next turns of the loop; cheap."""
+        """Schedule work for an upcoming loop iteration, unless it is already queued."""
         if not work.queued:
             work.queued = True
             self._queue.append(work)
@@ -217,7 +216,7 @@ class Engine:
                 self._loop.call_soon(self._run)
 
     def enqueue_at(self, work: Work, due: float) -> None:
-        """Let something be done at a time that is some milliseconds away."""
+        """Schedule work for a time a few milliseconds ahead."""
         if not work.queued:
             work.queued = True
             self._loop.call_later(max(0.0, due - self.now()), self._enqueue_due, work)
@@ -234,7 +233,7 @@ class Engine:
             work.queued = False
             try:
                 done = work.work(until)
-            except Exception:  # noqa: BLE001 - one stream's trouble must not end the others
+            except Exception:  # noqa: BLE001 - isolate the failure to this item
                 _log.exception("a stream failed")
                 work.cut()
                 done = True
@@ -251,21 +250,16 @@ class Engine:
     # -- groups ----------------------------------------------------------------------------
 
     def group_of(self, own: Hashable, *, chunked: bool) -> SocketGroup | None:
-        """Return the group of those who want something, if its feed has had all there is.
-
-        Args:
-            own: see `WireFeed.share_key`.
-            chunked: how frames stand in the body.
-        """
+        """Return the group for a `WireFeed.share_key` and body encoding, if its feed is idle."""
         found = self._shared.get(hash((own, chunked)))
         if not isinstance(found, SocketGroup) or found.chunked is not chunked or found.own != own:
             return None
         return found if found.feed.idle else None
 
     def share(self, connection: Member) -> None:
-        """Let a stream that has all there is get what comes together with its like.
+        """Group a caught-up stream with others that have the same share key.
 
-        The first of its kind stays alone; with the second one they become a group.
+        The group is created when a second such stream arrives.
         """
         feed = connection.feed
         if feed is None:
@@ -273,21 +267,21 @@ class Engine:
         own = feed.share_key()
         if own is None:
             return
-        # A number: most who are alone stay so, and what they want would take 120 bytes of each.
+        # Store only the hash: most ungrouped streams stay so, and a full key costs 120 bytes each.
         key = hash((own, connection.chunked))
         other = self._shared.get(key)
         if other is None:
             connection.key = key
             self._shared[key] = connection
         elif other.chunked is not connection.chunked:
-            # Another one of the same number: each stays alone.
+            # Hash collision: leave the stream ungrouped.
             return
         elif isinstance(other, Group):
             if other.own == own:
                 self._join(connection, other)
         elif other is not connection and other.feed is not None and not other.full:
             if other.feed.share_key() != own:
-                # It has something to write first, and will ask then.
+                # The other stream has pending output and will call share() afterwards.
                 return
             group = other.new_group(key, own, other.feed)
             other.feed = None
@@ -295,23 +289,23 @@ class Engine:
             self._shared[key] = group
             group.join(other)
             self._join(connection, group)
-            # The feed may be between two looks of who read it before, and wait for nothing.
+            # The previous reader may have left the feed unarmed.
             self.enqueue(group)
 
     def _join(self, connection: Member, group: Group[Any]) -> None:
         feed = connection.feed
-        assert feed is not None  # noqa: S101 - it shares it
+        assert feed is not None  # noqa: S101 - checked by share()
         if not group.feed.idle:
             group.wait(connection)
             return
         connection.feed = None
         feed.on_ready = None
-        # First: what holds a limit counts them both otherwise.
+        # Abort before joining, or subscriber limits would count the stream twice.
         feed.abort()
         group.join(connection)
 
     def unshare(self, connection: Member) -> None:
-        """A stream has no longer all there is."""
+        """Withdraw a stream from grouping because it is no longer caught up."""
         key, connection.key = connection.key, None
         if key is None:
             return
@@ -322,15 +316,15 @@ class Engine:
             found.wait_no_longer(connection)
 
     def remove_group(self, group: Group[Any]) -> None:
-        """A group has no records, or no feed, any more."""
+        """Unregister a group that is empty or whose feed has ended."""
         if self._shared.get(group.key) is group:
             del self._shared[group.key]
 
     def end_all(self, connections: list[Any], group: Group[Any]) -> None:
-        """End all streams of a group, a slice at a time."""
+        """Close all streams of a group, in time slices."""
         self.enqueue(_EndBatch(connections, group))
 
-    # -- the sockets -----------------------------------------------------------------------
+    # -- sockets -------------------------------------------------------------------------
 
     def _epoll_set(self) -> select.epoll:
         if self._epoll is None:
@@ -348,14 +342,14 @@ class Engine:
                     _handle_socket_events(connection, events)
 
     def blocked(self, connection: Connection) -> None:
-        """Watch for room in a record's socket."""
+        """Start polling a full socket for writability."""
         self._blocked += 1
         self.pressure.add(connection)
         self.unshare(connection)
         self._modify(connection.fd, BLOCKED_EVENTS)
 
     def unblocked(self, connection: Connection) -> None:
-        """There is room again."""
+        """Stop polling a socket for writability."""
         self._blocked -= 1
         self.pressure.discard(connection)
         self._modify(connection.fd, EVENTS)
@@ -365,7 +359,7 @@ class Engine:
             self._epoll.modify(fd, events)
 
     def closed(self, connection: Connection, fd: int) -> None:
-        """Forget a record; its descriptor is about to be closed."""
+        """Unregister a connection whose descriptor is about to be closed."""
         self._records.pop(fd, None)
         if connection.blocked is not None:
             self._blocked -= 1
@@ -374,11 +368,10 @@ class Engine:
         if epoll is None:
             return
         try:
-            # Not left to the close: as long as a copy of the descriptor lived elsewhere, its
-            # events would still come.
+            # Closing is not enough: epoll reports events while any duplicate descriptor exists.
             epoll.unregister(fd)
         except OSError:
-            _log.debug("descriptor %d was not watched", fd)
+            _log.debug("descriptor %d was not registered with epoll", fd)
         if not self._records:
             self._epoll = None
             self._loop.remove_reader(epoll.fileno())
@@ -388,10 +381,10 @@ class Engine:
                 self._timer = None
             self._wheel = Wheel()
 
-    # -- the wheel -------------------------------------------------------------------------
+    # -- timers --------------------------------------------------------------------------
 
     def at(self, connection: Connection, due: float) -> None:
-        """Look at a record at some time, or earlier if that was asked for before."""
+        """Schedule a connection's next tick, unless an earlier one is pending."""
         if connection.due and connection.due <= due:
             return
         connection.due = due
@@ -415,9 +408,9 @@ class Engine:
         self._set_timer()
 
     def ticked(self, connection: Connection, now: float) -> None:
-        """Do what is due of one record, and put it back."""
+        """Run a connection's due timers and schedule its next tick."""
         if connection.fd < 0 or now < connection.due:
-            # It is over, or was put in for another time.
+            # Stale entry: the connection was closed or rescheduled.
             return
         connection.due = 0.0
         later = connection.tick(now)
@@ -427,20 +420,18 @@ class Engine:
     def run_at_end(
         self, work: Callable[[], Awaitable[None]], tasks: set[asyncio.Task[None]] | None = None
     ) -> None:
-        """Run what a route wanted done after its stream; a failure is logged.
+        """Run a response's background task and log any failure.
 
-        Args:
-            work: what to do.
-            tasks: those of the server, which waits for them when it stops.
+        The task is added to `tasks`, which the server awaits at shutdown.
         """
 
         async def run() -> None:
             try:
-                # Not in the middle of a sweep or a farewell, where tasks start eagerly.
+                # An eager task would otherwise run in the middle of a fan-out pass or a close.
                 await asyncio.sleep(0)
                 await work()
-            except Exception:  # noqa: BLE001 - nobody else is left to see it
-                _log.exception("what was to be done after a stream failed")
+            except Exception:  # noqa: BLE001 - no caller to propagate to
+                _log.exception("a stream's background task failed")
 
         kept = self._tasks if tasks is None else tasks
         task = self._loop.create_task(run())
@@ -448,9 +439,9 @@ class Engine:
         task.add_done_callback(kept.discard)
 
     def close(self) -> None:
-        """Cut all streams; for a loop that ends without having drained them.
+        """Disconnect all streams, for a loop that stops without draining.
 
-        Who has only to read the end still can: the kernel has it.
+        Lingering connections are closed normally, so clients can still read what the kernel holds.
         """
         self.guard = None
         self.pressure.close()
@@ -462,7 +453,7 @@ class Engine:
 
 
 def _handle_socket_events(connection: Connection, events: int) -> None:
-    """Do what the state of its socket asks for."""
+    """Dispatch a connection's epoll events."""
     if events & select.EPOLLOUT:
         connection.writable()
     if connection.fd >= 0 and events & ~select.EPOLLOUT:
@@ -481,20 +472,20 @@ _engines: WeakKeyDictionary[asyncio.AbstractEventLoop, Engine] = WeakKeyDictiona
 
 
 def engine_of_loop() -> Engine:
-    """Return the engine of the running event loop; it is made when it is first asked for."""
+    """Return the running loop's engine, creating it on first use."""
     loop = asyncio.get_running_loop()
     engine = _engines.get(loop)
     if engine is None:
         engine = _engines[loop] = Engine(loop)
         engine.guard = _closed_with_loop(ref(engine))
         with suppress(StopIteration):
-            # Begun, it is among those that `loop.shutdown_asyncgens` ends.
+            # Starting the generator registers it with `loop.shutdown_asyncgens`.
             engine.guard.__anext__().send(None)
     return engine
 
 
 async def _closed_with_loop(engine: Callable[[], Engine | None]) -> AsyncGenerator[None, None]:
-    """Cut what is left when the loop ends: nobody else knows of detached sockets."""
+    """Close the engine at loop shutdown, since the server does not track detached sockets."""
     try:
         yield
     finally:
@@ -504,7 +495,7 @@ async def _closed_with_loop(engine: Callable[[], Engine | None]) -> AsyncGenerat
 
 
 class _TimerBatch:
-    """Records that are due, to be looked at a slice at a time."""
+    """Runs the due timers of many connections, in time slices."""
 
     def __init__(self, engine: Engine, due: list[Connection]) -> None:
         self.queued = False
@@ -513,7 +504,7 @@ class _TimerBatch:
         self._at = 0
 
     def work(self, until: float) -> bool:
-        """Look at some of them; tell whether those were the last."""
+        """Run timers until the slice ends. Return whether all are done."""
         engine, due = self._engine, self._due
         while self._at < len(due):
             now = engine.now()
@@ -526,11 +517,11 @@ class _TimerBatch:
         return True
 
     def cut(self) -> None:
-        """Do nothing: records fail one by one."""
+        """Do nothing: failures are handled per connection."""
 
 
 class _EndBatch:
-    """Records whose feed is over, to be ended a slice at a time."""
+    """Closes the members of an ended group, in time slices."""
 
     def __init__(self, connections: list[Member], group: Group[Any]) -> None:
         self.queued = False
@@ -538,7 +529,7 @@ class _EndBatch:
         self._group = group
 
     def work(self, until: float) -> bool:
-        """End some of them; tell whether those were the last."""
+        """Close members until the slice ends. Return whether all are done."""
         while self._records:
             connection = self._records.pop()
             if connection.group is self._group:
@@ -550,14 +541,14 @@ class _EndBatch:
         return True
 
     def cut(self) -> None:
-        """Do nothing: records fail one by one."""
+        """Do nothing: failures are handled per connection."""
 
 
 @contextmanager
 def _disconnect_on_error(connection: Member) -> Iterator[None]:
-    """Let one stream's trouble be that of no other."""
+    """Log an exception and disconnect only the affected stream."""
     try:
         yield
-    except Exception:  # noqa: BLE001 - whatever it is
+    except Exception:  # noqa: BLE001 - isolate the failure to this stream
         _log.exception("a stream failed")
         connection.cut()

@@ -1,9 +1,9 @@
-"""Streams that want the same and have the same: one feed, one write for each of them.
+"""Fan-out: caught-up streams with identical subscriptions share one feed.
 
-The feed of the first one leads. Whatever it yields is framed once and given to every stream of
-the group in a sweep, in slices bounded by time; what comes during a sweep goes out together in
-the next one. A stream that cannot take it leaves with a fork of the feed, which has a backlog of
-its own, and comes back when it has caught up.
+The first member's feed becomes the group's feed. Each batch is encoded once and written to every
+member in a time-sliced fan-out pass. Events that arrive during a pass are batched into the next. A
+member that cannot keep up leaves with a fork of the feed, which has its own backlog, and rejoins
+after catching up.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ __all__ = ["Group", "Member", "Scheduler", "Work"]
 
 
 class Work(Protocol):
-    """What stands in the queue."""
+    """An item in the engine's work queue."""
 
     queued: bool
 
     def work(self, until: float) -> bool:
-        """Do a part of the work; tell whether it is all done."""
+        """Work until the given time. Return whether the work is finished."""
 
     def cut(self) -> None:
-        """It has failed: whom it concerns is cut, and comes back with his cursor."""
+        """Handle a failure by disconnecting the affected clients, which can then resume."""
 
 
 class Scheduler(Protocol):
@@ -54,15 +54,14 @@ class Scheduler(Protocol):
 
 
 class Member(Protocol):
-    """A stream as its group and its engine know it.
+    """The interface that groups and the engine require of a stream.
 
     Attributes:
-        engine: whose.
-        feed: what it reads by itself; ``None`` in a group, and at the end.
-        group: the `Group` of its like that gives it its events.
-        at: its place in it.
-        key: what it is known by while it is alone with what it wants.
-        queued: it stands in the engine's queue.
+        feed: its private feed. ``None`` while grouped and after closing.
+        group: the `Group` that writes to it.
+        at: its index in the group.
+        key: its hashed share key while it waits to be grouped.
+        queued: whether it is in the engine's work queue.
     """
 
     feed: WireFeed | None
@@ -73,72 +72,69 @@ class Member(Protocol):
 
     @property
     def chunked(self) -> bool | None:
-        """How frames stand in its body; ``None``: that is somebody else's business."""
+        """Whether the body is chunked, or ``None`` if the ASGI server encodes it."""
 
     @property
     def on_ready(self) -> Callable[[], None] | None:
-        """What its own feed is to call; see `ReadFeed.on_ready`."""
+        """The callback for its private feed. See `ReadFeed.on_ready`."""
 
     @property
     def over(self) -> bool:
-        """It has nothing more to do."""
+        """Whether the stream has ended."""
 
     @property
     def full(self) -> bool:
-        """It cannot take anything now."""
+        """Whether the stream is blocked."""
 
     def new_group(self, key: int, own: Hashable, feed: WireFeed) -> Any:
-        """Return a `Group` for it and its like."""
+        """Create a `Group` for this type of member."""
 
     def work(self, until: float) -> bool:
-        """See whether there is something to read, or a group to join."""
+        """Process pending output, or try to join a group."""
 
     def block(self, rest: bytes | memoryview) -> None:
-        """It has not taken all; one that has been evicted for it goes into the engine's queue."""
+        """Handle a partial write. A member that was evicted as a result must enqueue itself."""
 
     def end(self) -> None:
-        """It has been given all that there will be."""
+        """Close normally after the last frame."""
 
     def cut(self) -> None:
-        """End it without another word."""
+        """Abort without a closing frame."""
 
 
 M = TypeVar("M", bound=Member)
 
 _STRIDE: Final = 32
-"""Streams written to between two looks at the clock: some 0.3 ms."""
+"""Writes between clock checks, about 0.3 ms of work."""
 
 _FEW: Final = 64
-"""Places up to which a list need not be closed up."""
+"""A member list up to this length is not compacted on join."""
 
 _REST: Final = 0.25
-"""Of a sweep's time, how long it is until the next one may begin. Publishers that wait for their
-answers have their next events in by then, and one write carries them all: without it sweeps of one
-event and of all the others alternate, and eight events under way to 1,000 streams cost 1.7 times
-as much."""
+"""Pause between fan-out passes, as a fraction of the last pass's duration. It lets publishers that
+await responses submit their next events, so that one write carries them all. Without it, one-event
+and many-event passes alternate, and eight concurrent events to 1,000 streams cost 1.7 times as
+much."""
 
 _MAX_REST: Final = 0.01
 _SHORT: Final = 0.002
-"""A sweep over so quickly does not rest: there is little to be won, and latency to be lost."""
+"""No pause follows a pass shorter than this, since it would add latency for little gain."""
 
 
 class Group(Generic[M]):
-    """A leading feed and the streams that get what it gives.
+    """A shared feed and the streams that receive its frames.
 
-    A sweep goes over the places of those records alone that were there when it began. A place is
-    empty as soon as its record leaves, before the descriptor can be another's, and who comes
-    meanwhile has one behind the sweep's end.
+    A fan-out pass covers only the members present at its start, and later members are appended
+    beyond its range. A slot is cleared when its member leaves, before the descriptor can be reused.
 
     Args:
-        engine: whose.
-        key: what its engine knows it by.
-        own: what its feeds have in common.
-        feed: the one that leads.
-        chunked: how its frames stand in the body.
+        key: hash under which the engine indexes the group.
+        own: the members' `WireFeed.share_key`.
+        chunked: see `Member.chunked`.
 
     Attributes:
-        live: the number of its records.
-        swept_at: when the last sweep began: all records were written to since, or when they came.
+        live: number of members.
+        swept_at: start of the last pass. Every member has been written to, or has joined, since.
     """
 
     __slots__ = (
@@ -195,22 +191,22 @@ class Group(Generic[M]):
 
     @property
     def sweeping(self) -> bool:
-        """Whether a sweep is under way."""
+        """Whether a fan-out pass is in progress."""
         return bool(self._data)
 
     def on_ready(self) -> None:
-        """The feed has something, or has ended."""
+        """Schedule the group because its feed has data or has ended."""
         self.engine.enqueue(self)
 
-    # -- coming and going ----------------------------------------------------------------
+    # -- membership ----------------------------------------------------------------------
 
     def join(self, connection: M) -> None:
-        """Take a record in that has all that the feed has given."""
+        """Add a member that has received everything the feed has produced."""
         self._candidates.pop(connection, None)
         connection.key = None
         connection.group = self
         if not self._data and len(self._records) > max(_FEW, 2 * self.live):
-            # On a quiet channel no sweep does it, and who came and went would leave his place.
+            # A quiet channel has no passes to compact the list, so churn would grow it.
             self._compact()
         connection.at = len(self._records)
         self._records.append(connection)
@@ -219,16 +215,16 @@ class Group(Generic[M]):
             self.feed.weigh(1)
 
     def wait(self, connection: M) -> None:
-        """Try to take a record in at the next occasion."""
+        """Queue a stream to join at the next opportunity."""
         connection.key = self.key
         self._candidates[connection] = None
 
     def wait_no_longer(self, connection: M) -> None:
-        """Forget a record that waits to be taken in."""
+        """Cancel a pending join."""
         self._candidates.pop(connection, None)
 
     def leave(self, connection: M) -> None:
-        """Let a record go; with the last one the feed ends."""
+        """Remove a member. Removing the last one aborts the feed."""
         if connection.group is self:
             connection.group = None
             if not self._ended:
@@ -244,40 +240,36 @@ class Group(Generic[M]):
                 self.feed.abort()
 
     def _vacate(self, at: int) -> None:
-        """Nobody is at that place any more, and nobody will be."""
+        """Clear a slot. It is never reassigned."""
         self._records[at] = None
 
     def dismiss(self, connection: M) -> None:
-        """Let a record go that is about to end, with a feed only if it has yet to see something."""
+        """Remove a closing member, forking the feed only if it has frames left to receive."""
         if not self._data and self.feed.idle:
             self.leave(connection)
         else:
             self.release(connection)
 
     def release(self, connection: M) -> None:
-        """Let a record go with a feed of its own, which has what it has not seen yet."""
+        """Remove a member and give it a private feed with the frames it has not received."""
         if self._ended:
-            # All that there was has been written to it.
+            # The member has already received everything.
             connection.group = None
             return
         unsent = self._pieces if self._data and self._at <= connection.at < self._stop else []
         self._fork(connection, [token for _, token in unsent])
 
     def _fork(self, connection: M, unsent: list[object]) -> None:
-        # Before it leaves: the feed of a group without records is over.
+        # Fork first: the feed is aborted when the last member leaves.
         feed = self.feed.fork(unsent)
         self.leave(connection)
         connection.feed = feed
         feed.on_ready = connection.on_ready
 
-    # -- the sweep -----------------------------------------------------------------------
+    # -- fan-out -------------------------------------------------------------------------
 
     def work(self, until: float) -> bool:
-        """Go on with the sweep, or begin the next one.
-
-        Returns:
-            Whether there is nothing more to do now.
-        """
+        """Continue the current pass or start the next. Return whether no work remains."""
         if self._ended:
             return True
         if not self._data:
@@ -289,18 +281,18 @@ class Group(Generic[M]):
                 return self.over or self.feed.arm()
             self._began = now
             if self.engine.now() >= until:
-                # To encode a megabyte takes as long as a slice.
+                # Encoding a megabyte can use up the slice.
                 return False
         if self._slice(until):
             self._data = b""
             self._pieces = []
             self._rest()
-            # Mostly nothing has come meanwhile: then there is no need to be woken for a look.
+            # Usually no event arrived during the pass, so arming saves a wakeup.
             return not self._candidates and self.feed.arm()
         return self._ended
 
     def cut(self) -> None:
-        """Cut all: what the feed gave may be lost to them, and their cursors tell from where."""
+        """Disconnect all members. They may have missed frames and must resume by cursor."""
         for connection in list(self._records):
             if connection is not None:
                 connection.cut()
@@ -332,21 +324,21 @@ class Group(Generic[M]):
         return True
 
     def _compact(self) -> None:
-        """Take the empty places out of the list; between two sweeps alone."""
+        """Remove empty slots. Call only between passes."""
         self._records = [connection for connection in self._records if connection is not None]
         for at, connection in enumerate(self._records):
-            assert connection is not None  # noqa: S101 - said above
+            assert connection is not None  # noqa: S101 - filtered above
             connection.at = at
 
     def _slice(self, until: float) -> bool:
-        """Give it to as many records as there is time for; tell whether it was the last."""
+        """Write to members until the slice ends. Return whether the pass is complete."""
         engine = self.engine
         given = 0
         while self._at < self._stop and (not self._at or engine.now() < until):
             begin = self._at
             self._at = min(begin + _STRIDE, self._stop)
             given += self._give(begin, self._data)
-        # As late as the last of them got it.
+        # Latency is recorded as of the slice's last write.
         self._given.append((engine.now(), given))
         if self._at < self._stop and not self._ended:
             return False
@@ -355,10 +347,10 @@ class Group(Generic[M]):
         return True
 
     def _notify(self) -> None:
-        """Let the feed count what it has given.
+        """Report the pass's deliveries to the feed.
 
-        Behind the sweep, not behind each slice, where the kernel has emptied the caches: that took
-        some 20 µs more for each, about 2 % of all that a delivery costs.
+        Reporting after every slice, with CPU caches cold from system calls, cost about 20 µs more
+        per slice, or 2% of the delivery cost.
         """
         now = self.engine.now()
         for at, streams in self._given:
@@ -367,33 +359,30 @@ class Group(Generic[M]):
 
     @abstractmethod
     def _give(self, begin: int, data: bytes) -> int:
-        """Give some bytes to the records from one place up to `_at`, or the first that is too slow.
+        """Write to the members from `begin` to `_at`. Return how many accepted all the data.
 
-        That one has `_fall_behind`, which takes as long as ten writes: the clock is to be looked at
-        before the next one. The sweep goes on behind it, at `_at`.
-
-        Returns:
-            How many have taken all.
+        At the first slow member, set `_at` just past it, call `_fall_behind` and stop. That call
+        costs about ten writes, so the clock must be checked before continuing.
         """
 
     def _fall_behind(self, connection: M, sent: int) -> None:
-        """A stream has taken only so much: it goes on with a backlog of its own."""
+        """Move a member that accepted only `sent` bytes to a private backlog."""
         first, missing = unsent_from(self._sizes, sent)
-        # A view: a copy of a large event for each of many slow clients would be gigabytes.
+        # Use a view: copying a large event for many slow clients could take gigabytes.
         rest = memoryview(self._data)[sent : sent + missing]
         self.feed.written(self._pieces[:first], 1)
         self._fork(connection, [token for _, token in self._pieces[first:]])
         connection.block(rest)
 
     def _admit(self) -> None:
-        """Take in those who have caught up with the feed, now that it waits at its head."""
+        """Schedule the waiting streams to join, now that the feed has caught up."""
         for connection in list(self._candidates):
             del self._candidates[connection]
             if connection.feed is not None and not connection.over:
                 self.engine.enqueue(connection)
 
     def _end(self) -> None:
-        """The feed is over: so are all."""
+        """Close all members because the feed has ended."""
         self._ended = True
         self.engine.remove_group(self)
         self.feed.on_ready = None

@@ -1,4 +1,4 @@
-"""What a stream has on top of its record while its socket is full, and while it ends. Pure."""
+"""Shared timeouts, and state allocated only for blocked or closing connections. No I/O."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ __all__ = ["Blocked", "Ending", "Timeouts"]
 
 
 class Timeouts:
-    """The times that many streams have in common.
+    """Timeout settings shared by many connections.
 
     Attributes:
-        heartbeat: seconds of silence after which a comment is written.
-        write_timeout: seconds that one write may be blocked.
+        heartbeat: idle seconds before a heartbeat comment is written.
+        write_timeout: seconds that a write may stay blocked.
     """
 
     __slots__ = ("heartbeat", "write_timeout")
@@ -23,11 +23,11 @@ class Timeouts:
 
 
 class Blocked:
-    """What a stream whose socket is full has on top.
+    """State of a connection whose send buffer is full.
 
     Attributes:
-        rest: what is missing of frames that were begun; it goes out before anything else.
-        since: when the socket was found full, or took something last.
+        rest: remainder of partially written frames, which must be sent first.
+        since: when the socket blocked or last accepted data.
     """
 
     __slots__ = ("rest", "since")
@@ -38,16 +38,13 @@ class Blocked:
 
 
 class Ending:
-    """What a stream that is about to end has on top.
-
-    Args:
-        deadline: when it is cut, whatever is still missing; or, of one that is `patient`, when to
-            see how far its client has come.
-        patient: it ends in good order: its client may take its time, as long as it reads.
+    """State of a closing connection.
 
     Attributes:
-        may_read_on: once all is written, its client may take its time as well.
-        lingers: all is written; only the client has still to read it.
+        deadline: when to disconnect or, if `graceful`, when to check the client's progress.
+        graceful: extend the deadline for as long as the client keeps reading.
+        may_finish_reading: become graceful once everything is written.
+        lingers: everything is written, but the client may not have read it yet.
     """
 
     __slots__ = ("_moved_at", "_unread", "deadline", "graceful", "lingers", "may_finish_reading")
@@ -61,24 +58,14 @@ class Ending:
         self._moved_at = now
 
     def linger(self, until: float) -> None:
-        """All is written, and only the client has still to read it.
-
-        Args:
-            until: when to see how far he has come.
-        """
+        """Mark all data as written. `until` is the time of the next progress check."""
         self.lingers = True
         if self.may_finish_reading and not self.graceful:
             self.graceful = True
             self.deadline = until
 
     def is_read(self, unread: int, now: float, seconds: float) -> bool:
-        """Tell whether its client has read on within some time.
-
-        Args:
-            unread: the bytes that it has still to read.
-            now: the time.
-            seconds: how long it may pause.
-        """
+        """Return whether the `unread` byte count has decreased within the last `seconds`."""
         if unread < self._unread:
             self._unread = unread
             self._moved_at = now

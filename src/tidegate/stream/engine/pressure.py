@@ -1,4 +1,4 @@
-"""Who is cut when too much waits for all streams of an event loop together."""
+"""Evicts the slowest clients when an event loop's total backlog exceeds its limit."""
 
 from __future__ import annotations
 
@@ -17,37 +17,34 @@ __all__ = ["MAX_BACKLOG_BYTES", "Pressure", "Waiter", "largest"]
 _log = logging.getLogger("tidegate.stream")
 
 MAX_BACKLOG_BYTES: Final = 512 * 1024 * 1024
-"""How many bytes may wait for all streams together, unless told otherwise."""
+"""Default limit on the combined backlog of all streams."""
 
 _CHECK_SECONDS: Final = 1.0
 
 
 class Waiter(Protocol):
-    """A stream for which something may wait."""
+    """A stream that may have a backlog."""
 
     @property
     def waiting_bytes(self) -> int:
-        """How much; of one that has been cut already: nothing."""
+        """Backlog size in bytes, or 0 if already evicted."""
 
     def evict(self, reason: EvictionReason) -> None:
-        """Cut it."""
+        """Evict the client."""
 
 
 W = TypeVar("W", bound=Waiter)
 
 
 class Pressure:
-    """Sees that not too much waits for the streams of an engine.
+    """Enforces the limit on the combined backlog of an engine's streams.
 
-    Nothing is counted for an event. A stream is looked at from when bytes begin to wait for it,
-    since its socket is full, or while a task of its own writes it; and that once a second. What
-    comes in a second is shared by all who wait for it, and each has a bound of its own.
-
-    Args:
-        engine: whose.
+    Blocked sockets and ASGI streams are sampled once per second, so there is no per-event
+    accounting. Growth between samples is bounded: streams share event bytes, and each has its own
+    limit.
 
     Attributes:
-        max_backlog_bytes: how much may wait for all together; over it those go for whom most does.
+        max_backlog_bytes: above this total, the clients with the largest backlogs are evicted.
     """
 
     def __init__(self, engine: Scheduler) -> None:
@@ -57,24 +54,24 @@ class Pressure:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, waiter: Waiter) -> None:
-        """Look at a stream from now on."""
+        """Start monitoring a stream."""
         self._waiters[waiter] = None
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(_CHECK_SECONDS, self.weigh)
 
     def discard(self, waiter: Waiter) -> None:
-        """Look at it no more."""
+        """Stop monitoring a stream."""
         self._waiters.pop(waiter, None)
 
     def close(self) -> None:
-        """Look at nobody any more."""
+        """Stop monitoring all streams."""
         self._waiters.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def weigh(self) -> None:
-        """See how much waits, and cut those for whom it is most; again, while there are any."""
+        """Evict the largest backlogs if over the limit. Repeats while any stream is monitored."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -82,13 +79,13 @@ class Pressure:
             return
         cut = largest(self._waiters, self.max_backlog_bytes)
         if cut:
-            _log.warning("too much waits for all streams together; cut: %d", len(cut))
+            _log.warning("the total backlog exceeds its limit; slow clients evicted: %d", len(cut))
             self._engine.enqueue(_Evictions(self._engine, cut))
         self._timer = asyncio.get_running_loop().call_later(_CHECK_SECONDS, self.weigh)
 
 
 class _Evictions:
-    """Streams to be cut, a slice at a time."""
+    """Evicts streams in time slices."""
 
     def __init__(self, engine: Scheduler, waiters: list[Waiter]) -> None:
         self.queued = False
@@ -96,7 +93,7 @@ class _Evictions:
         self._waiters = waiters[::-1]
 
     def work(self, until: float) -> bool:
-        """Cut some of them; tell whether those were the last."""
+        """Evict streams until the slice ends. Return whether all are done."""
         while self._waiters:
             self._waiters.pop().evict("node_bytes_overflow")
             if self._engine.now() >= until:
@@ -104,11 +101,11 @@ class _Evictions:
         return not self._waiters
 
     def cut(self) -> None:
-        """Do nothing: who is left is weighed again."""
+        """Do nothing: the next check finds the remaining streams."""
 
 
 def largest(waiters: Iterable[W], max_bytes: int) -> list[W]:
-    """Return those for whom most waits, so many that for all others it is ``max_bytes`` at most."""
+    """Return the largest backlogs whose removal brings the total down to `max_bytes`."""
     sizes = [(waiter.waiting_bytes, waiter) for waiter in waiters]
     over = sum([size for size, _ in sizes]) - max_bytes
     if over <= 0:

@@ -1,7 +1,7 @@
-"""Reading one feed in many tasks: what streams that go through ASGI have of a group.
+"""Feed sharing for streams that are written through ASGI.
 
-Where a socket cannot be taken, each stream is written by a task of its own. What it writes is the
-same for all that want the same and have had all there is: it is made once, and handed to each.
+Each such stream has its own writer task, but caught-up streams with identical subscriptions share
+batches that are encoded once.
 """
 
 from __future__ import annotations
@@ -20,24 +20,18 @@ if TYPE_CHECKING:
 __all__ = ["SharedFeed"]
 
 _ALONE_SECONDS: Final = 1.0
-"""How long a reader that was too slow for its group reads by itself. Behind a middleware that takes
-several turns of the loop for a write, each event would cost every stream a feed otherwise."""
+"""How long a reader stays ungrouped after falling behind. Without this delay, middleware that needs
+several loop iterations per write would cause a feed fork per stream and event."""
 
 
 class SharedFeed:
-    """A feed whose reader need not know whether it is the only one: see `ReadFeed`.
+    """A `ReadFeed` that transparently joins and leaves groups. Takes ownership of `feed`.
 
-    It has a feed of its own while it replays, catches up, or is alone with what it wants, and none
-    in a group. A reader that does not wait when its group has something for it, because its last
-    write is still under way, leaves with a feed of its own.
-
-    Args:
-        engine: of the running loop.
-        feed: to begin with. It belongs to this one from here on.
+    It uses a private feed while it replays, catches up or has a unique subscription. A reader that
+    is still writing when its group has new data leaves with a private feed.
 
     Attributes:
-        feed: its own, or ``None``; for the others see `Member`.
-        waits: its reader is to be told of what comes.
+        waits: whether the reader is waiting for data. See `Member` for the other attributes.
     """
 
     __slots__ = (
@@ -69,7 +63,7 @@ class SharedFeed:
         self._on_ready: Callable[[], None] | None = None
         engine.pressure.add(self)
 
-    # -- for its reader --------------------------------------------------------------------
+    # -- ReadFeed ------------------------------------------------------------------------
 
     @property
     def on_ready(self) -> Callable[[], None] | None:
@@ -102,14 +96,14 @@ class SharedFeed:
         return self.feed.chunk()
 
     def rest(self) -> bytes:
-        """See `ReadFeed.rest`; nothing comes behind it."""
+        """See `ReadFeed.rest`. This must be the last read."""
         given, self._given = self._given, b""
         if self.group is not None:
             self.group.dismiss(self)
         return given if self.feed is None else given + self.feed.rest()
 
     def arm(self) -> bool:
-        """See `ReadFeed.arm`; with all there is it joins its like."""
+        """See `ReadFeed.arm`. Joins a group if caught up."""
         if self._given:
             return False
         if self.feed is None:
@@ -128,7 +122,7 @@ class SharedFeed:
 
     @property
     def waiting_bytes(self) -> int:
-        """See `ReadFeed.waiting_bytes`; what a group has given belongs to all of it."""
+        """See `ReadFeed.waiting_bytes`. Excludes data shared with the group."""
         return 0 if self.feed is None or self.feed.evicted else self.feed.waiting_bytes
 
     def evict(self, reason: EvictionReason) -> None:
@@ -139,7 +133,7 @@ class SharedFeed:
         if feed is None:
             return
         if feed.evicted and self._on_ready is not None:
-            # By what its group had for it, before it could be told.
+            # The forked backlog overflowed before the callback was attached.
             self._on_ready()
         feed.evict(reason)
 
@@ -157,12 +151,12 @@ class SharedFeed:
             feed.abort()
 
     def statistics(self) -> object:
-        """See `ReadFeed.statistics`; in a group there are but those of all."""
+        """See `ReadFeed.statistics`. A grouped feed reports the group's counters."""
         if self.feed is not None:
             return self.feed.statistics()
         return None if self.group is None else self.group.feed.statistics()
 
-    # -- for its group ---------------------------------------------------------------------
+    # -- Member --------------------------------------------------------------------------
 
     @property
     def over(self) -> bool:
@@ -174,7 +168,7 @@ class SharedFeed:
         return _AsgiGroup(self.engine, key, own, feed, chunked=None)
 
     def give(self, data: bytes) -> bool:
-        """Take what the group has for it; tell whether it does."""
+        """Offer a batch to the reader. Return false if it is busy."""
         if not self.waits:
             return False
         self.waits = False
@@ -191,10 +185,10 @@ class SharedFeed:
         return True
 
     def block(self, _rest: bytes | memoryview) -> None:
-        """See `Member.block`: its reader comes by itself, and stays alone for a while."""
+        """See `Member.block`. The busy reader needs no wakeup and stays ungrouped for a while."""
         self._alone_until = self.engine.now() + _ALONE_SECONDS
         if self.evicted:
-            # Before its reader could be told.
+            # Evicted before the callback was attached.
             self.engine.enqueue(self)
 
     def end(self) -> None:
@@ -212,12 +206,12 @@ class SharedFeed:
 
 
 class _AsgiGroup(Group[SharedFeed]):
-    """Streams each of which is written by a task of its own."""
+    """A group of streams that each have a writer task."""
 
     __slots__ = ()
 
     def work(self, until: float) -> bool:
-        """See `Group.work`; between two sweeps the readers have their turn."""
+        """See `Group.work`. Yields to the writer tasks between passes."""
         done = super().work(until)
         if not done and not self.sweeping:
             self.engine.enqueue_at(self, 0.0)

@@ -1,9 +1,8 @@
-"""Deadlines of many streams in few timers: a timing wheel. Pure.
+"""A timing wheel that serves many deadlines from one timer. No I/O.
 
-An entry costs one reference in a list (a heap's would be a tuple and two numbers, 120 bytes each
-for 20,000 streams). Nothing is ever taken out: whoever is due looks whether it still has anything
-to do, and if that is later, goes in again. After Varghese and Lauck, "Hashed and hierarchical
-timing wheels" (1987), scheme 4 with the buckets in a dict.
+An entry costs one list reference, compared with 120 bytes in a heap. Entries are never cancelled:
+the owner ignores stale ones and reschedules as needed. This is scheme 4 of Varghese and Lauck,
+"Hashed and hierarchical timing wheels" (1987), with the buckets in a dict.
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ __all__ = ["GRAIN", "Wheel"]
 T = TypeVar("T")
 
 GRAIN: Final = 1 / 16
-"""Seconds: entries come due at most so much too late, and never too early."""
+"""Resolution in seconds. Entries fire at most this late, and never early."""
 
 
 class Wheel(Generic[T]):
-    """What is due when, on the caller's clock.
+    """Entries bucketed by due time, in seconds on the caller's clock.
 
     Attributes:
-        next_due: when `take` will return something; ``None`` if it is empty.
+        next_due: when `take` will next return entries, or ``None`` if the wheel is empty.
     """
 
     __slots__ = ("_buckets", "next_due")
@@ -35,12 +34,7 @@ class Wheel(Generic[T]):
         return sum(map(len, self._buckets.values()))
 
     def add(self, entry: T, due: float) -> None:
-        """Let an entry come due once.
-
-        Args:
-            entry: anything; the same one may be in it several times.
-            due: when, in seconds.
-        """
+        """Schedule an entry to fire once. The same entry may be added repeatedly."""
         bucket = -int(-due // GRAIN)
         try:
             self._buckets[bucket].append(entry)
@@ -50,11 +44,7 @@ class Wheel(Generic[T]):
                 self.next_due = bucket * GRAIN
 
     def take(self, now: float) -> list[T]:
-        """Take out what is due, in the order of its time.
-
-        Args:
-            now: in seconds.
-        """
+        """Remove and return the due entries, earliest first."""
         due = sorted(bucket for bucket in self._buckets if bucket * GRAIN <= now)
         found = [entry for bucket in due for entry in self._buckets.pop(bucket)]
         self.next_due = min(self._buckets) * GRAIN if self._buckets else None

@@ -1,4 +1,4 @@
-"""Writing the same to many sockets in one call: in C where that could be compiled, else here."""
+"""Writes the same bytes to many sockets, using the C extension if it is available."""
 
 from __future__ import annotations
 
@@ -15,18 +15,13 @@ __all__ = ["COMPILED", "write_each", "write_each_in_python"]
 def write_each_in_python(
     fds: array[int], begin: int, stop: int, data: bytes
 ) -> tuple[int, int, int]:
-    """Write some bytes to each of some non-blocking sockets, up to the first that fails.
+    """Write `data` to the non-blocking sockets ``fds[begin:stop]`` until a write falls short.
 
-    Args:
-        fds: an ``array("i")`` of descriptors; negative ones are passed over.
-        begin: the index of the first one.
-        stop: the index behind the last one.
-        data: what to write.
+    `fds` is an ``array("i")``. Negative descriptors are skipped.
 
     Returns:
-        Where it has stopped, how many bytes went out there, and how many sockets have taken all.
-        It stops at ``stop``, or at a socket that has taken only a part or nothing (0), or whose
-        connection is gone (-1).
+        The index at which it stopped (`stop` on success), the bytes sent there (0 if blocked, -1 if
+        disconnected) and the number of complete writes.
     """
     size = len(data)
     write = os.write
@@ -48,7 +43,7 @@ def write_each_in_python(
 
 
 COMPILED: bool
-"""Whether `write_each` is the one in C, which saves a tenth of the time of a delivery."""
+"""Whether `write_each` is the C version, which saves about 10% per delivery."""
 
 try:
     from tidegate.stream.engine import _writes
