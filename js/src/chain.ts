@@ -1,0 +1,65 @@
+import { TidegateError } from "./errors.js";
+import type { Options, StreamEvent } from "./types.js";
+
+export const RESYNC = "state_resync_required";
+export const SNAPSHOT = "channel_snapshot";
+
+interface Head {
+  epoch?: string;
+  position: string;
+  /** False if the server skips events on purpose, as with a tag filter. */
+  linked?: boolean;
+}
+
+/** Verifies, across connections, that each event's `prev` is the last position received. */
+export class Chain {
+  #heads = new Map<string, Head>();
+
+  constructor(readonly listeners: Pick<Options, "onControl" | "onError">) {}
+
+  /** Returns what to deliver for a frame: nothing for a duplicate, a resync first after a gap. */
+  accept(frame: StreamEvent): StreamEvent[] {
+    const { type, data, id, channel = "", epoch, prev } = frame;
+    const head = this.#heads.get(channel);
+    if (type === RESYNC || type === SNAPSHOT) {
+      if (head) Object.assign(head, { epoch: data.epoch, position: data.position });
+      return [frame];
+    }
+    if (id === undefined) {
+      if (type === "stream_open") this.#open(data.channels, data.denied);
+      this.listeners.onControl?.(frame);
+      return [];
+    }
+    if (!head) return [frame];
+    const expected = head.epoch === epoch ? head.position : "";
+    // Within an epoch, positions sort as strings.
+    if (prev !== expected && id <= expected) return [];
+    Object.assign(head, { epoch, position: id });
+    if (prev === expected || !head.linked) return [frame];
+    const reason = "chain_broken";
+    const message = `Events of ${channel} are missing between "${expected}" and "${id}".`;
+    this.listeners.onError?.(new TidegateError(reason, message));
+    const gap = { channel, reason, epoch, position: prev };
+    return [{ type: RESYNC, channel, cursor: frame.cursor, data: gap }, frame];
+  }
+
+  /** Forgets every channel except these. */
+  retain(channels: readonly string[]): void {
+    for (const name of this.#heads.keys()) {
+      if (!channels.includes(name)) this.#heads.delete(name);
+    }
+  }
+
+  #open(channels: Record<string, Head>, denied: Record<string, string>): void {
+    // A denied channel keeps its head, so that the gap is detected if it is allowed again.
+    this.retain(Object.keys({ ...channels, ...denied }));
+    for (const [name, start] of Object.entries(channels)) {
+      const head = this.#heads.get(name);
+      const kept = head && head.epoch === start.epoch ? head : start;
+      this.#heads.set(name, { ...start, position: kept.position });
+    }
+    for (const [name, code] of Object.entries(denied)) {
+      this.listeners.onError?.(new TidegateError(code, `Channel ${name} was denied: ${code}.`));
+    }
+  }
+}

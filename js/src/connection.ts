@@ -1,0 +1,205 @@
+import { RESYNC } from "./chain.js";
+import { Decoder, type ServerSentEvent } from "./decoder.js";
+import { TidegateError, wrapError } from "./errors.js";
+import type { Options, Status, StreamEvent } from "./types.js";
+import { backoff, sleep, withTimeout } from "./waits.js";
+
+const MAX_RETRY_MS = 3_600_000;
+
+/** Reads frames over successive HTTP requests, each resuming at the cursor. */
+export class Connection {
+  status: Status = "connecting";
+  cursor: string;
+  channels: string[] | undefined;
+  #url: URL;
+  #options: Options;
+  #token: string | undefined;
+  #refreshed = false;
+  #started = false;
+  #attempt = 0;
+  #retryMs = 3000;
+  /** Replaces #retryMs for the next delay only. */
+  #retryOnceMs: number | undefined;
+  /** Aborted to end the current request or delay. */
+  #interrupt = new AbortController();
+
+  constructor(url: string | URL, options: Options) {
+    this.#url = buildUrl(url, options);
+    this.#options = options;
+    this.#token = options.token;
+    this.cursor = options.lastEventId ?? "";
+    const inUrl = this.#url.searchParams.getAll("channel");
+    if (options.channels || inUrl.length) this.setChannels([...inUrl, ...(options.channels ?? [])]);
+  }
+
+  setChannels(channels: readonly string[]): void {
+    this.channels = checkChannels(channels);
+    this.#interrupt.abort();
+    if (this.status === "open") this.#setStatus("connecting");
+  }
+
+  close(): void {
+    this.#interrupt.abort();
+    this.#setStatus("closed");
+  }
+
+  /** Ends when the connection is closed. Throws fatal errors and reports the others. */
+  async *frames(): AsyncGenerator<StreamEvent> {
+    while (this.status !== "closed") {
+      this.#interrupt = new AbortController();
+      const { signal } = this.#interrupt;
+      if (this.channels?.length === 0) {
+        if (this.#started) this.cursor = "";
+        this.#setStatus("idle");
+        await sleep(MAX_RETRY_MS, signal);
+        continue;
+      }
+      try {
+        yield* this.#read(signal);
+      } catch (cause) {
+        if (signal.aborted) continue;
+        const error = wrapError(cause, "network");
+        if (error.fatal) throw error;
+        // Other errors reset this, because a refreshed token can expire during a long outage.
+        this.#refreshed = error.status === 401;
+        this.#options.onError?.(error);
+      }
+      if (signal.aborted) continue;
+      this.#setStatus("reconnecting");
+      const delay = Math.min(this.#retryOnceMs ?? this.#retryMs, MAX_RETRY_MS);
+      this.#retryOnceMs = undefined;
+      await sleep(delay + backoff(this.#attempt++), signal);
+    }
+  }
+
+  async *#read(signal: AbortSignal): AsyncGenerator<StreamEvent> {
+    const request = new AbortController();
+    signal.addEventListener("abort", () => request.abort());
+    // Only these waits are timed, so a slow consumer is not mistaken for a stall.
+    const watch = <T>(work: Promise<T>) => withTimeout(work, signal, this.#options.stallTimeoutMs);
+    try {
+      const response = await watch(this.#request(request.signal));
+      if (response.status === 204 || !response.body) return this.close();
+      this.cursor ||= response.headers.get("Last-Event-ID") ?? "";
+      // Sessions send this header instead of a stream_open frame.
+      if (response.headers.has("Tidegate-Epoch")) this.#opened();
+      const reader = response.body.getReader();
+      const decoder = new Decoder(this.cursor);
+      for (;;) {
+        const { done, value } = await watch(reader.read());
+        if (done) return;
+        const messages = decoder.feed(value);
+        this.#retryMs = decoder.retry ?? this.#retryMs;
+        for (const message of messages) {
+          if (signal.aborted) return;
+          const frame = parseFrame(message);
+          const { type, data } = frame;
+          if (type === "stream_error") {
+            if (data.errorKind === "token_expired" && this.#discardToken()) return;
+            throw new TidegateError(data.errorKind, data.error, data.errorKind === "revoked");
+          }
+          if (type === RESYNC && data.reason === "replay_budget_exceeded") {
+            // Nothing is lost: the next request continues the replay.
+            this.#retryOnceMs = 0;
+            return;
+          }
+          this.#opened();
+          yield frame;
+          this.cursor = frame.cursor;
+          if (type === "session_closed" && !frame.channel) return this.close();
+        }
+      }
+    } finally {
+      request.abort();
+    }
+  }
+
+  async #request(signal: AbortSignal): Promise<Response> {
+    const { getToken, credentials } = this.#options;
+    this.#token ??= await getToken?.();
+    const headers = new Headers(this.#options.headers);
+    headers.set("Accept", "text/event-stream");
+    if (this.#token) headers.set("Authorization", `Bearer ${this.#token}`);
+    if (this.cursor) headers.set("Last-Event-ID", this.cursor);
+    const query = this.#url.searchParams;
+    query.delete("channel");
+    for (const name of this.channels ?? []) query.append("channel", name);
+
+    const response = await fetch(this.#url, { headers, credentials, signal, cache: "no-store" });
+    const { status } = response;
+    const contentType = response.headers.get("Content-Type") ?? "";
+    if (status === 204) return response;
+    if (status === 200) {
+      if (/^text\/event-stream\s*(;|$)/i.test(contentType)) return response;
+      const message = `${this.#url.pathname} returned "${contentType}", not an event stream.`;
+      throw new TidegateError("invalid_stream", message, true, status);
+    }
+    const body = await response.json().catch(() => null);
+    signal.throwIfAborted();
+    this.#retryOnceMs = parseRetryAfter(response.headers.get("Retry-After") ?? "");
+    let retry = status >= 500 || status === 408 || status === 429;
+    if (status === 401 && !this.#refreshed) retry = this.#discardToken();
+    const message = body?.error ?? `${this.#url.pathname} returned HTTP ${status}.`;
+    throw new TidegateError(body?.code ?? "http_error", message, !retry, status);
+  }
+
+  /** Returns whether the next request can get a new token. */
+  #discardToken(): boolean {
+    if (!this.#options.getToken) return false;
+    this.#token = undefined;
+    this.#retryOnceMs = this.#attempt = 0;
+    return true;
+  }
+
+  #opened(): void {
+    this.#started = true;
+    this.#attempt = 0;
+    this.#refreshed = false;
+    this.#setStatus("open");
+  }
+
+  #setStatus(status: Status): void {
+    if (this.status === status || this.status === "closed") return;
+    this.status = status;
+    this.#options.onStatus?.(status);
+  }
+}
+
+/** Returns the names sorted and without duplicates. */
+export function checkChannels(channels: readonly string[]): string[] {
+  const invalid = channels.find((name) => !/^(?!\.\.?$)[\w.~:@+=|-]{1,200}$/.test(name));
+  if (invalid !== undefined) {
+    throw new TypeError(`Invalid channel "${invalid}". Use 1 to 200 of A-Z a-z 0-9 ._~:@-+=|`);
+  }
+  return [...new Set(channels)].sort();
+}
+
+function buildUrl(base: string | URL, { channels, tail, from, tags = {} }: Options): URL {
+  const url = new URL(base, globalThis.location?.href);
+  const query = url.searchParams;
+  if (tail) query.set("tail", String(tail));
+  if (from) query.set("from", from);
+  for (const [key, value] of Object.entries(tags)) query.append("tags", `${key}:${value}`);
+  // With the epoch in a session's ids, the server detects a cursor from before its restart.
+  if (!channels && !query.has("channel")) query.set("ids", "epoch");
+  return url;
+}
+
+function parseFrame(message: ServerSentEvent): StreamEvent {
+  try {
+    const frame = JSON.parse(message.data);
+    if (frame.v && frame.type) {
+      if (frame.id === undefined) frame.channel = frame.data.channel;
+      return { ...frame, cursor: message.id };
+    }
+  } catch {
+    // Reported below.
+  }
+  const text = `Event "${message.type}" is not a Tidegate envelope. Use Decoder for raw streams.`;
+  throw new TidegateError("invalid_stream", text, true);
+}
+
+function parseRetryAfter(value: string): number | undefined {
+  const ms = /^\d+$/.test(value) ? Number(value) * 1000 : Date.parse(value) - Date.now();
+  return Number.isNaN(ms) ? undefined : Math.max(ms, 0);
+}

@@ -1,0 +1,53 @@
+import type { TidegateError } from "./errors.js";
+
+/** An application event or a control frame. Only events have an `id`. */
+export interface StreamEvent {
+  type: string;
+  // biome-ignore lint/suspicious/noExplicitAny: arbitrary JSON, like MessageEvent.data
+  data: any;
+  /** Pass it as `lastEventId` to resume after this event. */
+  cursor: string;
+  /** The position in the channel, or the event number in a session. */
+  id?: string | number;
+  channel?: string;
+  epoch?: string;
+  prev?: string;
+  tags?: Record<string, string>;
+  version?: number;
+  _meta?: Record<string, unknown>;
+}
+
+export type Status = "connecting" | "open" | "reconnecting" | "idle" | "closed";
+
+export interface Snapshot {
+  state: unknown;
+  /** The `id` of the last event that `state` includes. Events up to it are skipped. */
+  position?: string | number;
+}
+
+export interface Options {
+  /** Omit it for a session, or for a route that chooses the channels itself. */
+  channels?: readonly string[];
+  token?: string;
+  /** Called when there is no token, when it expires, and once after a 401. */
+  getToken?: () => string | Promise<string>;
+  lastEventId?: string;
+  /** Start each new channel with its newest events. */
+  tail?: number;
+  from?: "beginning";
+  tags?: Record<string, string>;
+  headers?: Record<string, string>;
+  credentials?: "omit" | "same-origin" | "include";
+  /** Reconnect after this long without data or a heartbeat. Default: 45,000. */
+  stallTimeoutMs?: number;
+  /** Closes the stream when aborted. */
+  signal?: AbortSignal;
+  /** Reloads state after a resync. The result is delivered as a `channel_snapshot`. */
+  load?: (resync: StreamEvent) => Snapshot | Promise<Snapshot>;
+  /** Receives events, `state_resync_required` and `channel_snapshot`. A promise is awaited. */
+  onEvent?: (event: StreamEvent) => unknown;
+  /** Receives the other control frames, such as `stream_open` and `replay_complete`. */
+  onControl?: (frame: StreamEvent) => void;
+  onStatus?: (status: Status) => void;
+  onError?: (error: TidegateError) => void;
+}

@@ -1,0 +1,136 @@
+// Responses that a real server does not produce on demand. tests/browser covers the rest.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import { connect } from "./client.js";
+
+const RESYNC = "state_resync_required";
+const frame = (id, body) =>
+  `${id ? `id: ${id}\n` : ""}data: ${JSON.stringify({ v: 1, ...body })}\n\n`;
+const control = (type, data) => frame(data.position, { type, data });
+const resync = (position) => control(RESYNC, { channel: "a", epoch: "e", position });
+const failure = (errorKind) => control("stream_error", { errorKind, error: "failed" });
+const tick = (n) =>
+  frame(n, { id: `${n}`, prev: `${n - 1}`, type: "tick", channel: "a", epoch: "e" });
+const open = (position, linked = true, denied = {}) =>
+  frame(position, {
+    type: "stream_open",
+    data: { channels: { a: { epoch: "e", position, linked } }, denied },
+  });
+const startStream = (response) => response.writeHead(200, { "Content-Type": "text/event-stream" });
+
+/** Serves each status, body or handler once, then 204. */
+async function serve(t, responses) {
+  t.mock.method(Math, "random", () => 0);
+  const requests = [];
+  const server = createServer((request, response) => {
+    const next = responses[requests.push(request.headers) - 1] ?? 204;
+    if (typeof next === "number") response.writeHead(next, { "Retry-After": "0" }).end();
+    else if (typeof next === "string") startStream(response).end(`retry: 1\n\n${next}`);
+    else next(response);
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  return {
+    url: `http://127.0.0.1:${server.address().port}`,
+    sent: (header) => requests.map((headers) => headers[header]),
+  };
+}
+
+async function consume(t, responses, options) {
+  const { url, sent } = await serve(t, responses);
+  const [seen, errors] = [[], []];
+  const onError = (error) => errors.push(error.code);
+  for await (const event of connect(url, { channels: ["a"], onError, ...options }))
+    seen.push(event.id ?? event.type);
+  return { seen, errors, sent };
+}
+
+test("resumes after errors and clean ends, and stops on 204", async (t) => {
+  const truncated = open("0") + tick(1) + tick(2).trim();
+  const failures = [502, 503, 429, 408, failure("draining"), (response) => response.destroy()];
+  const { seen, sent } = await consume(t, [truncated, ...failures, open("1") + tick(1) + tick(2)]);
+  assert.deepEqual(seen, ["1", "2"]);
+  assert.deepEqual(sent("last-event-id"), [undefined, ..."11111112"]);
+});
+
+test("backoff doubles up to 30 s and resets on open", async (t) => {
+  const { url } = await serve(t, [...Array(7).fill(503), open("0"), failure("draining")]);
+  Math.random.mock.mockImplementation(() => 0.001);
+  const timers = t.mock.method(globalThis, "setTimeout");
+  await connect(url)[Symbol.asyncIterator]().next();
+  const own = timers.mock.calls.filter((call) => call.stack.stack.includes("(client.js"));
+  const delays = own.map((call) => call.arguments[1]).filter((ms) => ms < 100);
+  assert.deepEqual(delays, [1, 2, 4, 8, 16, 30, 30, 1 + 1, 1 + 2]);
+});
+
+for (const [name, responses, error] of [
+  ["403", [403], { status: 403 }],
+  ["a second 401", [401, 401], { status: 401 }],
+  ["a revocation", [failure("revoked")], { code: "revoked" }],
+  ["another content type", [200], { code: "invalid_stream" }],
+  ["raw data", ["data: text\n\n"], { code: "invalid_stream" }],
+]) {
+  test(`${name} is fatal`, (t) =>
+    assert.rejects(consume(t, responses, { getToken: () => "t" }), error));
+}
+
+test("refreshes the token only after a 401 or expiry", async (t) => {
+  let n = 0;
+  const responses = [401, 502, 401, open("0") + failure("token_expired")];
+  const { sent } = await consume(t, responses, { getToken: async () => `${++n}` });
+  assert.deepEqual(
+    sent("authorization"),
+    [..."12234"].map((token) => `Bearer ${token}`),
+  );
+});
+
+test("reconnects when the body or the headers stall", async (t) => {
+  const responses = [(response) => startStream(response).write("retry: 1\n\n"), () => {}];
+  const { errors } = await consume(t, responses, { stallTimeoutMs: 200 });
+  assert.deepEqual(errors.slice(0, 2), ["stalled", "stalled"]);
+});
+
+test("reports a gap between connections", async (t) => {
+  const { seen, errors } = await consume(t, [open("0") + tick(1), open("2") + tick(3) + tick(4)]);
+  assert.deepEqual(seen, ["1", RESYNC, "3", "4"]);
+  assert.deepEqual(errors, ["chain_broken"]);
+});
+
+test("allows gaps in unlinked channels and reports denied ones", async (t) => {
+  const { seen, errors } = await consume(t, [open("0", false, { b: "access_denied" }) + tick(3)]);
+  assert.deepEqual([seen, errors], [["3"], ["access_denied"]]);
+});
+
+test("retries load until the snapshot is recent enough", async (t) => {
+  const results = [undefined, { position: "2" }, { position: "5" }];
+  const body = open("0") + resync("4") + tick(5) + tick(6);
+  const { seen, errors } = await consume(t, [body], { load: () => results.shift() });
+  assert.deepEqual(seen, [RESYNC, "channel_snapshot", "6"]);
+  assert.deepEqual(errors, ["load_failed", "load_failed"]);
+});
+
+test("continues a replay that exceeded its budget", async (t) => {
+  const first = tick(1) + control(RESYNC, { reason: "replay_budget_exceeded" }) + tick(9);
+  assert.deepEqual((await consume(t, [first, tick(2)])).seen, ["1", "2"]);
+});
+
+test("a failing handler closes the stream before its event", async (t) => {
+  const { url } = await serve(t, [open("0") + tick(1) + tick(2)]);
+  let stream;
+  const error = await new Promise((onError) => {
+    stream = connect(url, { onError, onEvent: async ({ id }) => assert.equal(id, "1") });
+  });
+  assert.deepEqual([error.code, stream.status, stream.cursor], ["handler_failed", "closed", "1"]);
+});
+
+test("aborting ends a long delay", async (t) => {
+  const controller = new AbortController();
+  const options = {
+    signal: controller.signal,
+    onStatus: () => setImmediate(() => controller.abort()),
+  };
+  const { sent } = await consume(t, ["retry: 99999999999\n\n"], options);
+  assert.equal(sent("accept").length, 1);
+});
