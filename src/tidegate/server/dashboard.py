@@ -1,0 +1,135 @@
+"""The dashboard's routes and its stream of cluster statistics."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from bisect import bisect_left
+from collections import Counter
+from contextlib import asynccontextmanager
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, Final
+
+from starlette.routing import Route
+
+from tidegate.channel import Channel
+from tidegate.errors import AccessDenied, BrokerUnavailable
+from tidegate.gateway.access.denial import denial_answer
+from tidegate.gateway.access.door import Door
+from tidegate.gateway.cluster.stats import TOP_CHANNELS
+from tidegate.stream import EventStream
+from tidegate.stream.deliveries import DELIVERY_SECONDS
+from tidegate.web import build_client_routes, build_page_routes
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from starlette.requests import Request
+    from starlette.responses import Response
+
+    from tidegate.gateway import Gateway
+    from tidegate.gateway.access.access import Access
+    from tidegate.gateway.cluster.stats import NodeStats
+
+__all__ = ["Dashboard"]
+
+_log = logging.getLogger("tidegate.server")
+
+_INTERVAL: Final = 2.0
+_SUBSCRIBE_DELAY: Final = 0.1
+
+
+class Dashboard:
+    """Samples the cluster once for all open dashboards, and only while there are any."""
+
+    def __init__(self, gateway: Gateway, access: Access) -> None:
+        self._gateway = gateway
+        self._policy = Door(access, gateway.namespaces)
+        self._samples = Channel("dashboard", ring_size=1)
+        self._requested = asyncio.Event()
+        self.routes = [
+            *build_client_routes(),
+            *build_page_routes(),
+            Route("/v1/dashboard/stream", self._stream, methods=["GET"]),
+        ]
+
+    @asynccontextmanager
+    async def run(self) -> AsyncIterator[None]:
+        """Run the sampler. The gateway must be running."""
+        task = asyncio.create_task(self._sample_on_demand(), name="dashboard sampler")
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _stream(self, request: Request) -> Response:
+        try:
+            grant = await self._policy.grant(request, ())
+            self._policy.check_admin(grant)
+        except AccessDenied as denied:
+            return denial_answer(denied, request.scope, form="status")
+        self._requested.set()
+        return EventStream(
+            self._samples,
+            request,
+            retry_ms=1000,
+            expires=grant.expires,
+            # Registering the stream lets a revocation close it.
+            place=self._gateway.place_of(request, grant, ("/dashboard",)),
+        )
+
+    async def _sample_on_demand(self) -> None:
+        while await self._requested.wait():
+            await asyncio.sleep(_SUBSCRIBE_DELAY)
+            previous: dict[str, NodeStats] = {}
+            while self._requested.is_set() or self._samples.statistics().subscribers:
+                self._requested.clear()
+                try:
+                    nodes, unreachable = await self._gateway.cluster.stats()
+                    self._samples.publish("sample", _summarize(nodes, previous, unreachable))
+                    previous = {node.id: node for node in nodes}
+                except BrokerUnavailable:
+                    self._samples.publish("sample_failed", "The broker is unavailable.")
+                except Exception:  # noqa: BLE001 - the sampler must keep running
+                    _log.exception("the dashboard could not sample the cluster")
+                    self._samples.publish("sample_failed", "Sampling failed; see the server log.")
+                await asyncio.sleep(_INTERVAL)
+
+
+def _summarize(
+    nodes: list[NodeStats], previous: dict[str, NodeStats], unreachable: list[str]
+) -> dict[str, Any]:
+    """Build a sample. Rates are computed per node, so that a restart causes no spike."""
+    rows = []
+    channels: Counter[str] = Counter()
+    latency = [0] * (len(DELIVERY_SECONDS) + 1)
+    for node in sorted(nodes, key=lambda node: (node.name, node.id)):
+        channels.update(node.top_channels)
+        rates = None
+        if (before := previous.get(node.id)) is not None:
+            seconds = node.clock - before.clock
+            rates = {key: (n - before.totals[key]) / seconds for key, n in node.totals.items()}
+            buckets = zip(latency, node.latency, before.latency, strict=True)
+            latency = [total + new - old for total, new, old in buckets]
+        state = "draining" if node.draining else "ready" if node.healthy else "unhealthy"
+        fields = ("id", "name", "since", "streams", "channels", "totals")
+        rows.append({key: getattr(node, key) for key in fields} | {"state": state, "rates": rates})
+    return {
+        "time": time.time(),
+        "nodes": rows,
+        "unreachable": unreachable,
+        "channels": channels.most_common(TOP_CHANNELS),
+        "latency": {"p50": _quantile_ms(latency, 0.5), "p99": _quantile_ms(latency, 0.99)},
+    }
+
+
+def _quantile_ms(buckets: list[int], quantile: float) -> float | None:
+    """Interpolate within a bucket, like Prometheus's ``histogram_quantile``."""
+    cumulative = list(accumulate(buckets))
+    if not (rank := quantile * cumulative[-1]):
+        return None
+    index = bisect_left(cumulative, rank)
+    low, high = (0.0, *DELIVERY_SECONDS, DELIVERY_SECONDS[-1])[index : index + 2]
+    return 1000 * (high - (high - low) * (cumulative[index] - rank) / buckets[index])
