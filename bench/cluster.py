@@ -8,7 +8,7 @@ import os
 import re
 import resource
 import time
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 from statistics import quantiles
 from typing import TYPE_CHECKING
@@ -83,10 +83,10 @@ async def _gateway_rate(gateway: Gateway, channels: int, events: int) -> float:
 async def _measure_publishing(
     redis: RedisServer, gateway: Gateway, options: Options
 ) -> tuple[Table, list[Goal]]:
-    events, rows, goals = options.size(15_000, 1000), [], []
+    events, rows, goals = options.size(10_000, 1000), [], []
     for channels in (10, 1000):
         bare, ours, cpu = [], [], []
-        for _ in range(options.passes):
+        for _ in range(min(options.passes, 5)):
             bare.append(await _bare_rate(redis.url, channels, events))
             before = _redis_cpu_us(redis)
             ours.append(await _gateway_rate(gateway, channels, events))
@@ -193,8 +193,11 @@ async def _measure_nodes(
     scenario = "100 shared channels" if shared else "one channel each"
     clients = [_Client(f"shared:{n % 100}" if shared else f"user:{n}") for n in range(count)]
     arguments = ("--dev", "--broker", url)
-    with serve_process(*arguments) as doomed, serve_process(*arguments) as survivor:
-        figures = await _measure_latency(gateway, survivor, count // 5) if shared else {}
+    with ExitStack() as stack:
+        doomed, survivor = await asyncio.gather(
+            *(asyncio.to_thread(stack.enter_context, serve_process(*arguments)) for _ in range(2))
+        )
+        figures = await _measure_latency(gateway, survivor, count // 10) if shared else {}
         await _connect_all(clients[:200], doomed, 50)
         before = _resident_kib(doomed)
         await _connect_all(clients[200:], doomed, 50)

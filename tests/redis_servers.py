@@ -258,7 +258,7 @@ class RedisCluster(_Deployment):
             primary_id = primary.command("CLUSTER", "MYID")
             _wait(lambda: replica.command("CLUSTER", "REPLICATE", primary_id), "the handshake")
             _wait(lambda: b"state:ok" in replica.command("CLUSTER", "INFO"), "the replica to join")
-            primary.wait_for_replica()
+            _wait(lambda: b"master_link_status:up" in replica.command("INFO"), "the initial sync")
             yield replica
 
     def owner(self, slot: int) -> RedisServer:

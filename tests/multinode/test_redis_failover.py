@@ -39,6 +39,19 @@ async def test_sentinel_failover_reports_lost_events(old_primary):
     assert (unaffected.data, unaffected.reasons) == (["kept", "new"], [])
 
 
+async def test_nodes_follow_an_automatic_failover_from_a_frozen_primary():
+    with redis_sentinel() as redis, serve_node(redis.url) as node:
+        async with Publisher(redis.url) as publisher, Follower("a").following(node) as client:
+            await publisher.publish("a", "tick", 0)
+            redis.primary.wait_for_replica()
+            redis.freeze()
+            settings = ("quorum", 1, "down-after-milliseconds", 3000)
+            redis.sentinel.command("SENTINEL", "SET", "tidegate", *settings)
+            await publisher.publish("a", "tick", 1)
+            await client.wait_for(1)
+    assert (client.data, client.reasons, client.connections) == ([0, 1], [], 1)
+
+
 def locate(redis, channel):
     pattern = f"*:meta:{channel}"
     return next((s, key) for s in redis.primaries for key in s.command("KEYS", pattern))

@@ -192,7 +192,6 @@ async def test_full_redis_rejects_publishes_but_serves_history(redis, broker):
     error = await publish(broker)
     assert (error.code, error.certain) == ("broker_unavailable", True)
     assert "maxmemory" in error.error
-    await broker.subscribe(["a"])
     assert len((await broker.history("a")).publications) == 1
 
 
