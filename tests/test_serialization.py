@@ -13,7 +13,7 @@ from tidegate import Channel
 from tidegate.events import RawEvent, event
 from tidegate.events.declaration import declaration_of
 from tidegate.gateway.http.payloads import PublishBody
-from tidegate.stream.input import BadInput, decoded
+from tidegate.stream.requests import BadInput, decoded
 
 
 @event("serialization.model")

@@ -2,7 +2,7 @@ import pytest
 from starlette.datastructures import QueryParams
 
 from tidegate.gateway.http.admin_payloads import parse_revocation, parse_streams_query
-from tidegate.stream.input import BadInput
+from tidegate.stream.requests import BadInput
 
 
 def test_a_page_begins_with_the_first_stream_unless_told_otherwise():

@@ -12,7 +12,7 @@ from tidegate.events import EventBus
 from tidegate.events.transports import MemoryTransport
 from tidegate.gateway import Gateway
 from tidegate.gateway.access import Grant
-from tidegate.stream.input import GRANT
+from tidegate.stream.requests import GRANT
 
 GROUP = {"name": "mail", "consumers": 2, "pending": 1, "lag": None, "last_delivered_id": "5-0"}
 INFOS = [

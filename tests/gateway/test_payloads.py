@@ -17,8 +17,8 @@ from tidegate.gateway.http.payloads import (
     parse_stream_query,
 )
 from tidegate.gateway.position import make_position
-from tidegate.stream.answers import json_answer
-from tidegate.stream.input import BadInput
+from tidegate.stream.requests import BadInput
+from tidegate.stream.responses import json_response
 
 POSITION = make_position(7, b"rand")
 
@@ -226,7 +226,7 @@ def test_one_request_publishes_a_bounded_number_of_events():
 
 def test_an_outcome_says_where_the_event_is_or_why_not():
     def written(result):
-        return json.loads(json_answer(outcome(result)).body)
+        return json.loads(json_response(outcome(result)).body)
 
     done = {"channel": "c", "position": "p", "epoch": "e", "prev": ""}
     assert written(PublishResult(**done)) == {

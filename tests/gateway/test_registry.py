@@ -17,8 +17,8 @@ from tidegate.gateway.access.revocation import Revocations
 from tidegate.gateway.limits import StreamLimits
 from tidegate.gateway.registry import OpenStream, StreamRegistry
 from tidegate.stream.detach import DetachedSocket
-from tidegate.stream.input import GRANT
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
+from tidegate.stream.requests import GRANT
 
 AWAY = "203.0.113.7"
 WHO = {
@@ -37,12 +37,12 @@ class Stream:
         self._place = place
         self._stubborn = stubborn
 
-    def farewell(self, frame, seconds):
+    def close_gracefully(self, frame, seconds):
         self.last = frame
         if not self._stubborn:
             self._place.ended()
 
-    def cut(self):
+    def disconnect(self):
         self.was_cut = True
         self._place.ended()
 
@@ -66,7 +66,7 @@ async def test_a_stream_is_found_by_its_id_while_it_is_open():
     place = streams.get("s")
     assert (place.id, place.user, place.token_id, place.channels) == ("s", "u", "t", ("a",))
     assert streams.of_user("u") == streams.of_token("t") == [place]
-    stream.cut()
+    stream.disconnect()
     assert place.id == ""
     assert streams.get("s") is None
     assert len(streams) == 0
@@ -79,7 +79,7 @@ async def test_at_a_limit_new_ones_are_refused_and_nobody_is_cut():
         opened(streams, "c", user="u")
     assert refused.value.kind == "stream_limit"
     assert not any(stream.was_cut or stream.last for stream in there)
-    there[0].cut()
+    there[0].disconnect()
     opened(streams, "c", user="u")
 
 
@@ -357,7 +357,7 @@ class Comings(RuleBasedStateMachine):
                 stream.evict("write_timeout")
                 stream.on_ready()
             else:
-                stream.cut()
+                stream.disconnect()
 
         self.go(data, evict)
 

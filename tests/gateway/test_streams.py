@@ -410,7 +410,7 @@ async def test_last_words_name_the_first_event_that_is_dropped_for_them():
         stream.take()
         (first,) = await h.publish("b", 0)
         await h.publish("a", *range(16))
-        (evicted,) = Decoder().feed(b"".join(stream.last_words()[1:]))
+        (evicted,) = Decoder().feed(b"".join(stream.eviction_frames()[1:]))
         data = json.loads(evicted.data)["data"]
         assert (evicted.type, data["reason"]) == ("client_evicted", "queue_overflow")
         assert (data["channel"], data["firstDroppedId"]) == ("b", first)

@@ -78,7 +78,7 @@ async def test_a_descriptor_that_is_used_again_never_gets_a_strangers_event(
             one = left.record.group
             counts["left in its own sweep"] += one.sweeping
             counts["left before its turn"] += one.sweeping and one._at <= left.record.at
-            left.record.cut()
+            left.record.disconnect()
             counts["events"] += left.check()
             left.sock.close()
             assert any(one.sweeping for one in groups)

@@ -301,18 +301,18 @@ async def test_a_farewell_follows_what_waits_and_ends_the_stream():
     async with Stream() as stream:
         await stream.idle()
         stream.channel.publish("a")
-        stream.delivery.farewell(b"event: bye\ndata\n\n", 5)
-        stream.delivery.farewell(b"event: again\ndata\n\n", 5)
+        stream.delivery.close_gracefully(b"event: bye\ndata\n\n", 5)
+        stream.delivery.close_gracefully(b"event: again\ndata\n\n", 5)
         stream.channel.publish("b")
         await stream.ended()
         assert stream.types == ["a", "b", "bye"]
         assert stream.exchange.complete
-        stream.delivery.farewell(b"event: late\ndata\n\n", 5)
+        stream.delivery.close_gracefully(b"event: late\ndata\n\n", 5)
 
 
 async def test_a_farewell_before_the_first_write_is_part_of_it():
     async with Stream() as stream:
-        stream.delivery.farewell(b"event: bye\ndata\n\n", 5)
+        stream.delivery.close_gracefully(b"event: bye\ndata\n\n", 5)
         await stream.ended()
         assert stream.exchange.body == b": first\n\nevent: bye\ndata\n\n"
 
@@ -320,7 +320,7 @@ async def test_a_farewell_before_the_first_write_is_part_of_it():
 async def test_a_blocked_client_gets_no_farewell():
     async with Stream(transport=True) as stream:
         await stream.block()
-        stream.delivery.farewell(b"event: bye\ndata\n\n", 5)
+        stream.delivery.close_gracefully(b"event: bye\ndata\n\n", 5)
         assert stream.exchange.resets == 1
         await stream.ended()
 
@@ -329,7 +329,7 @@ async def test_a_farewell_that_cannot_be_written_in_time_cuts():
     async with Stream(transport=True) as stream:
         await stream.idle()
         stream.exchange.open.clear()
-        stream.delivery.farewell(b"event: bye\ndata\n\n", 0.05)
+        stream.delivery.close_gracefully(b"event: bye\ndata\n\n", 0.05)
         await stream.ended()
         assert stream.exchange.resets == 1
 
@@ -340,7 +340,7 @@ async def test_the_earlier_of_two_deadlines_counts():
         stream.exchange.open.clear()
         for _ in range(6):
             stream.channel.publish("b")
-        stream.delivery.farewell(b"event: bye\ndata\n\n", 0.05)
+        stream.delivery.close_gracefully(b"event: bye\ndata\n\n", 0.05)
         await stream.ended()
         assert stream.exchange.resets == 1
 
@@ -349,7 +349,7 @@ async def test_a_later_deadline_does_not_put_off_an_earlier_one():
     async with Stream(transport=True, max_queued=4, heartbeat=0.02) as stream:
         await stream.idle()
         stream.exchange.open.clear()
-        stream.delivery.farewell(b"event: bye\ndata\n\n", 0.1)
+        stream.delivery.close_gracefully(b"event: bye\ndata\n\n", 0.1)
         for _ in range(6):
             stream.channel.publish("b")
         await stream.ended()
@@ -380,11 +380,11 @@ async def test_a_client_that_does_not_read_the_last_bytes_is_cut():
 async def test_cutting_twice_is_cutting_once():
     async with Stream(transport=True) as stream:
         await stream.idle()
-        stream.delivery.cut()
-        stream.delivery.cut()
+        stream.delivery.disconnect()
+        stream.delivery.disconnect()
         await stream.ended()
         assert stream.exchange.resets == 1
-        stream.delivery.cut()
+        stream.delivery.disconnect()
         stream.delivery.gone()
         assert stream.exchange.resets == 1
 
@@ -423,7 +423,7 @@ async def test_a_peer_that_has_vanished_is_cut():
 async def test_a_farewell_before_the_first_byte_is_bounded_too():
     async with Stream(transport=True) as stream:
         stream.exchange.open.clear()
-        stream.delivery.farewell(b"event: bye\ndata: 1\n\n", 0.05)
+        stream.delivery.close_gracefully(b"event: bye\ndata: 1\n\n", 0.05)
         await stream.ended()
         assert stream.exchange.resets == 1
 

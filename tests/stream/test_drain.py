@@ -21,12 +21,12 @@ class Stream:
         self.cuts = 0
         drain.add(self)
 
-    def farewell(self, frame, seconds):
+    def close_gracefully(self, frame, seconds):
         self.frames.append(frame)
         if self.ends_at == "farewell":
             self.drain.discard(self)
 
-    def cut(self):
+    def disconnect(self):
         self.cuts += 1
         if self.ends_at == "cut":
             self.drain.discard(self)
@@ -102,9 +102,9 @@ async def test_the_ends_are_spread_over_the_time_given():
     loop = asyncio.get_running_loop()
     streams = [Stream(drain) for _ in range(4)]
     for stream in streams:
-        stream.farewell = lambda frame, seconds, stream=stream: (
+        stream.close_gracefully = lambda frame, seconds, stream=stream: (
             times.append(loop.time()),
-            Stream.farewell(stream, frame, seconds),
+            Stream.close_gracefully(stream, frame, seconds),
         )
     began = loop.time()
     await drain.drain()
@@ -254,7 +254,7 @@ async def test_leaving_waits_for_a_drain_that_a_signal_began(signals):
         Stream(drain, ends_at="cut")
         signal.raise_signal(signal.SIGTERM)
         await eventually(lambda: drain.draining)
-        asyncio.get_running_loop().call_later(0.02, drain.cut)
+        asyncio.get_running_loop().call_later(0.02, drain.disconnect)
     assert drain.open_streams == 0
     await eventually(lambda: signals == [signal.SIGTERM])
 
@@ -302,3 +302,20 @@ def test_it_is_found_in_the_lifespans_state():
     assert drain_of({"state": {}}) is None
     assert drain_of({"state": None}) is None
     assert drain_of({}) is None
+
+
+async def test_a_stream_with_the_released_method_names_is_drained():
+    drain = Drain(farewell_seconds=0.01)
+    frames = []
+
+    class Released:
+        def farewell(self, frame, seconds):
+            frames.append(frame)
+
+        def cut(self):
+            drain.discard(self)
+
+    drain.add(Released())
+    await drain.drain()
+    assert b"draining" in frames[0]
+    assert drain.open_streams == 0

@@ -117,7 +117,7 @@ def test_last_words_name_the_first_event_that_is_dropped_for_them(channel, feed_
     assert types(feed.chunk()) == ["a"]
     for _ in range(9):
         channel.publish("a")
-    warning, evicted = Decoder().feed(b"".join(feed.last_words()))
+    warning, evicted = Decoder().feed(b"".join(feed.eviction_frames()))
     assert (warning.type, evicted.type) == ("slow_client_warning", "client_evicted")
     assert json.loads(evicted.data)["data"]["firstDroppedId"] == 2
     assert feed.done

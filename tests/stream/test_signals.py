@@ -26,7 +26,7 @@ class Work:
         self.said.append("drain")
         await self.over.wait()
 
-    def cut(self):
+    def disconnect(self):
         self.said.append("cut")
         self.over.set()
 

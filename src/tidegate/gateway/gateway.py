@@ -20,8 +20,8 @@ from tidegate.gateway.http.routes import GatewayRoutes
 from tidegate.gateway.limits import StreamLimits
 from tidegate.gateway.service import GatewayService
 from tidegate.stream import STATE_KEY, Drain
-from tidegate.stream.answers import json_errors
 from tidegate.stream.engine import MAX_BACKLOG_BYTES
+from tidegate.stream.responses import json_errors
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Mapping
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.namespaces import Namespace
     from tidegate.gateway.registry import OpenStream
     from tidegate.stream import EventStream
-    from tidegate.stream.refusal import RefusalForm
+    from tidegate.stream.responses import RefusalForm
 
 __all__ = ["Gateway"]
 

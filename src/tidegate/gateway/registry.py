@@ -10,17 +10,16 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from tidegate.gateway.limits import Limits, StreamLimits
-from tidegate.stream import farewells
-from tidegate.stream.frames import jittered
+from tidegate.stream.frames import jittered, retry_bytes, revoked_bytes
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
-from tidegate.stream.refusal import REVOKED
+from tidegate.stream.responses import REVOKED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from tidegate.gateway.access.grant import Grant
     from tidegate.gateway.access.revocation import Revocations
-    from tidegate.stream.place import PlacedStream
+    from tidegate.stream.admission import AdmittedStream
 
 __all__ = ["OpenStream", "StreamRegistry"]
 
@@ -56,7 +55,7 @@ class OpenStream:
         self.address = address
         self.channels = channels
         self.since = 0.0
-        self.stream: PlacedStream | None = None
+        self.stream: AdmittedStream | None = None
 
     @property
     def id(self) -> str:
@@ -67,7 +66,7 @@ class OpenStream:
         """See `StreamPlace.take`."""
         self._streams.admit(self)
 
-    def began(self, stream: PlacedStream) -> None:
+    def began(self, stream: AdmittedStream) -> None:
         """See `StreamPlace.began`."""
         self.stream = stream
         self._streams.add(self)
@@ -214,7 +213,7 @@ class StreamRegistry:
             async with asyncio.timeout(_CLOSE_SECONDS):
                 for one in found:
                     if one.stream is not None:
-                        one.stream.farewell(last(), _CLOSE_SECONDS)
+                        one.stream.close_gracefully(last(), _CLOSE_SECONDS)
                     if loop.time() >= until:
                         # Closing thousands of streams must not block the loop.
                         await asyncio.sleep(0)
@@ -226,18 +225,18 @@ class StreamRegistry:
             self._closing.remove(closing)
             for one in closing.streams:
                 if one.stream is not None:
-                    one.stream.cut()
+                    one.stream.disconnect()
         return len(found)
 
     def _dismiss(self, stream: OpenStream) -> None:
         if stream.stream is not None:
-            stream.stream.farewell(self._revoked_frame(), _CLOSE_SECONDS)
+            stream.stream.close_gracefully(self._revoked_frame(), _CLOSE_SECONDS)
 
     def _is_revoked(self, stream: OpenStream) -> bool:
         return self._revocations.covers(stream.token_id, stream.user)
 
     def _reconnect_frame(self) -> bytes:
-        return farewells.come_back(jittered(0.8 * self._retry_ms, 1.2 * self._retry_ms, self._rng))
+        return retry_bytes(jittered(0.8 * self._retry_ms, 1.2 * self._retry_ms, self._rng))
 
     def _revoked_frame(self) -> bytes:
-        return farewells.revoked(int(self._clock() * 1000))
+        return revoked_bytes(int(self._clock() * 1000))

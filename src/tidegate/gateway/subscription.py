@@ -705,7 +705,7 @@ class Subscription:
         """The subscribed channels, in cursor order."""
         return tuple([consumer.channel for consumer in self._consumers])
 
-    def weigh(self, streams: int) -> None:
+    def add_subscribers(self, streams: int) -> None:
         """Adjust the number of streams that share this subscription by a signed amount."""
         if self._consumers:
             self._sharing += streams
@@ -768,7 +768,7 @@ class Subscription:
             self.evicted = other.evicted
             self.backlog.close()
 
-    def last_words(self) -> list[bytes]:
+    def eviction_frames(self) -> list[bytes]:
         """Discard the backlog and return only its warning and eviction frames."""
         frames: list[bytes] = []
         dropped: EventFrame | None = None
@@ -849,7 +849,7 @@ class Subscription:
         self.wake()
 
     def _leave(self) -> None:
-        self.weigh(-self._sharing)
+        self.add_subscribers(-self._sharing)
         consumers, self._consumers = self._consumers, ()
         self._pulling = _NO_CONSUMERS
         self._parked = None

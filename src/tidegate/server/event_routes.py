@@ -16,10 +16,15 @@ from starlette.routing import Route
 from tidegate.errors import AccessDenied, EventBusError
 from tidegate.gateway.access.policy import AccessPolicy, denial_response
 from tidegate.gateway.http.admin_payloads import parse_streams_query
-from tidegate.stream.answers import error_answer, json_answer
-from tidegate.stream.bodies import BodyError, body_error_answer, read_body
-from tidegate.stream.input import BadInput, decoded, shown
-from tidegate.stream.refusal import retry_after
+from tidegate.stream.requests import (
+    BadInput,
+    BodyError,
+    body_error_response,
+    decoded,
+    read_body,
+    shown,
+)
+from tidegate.stream.responses import error_response, json_response, retry_after
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -59,14 +64,14 @@ def build_event_routes(bus: EventBus | None, access: Access, namespaces: Namespa
                 denied, request.scope, form="status", rng=random.random, clock=time.time
             )
         except BadInput as bad:
-            return error_answer(400, bad.code, bad.error)
+            return error_response(400, bad.code, bad.error)
         except BodyError as error:
-            return body_error_answer(error)
+            return body_error_response(error)
         except ClientDisconnect:
             return Response(status_code=400)
         except (EventBusError, TimeoutError) as error:
             reason = str(error) or f"not finished after {_TIMEOUT:g} s; repeat the request"
-            return error_answer(503, "event_streams_unavailable", reason, retry_after())
+            return error_response(503, "event_streams_unavailable", reason, retry_after())
 
     table: list[tuple[str, str, Endpoint]] = [
         ("GET", "outbox", _outbox_status),
@@ -84,37 +89,37 @@ def build_event_routes(bus: EventBus | None, access: Access, namespaces: Namespa
 async def _outbox_status(bus: EventBus | None, _: Request) -> Response:
     outbox: Any = bus and bus.transports.get("outbox")
     if outbox is None:
-        return json_answer({"enabled": False})
-    return json_answer({"enabled": True, **msgspec.structs.asdict(await outbox.admin.status())})
+        return json_response({"enabled": False})
+    return json_response({"enabled": True, **msgspec.structs.asdict(await outbox.admin.status())})
 
 
 async def _list(bus: EventBus | None, request: Request) -> Response:
     query = request.query_params
     after, limit = parse_streams_query(query)
     if bus is None:
-        return json_answer({"enabled": False, "letters": [], "next": None})
+        return json_response({"enabled": False, "letters": [], "next": None})
     letters = await bus.dlq.list(
         event_type=query.get("type"), group=query.get("group"), after=after, limit=limit + 1
     )
     last = letters[limit - 1].id if len(letters) > limit else None
-    return json_answer({"enabled": True, "letters": letters[:limit], "next": last})
+    return json_response({"enabled": True, "letters": letters[:limit], "next": last})
 
 
 async def _show(bus: EventBus | None, request: Request) -> Response:
     letter_id = request.path_params["id"]
     if bus is not None and (letter := await bus.dlq.show(letter_id)):
-        return json_answer(letter)
-    return error_answer(404, "dead_letter_not_found", f"no dead letter has id {shown(letter_id)}")
+        return json_response(letter)
+    return error_response(404, "dead_letter_not_found", f"no dead letter has id {shown(letter_id)}")
 
 
 async def _requeue(bus: EventBus | None, request: Request) -> Response:
     selection = await _read_selection(request)
-    return json_answer({"requeued": await bus.dlq.requeue(**selection) if bus else 0})
+    return json_response({"requeued": await bus.dlq.requeue(**selection) if bus else 0})
 
 
 async def _purge(bus: EventBus | None, request: Request) -> Response:
     selection = await _read_selection(request)
-    return json_answer({"purged": await bus.dlq.purge(**selection) if bus else 0})
+    return json_response({"purged": await bus.dlq.purge(**selection) if bus else 0})
 
 
 async def _read_selection(request: Request) -> dict[str, Any]:

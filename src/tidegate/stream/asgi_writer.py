@@ -149,7 +149,7 @@ class AsgiWriter:
             self._feed.abort()
             self._interrupt()
 
-    def farewell(self, frame: bytes, seconds: float) -> None:
+    def close_gracefully(self, frame: bytes, seconds: float) -> None:
         """Write the backlog and `frame`, then close.
 
         The client is disconnected after `seconds`, or immediately if it is already blocked.
@@ -158,12 +158,12 @@ class AsgiWriter:
             return
         self._closing_frame = frame
         if self.full:
-            self.cut()
+            self.disconnect()
             return
         self._expire_in(seconds)
         self._wake()
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Abort the connection without a closing frame, as far as the server supports it."""
         if self._stopped:
             return
@@ -173,6 +173,10 @@ class AsgiWriter:
         else:
             self._transport["reset"]()
         self._interrupt()
+
+    # Released names, which admission slots may call.
+    farewell = close_gracefully
+    cut = disconnect
 
     # -- writing -------------------------------------------------------------------------
 
@@ -236,7 +240,7 @@ class AsgiWriter:
             self._evicted = True
             if self.full:
                 # The eviction frame would only queue behind unread data.
-                self.cut()
+                self.disconnect()
                 return
             self._expire_in(_EVICTION_SECONDS)
         self._wake()
@@ -272,17 +276,17 @@ class AsgiWriter:
     def _tick(self) -> None:
         if self._deadline is not None:
             # _expire_in() moved the timer to the deadline.
-            self.cut()
+            self.disconnect()
             return
         now = self._loop.time()
         if self._transport is not None and self._transport["vanished"](self._write_timeout):
-            self.cut()
+            self.disconnect()
             return
         if self._writing_since is not None:
             self._check_progress(now)
             limit = self._writing_since + self._write_timeout
             if now >= limit:
-                self.cut()
+                self.disconnect()
                 self._feed.evict("write_timeout")
                 return
             # If the write finished now, this is the earliest that a heartbeat would be due.

@@ -38,10 +38,10 @@ _MAX_SPREAD: Final = 10.0
 class DrainableStream(Protocol):
     """The interface that `Drain` requires of a stream."""
 
-    def farewell(self, frame: bytes, seconds: float) -> None:
+    def close_gracefully(self, frame: bytes, seconds: float) -> None:
         """Write `frame` and close. Disconnect if that takes longer than `seconds`."""
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Abort the connection immediately."""
 
 
@@ -163,10 +163,10 @@ class Drain:
                 # Closing thousands of streams must not block the event loop.
                 await asyncio.sleep(0)
                 until = loop.time() + _SLICE
-            farewell = self._closing_frame((number + self._rng()) / len(streams))
-            stream.farewell(farewell, self._close_seconds)
+            closing_frame = self._closing_frame((number + self._rng()) / len(streams))
+            self._close(stream, closing_frame)
         if not await self._all_ended(self._close_seconds):
-            self.cut()
+            self.disconnect()
             if not await self._all_ended(_SETTLE_SECONDS):
                 _log.warning("streams still open after the drain timeout: %d", len(self._streams))
 
@@ -174,10 +174,12 @@ class Drain:
         """Run `drain`, so that a ``drain`` attribute can be called like a method."""
         await self.drain()
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Abort every open stream without a closing frame."""
         for stream in list(self._streams):
-            stream.cut()
+            _get_method(stream, "disconnect", "cut")()
+
+    cut = disconnect  # released name
 
     def add(self, stream: DrainableStream) -> None:
         """Register an open stream."""
@@ -193,7 +195,10 @@ class Drain:
 
     def end(self, stream: DrainableStream) -> None:
         """Close a stream that opened after the drain started."""
-        stream.farewell(self._closing_frame(self._rng()), self._close_seconds)
+        self._close(stream, self._closing_frame(self._rng()))
+
+    def _close(self, stream: DrainableStream, frame: bytes) -> None:
+        _get_method(stream, "close_gracefully", "farewell")(frame, self._close_seconds)
 
     def _closing_frame(self, place: float) -> bytes:
         retry = reconnect_delay_ms(
@@ -217,6 +222,11 @@ class Drain:
             self._empty = asyncio.get_running_loop().create_future()
         await asyncio.wait([self._empty], timeout=seconds)
         return not self._streams
+
+
+def _get_method(stream: DrainableStream, name: str, released_name: str) -> Any:
+    """Look up a method, supporting user-defined streams that implement the released names."""
+    return getattr(stream, name if hasattr(stream, "close_gracefully") else released_name)
 
 
 def drain_of(scope: Mapping[str, Any]) -> Drain | None:

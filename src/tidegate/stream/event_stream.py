@@ -346,7 +346,7 @@ class EventStream(Response):
         transport = transport_of(scope)
         if transport is not None:
             # Keep the transport extension's reset working after the detach.
-            transport["reset"] = connection.cut
+            transport["reset"] = connection.disconnect
         if drain is not None and drain.draining:
             # The drain started while this stream was opening and has not seen it.
             drain.end(connection)
@@ -424,7 +424,7 @@ class EventStream(Response):
             if with_token
             else retry_bytes(retry)
         )
-        asgi_writer.farewell(last, _LAST_SECONDS)
+        asgi_writer.close_gracefully(last, _LAST_SECONDS)
 
     def _retry(self) -> float:
         """Return a jittered reconnect delay in milliseconds."""

@@ -92,7 +92,7 @@ class WireFeed(ReadFeed, Protocol):
         `batch` is all or part of a `frames` result. Never raises.
         """
 
-    def last_words(self) -> list[bytes]:
+    def eviction_frames(self) -> list[bytes]:
         """Drop the backlog and return only its slow-client warning and eviction frames."""
 
     @property
@@ -108,7 +108,7 @@ class WireFeed(ReadFeed, Protocol):
     def lead(self) -> None:
         """Become a group's feed, with higher backlog limits."""
 
-    def weigh(self, streams: int) -> None:
+    def add_subscribers(self, streams: int) -> None:
         """Adjust how many streams this feed counts as in limits. `streams` may be negative."""
 
     def fork(self, unsent: Sequence[object]) -> WireFeed:
@@ -209,7 +209,7 @@ class Feed:
             events = [e for _, e in cast("Sequence[tuple[bytes, ChannelEvent]]", batch) if e.id]
             self._deliveries.events += len(events) * streams
 
-    def last_words(self) -> list[bytes]:
+    def eviction_frames(self) -> list[bytes]:
         """See `WireFeed.eviction_frames`."""
         frames: list[ChannelEvent] = []
         dropped: int | None = None
@@ -241,7 +241,7 @@ class Feed:
         """See `WireFeed.lead`."""
         self._subscription.set_caps(LEADING_FRAMES, LEADING_BYTES)
 
-    def weigh(self, streams: int) -> None:
+    def add_subscribers(self, streams: int) -> None:
         """See `ChannelSubscription.share`."""
         self._subscription.share(streams)
 

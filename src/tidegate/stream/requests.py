@@ -169,10 +169,10 @@ class _BodyRead:
         self.scope = asyncio.timeout(seconds)
         self.interrupted = False
 
-    def farewell(self, _frame: bytes, _seconds: float) -> None:
-        self.cut()
+    def close_gracefully(self, _frame: bytes, _seconds: float) -> None:
+        self.disconnect()
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         self.interrupted = True
         self.scope.reschedule(asyncio.get_running_loop().time())
 

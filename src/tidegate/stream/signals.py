@@ -40,7 +40,7 @@ class Drainable(Protocol):
     async def drain(self) -> None:
         """Finish the current work and wait for it to end."""
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Abort the remaining work immediately."""
 
 
@@ -154,7 +154,7 @@ class SignalChain:
 
     def _cut(self) -> None:
         for drain in list(self._drains):
-            drain.cut()
+            drain.disconnect()
 
     def _forward(self, number: int, frame: FrameType | None) -> None:
         _, former = self._chained[number]

@@ -64,8 +64,8 @@ async def test_a_cut_has_no_last_chunk_and_is_a_reset(add):
     client = add(feed_of(channel))
     channel.publish("n")
     await client.until(lambda c: c.ids == [1])
-    client.record.cut()
-    client.record.cut()
+    client.record.disconnect()
+    client.record.disconnect()
     await client.until(lambda c: c.over)
     assert client.reset
     assert b"0\r\n\r\n" not in client.raw
@@ -161,7 +161,7 @@ async def test_a_farewell_is_the_last_frame_of_a_clean_end(add):
     channel = filled()
     client = add(feed_of(channel))
     channel.publish("n")
-    client.record.farewell(b"event: bye\ndata: 1\n\n", 5.0)
+    client.record.close_gracefully(b"event: bye\ndata: 1\n\n", 5.0)
     await client.until(lambda c: c.over)
     assert client.types == ["n", "bye"]
     assert client.raw.endswith(b"0\r\n\r\n")
@@ -172,7 +172,7 @@ async def test_a_farewell_to_a_blocked_client_is_a_cut(add):
     channel = filled(max_queued=1000, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096)
     await stall(channel, client)
-    client.record.farewell(b"event: bye\ndata: 1\n\n", 5.0)
+    client.record.close_gracefully(b"event: bye\ndata: 1\n\n", 5.0)
     assert client.record.fd == -1
     await client.until(lambda c: c.over)
     assert client.reset
@@ -465,7 +465,7 @@ async def read_slowly(client):
 
 async def test_who_is_behind_when_the_server_stops_has_time_for_his_farewell(add):
     client = await behind(add, filled(), Draining())
-    client.record.farewell(b"event: bye\ndata: 1\n\n", 0.05)
+    client.record.close_gracefully(b"event: bye\ndata: 1\n\n", 0.05)
     await read_slowly(client)
     assert client.ids == list(range(1, 21))
     assert client.types[-1] == "bye"
@@ -473,7 +473,7 @@ async def test_who_is_behind_when_the_server_stops_has_time_for_his_farewell(add
 
 async def test_who_is_sent_away_by_hand_has_not(add):
     client = await behind(add, filled())
-    client.record.farewell(b"event: bye\ndata: 1\n\n", 0.05)
+    client.record.close_gracefully(b"event: bye\ndata: 1\n\n", 0.05)
     await eventually(lambda: client.record.fd == -1)
     await client.until(lambda c: c.over)
     assert client.reset
@@ -483,7 +483,7 @@ async def test_a_farewell_is_read_also_when_the_loop_has_ended():
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
         client = await behind(add, filled())
-        client.record.farewell(b"event: bye\ndata: 1\n\n", 5.0)
+        client.record.close_gracefully(b"event: bye\ndata: 1\n\n", 5.0)
         engine.close()
         assert client.record.fd == -1
         await read_slowly(client)

@@ -144,7 +144,7 @@ async def test_a_farewell_in_a_group_says_all_that_waits_first(engine, add):
     clients = [add(feed_of(channel)) for _ in range(3)]
     await grouped(engine, 3)
     channel.publish("n")
-    clients[1].record.farewell(b"event: bye\ndata: 1\n\n", 5.0)
+    clients[1].record.close_gracefully(b"event: bye\ndata: 1\n\n", 5.0)
     await clients[1].until(lambda c: c.over)
     assert clients[1].types == ["n", "bye"]
     await clients[0].until(lambda c: c.ids == [1])
@@ -250,7 +250,7 @@ async def test_clients_that_go_while_their_channel_ends_are_no_trouble(engine, a
     await grouped(engine, 40)
     channel.close()
     for client in clients[::2]:
-        client.record.cut()
+        client.record.disconnect()
     for client in clients[1::2]:
         await client.until(lambda c: c.over)
         assert client.raw.endswith(b"0\r\n\r\n")
@@ -354,11 +354,11 @@ async def test_no_slice_of_a_sweep_is_longer_than_two_milliseconds(
 async def test_a_diagnostic_may_cut_the_slow_stream_that_it_is_about(engine, add):
     slow = []
 
-    def cut(kind, data):
+    def disconnect(kind, data):
         for client in slow:
-            client.record.cut()
+            client.record.disconnect()
 
-    channel = filled(max_queued=1, on_diagnostic=cut)
+    channel = filled(max_queued=1, on_diagnostic=disconnect)
     others = [add(feed_of(channel)) for _ in range(5)]
     slow.append(add(feed_of(channel), buffer=4096))
     others += [add(feed_of(channel)) for _ in range(5)]
@@ -378,7 +378,7 @@ async def test_a_diagnostic_may_end_a_stream_that_is_being_written(engine, add, 
     clients = []
 
     def end(kind, data):
-        clients[0].record.farewell(b"event: bye\ndata: {}\n\n", 1.0)
+        clients[0].record.close_gracefully(b"event: bye\ndata: {}\n\n", 1.0)
 
     channel = filled(max_queued=5000, on_diagnostic=end)
     clients += [add(feed_of(channel)) for _ in range(streams)]

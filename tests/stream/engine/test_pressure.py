@@ -50,12 +50,12 @@ async def test_over_the_bound_the_largest_is_told_and_cut(caplog):
         small, large = await stalled(add, one), await stalled(add, two)
         for _ in range(20):
             one.publish("n", BIG)
-        engine.pressure.weigh()
+        engine.pressure.enforce()
         await asyncio.sleep(0)
         assert small.record.waiting_bytes > 400_000
         for _ in range(40):
             two.publish("n", BIG)
-        engine.pressure.weigh()
+        engine.pressure.enforce()
         await eventually(lambda: two.statistics().evicted)
         await large.until(lambda c: c.over)
         assert large.types[-1] == "client_evicted"
@@ -74,7 +74,7 @@ async def test_a_stream_that_is_written_by_a_task_counts_too():
     shared = SharedFeed(engine, feed_of(channel))
     for _ in range(4):
         channel.publish("n", BIG)
-    engine.pressure.weigh()
+    engine.pressure.enforce()
     assert not shared.evicted
     for _ in range(4):
         channel.publish("n", BIG)

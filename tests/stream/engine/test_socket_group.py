@@ -70,7 +70,7 @@ async def test_what_the_end_of_one_stream_does_to_another_loses_it_no_event(engi
         others = []
 
         def on_end():
-            others[2].record.farewell(b"event: bye\ndata: {}\n\n", 1.0)
+            others[2].record.close_gracefully(b"event: bye\ndata: {}\n\n", 1.0)
 
         first = add(feed_of(channel), on_end=on_end)
         others += [add(feed_of(channel)) for _ in range(5)]
@@ -88,7 +88,7 @@ async def test_a_descriptor_that_somebody_else_has_closed_ends_its_own_stream_al
         await eventually(lambda: engine.statistics().grouped == 5)
         cut, swept = clients[1].record, clients[3].record
         os.close(cut.fd)
-        cut.cut()
+        cut.disconnect()
         assert "somebody else has closed descriptor" in caplog.text
         # The next descriptors are the same numbers again.
         one, other = socket.socketpair()

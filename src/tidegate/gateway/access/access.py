@@ -17,7 +17,7 @@ from tidegate.gateway.access.credentials import bearer_of, cookie_of, ticket_of
 from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.access.revocation import Revocations
 from tidegate.gateway.access.webhook import UNAVAILABLE
-from tidegate.stream.input import GRANT, RECHECK, header_of
+from tidegate.stream.requests import GRANT, RECHECK, header_of
 
 if TYPE_CHECKING:
     from starlette.types import Scope

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from tidegate.stream.input import header_of
+from tidegate.stream.requests import header_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

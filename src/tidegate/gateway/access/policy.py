@@ -11,7 +11,7 @@ import msgspec
 from tidegate.errors import AccessDenied, UnknownNamespace
 from tidegate.gateway.access.access import NoCredentials, is_reading
 from tidegate.gateway.access.grant import EVERYTHING, SESSION, Grant
-from tidegate.stream.refusal import deny, refuse
+from tidegate.stream.responses import deny, refuse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Right
     from tidegate.gateway.namespaces import Namespace, Namespaces
     from tidegate.gateway.subscription import StreamRequest
-    from tidegate.stream.refusal import RefusalForm
+    from tidegate.stream.responses import RefusalForm
 
 __all__ = ["NO_ADMIN", "AccessPolicy", "denial_response"]
 

@@ -13,7 +13,7 @@ from tidegate.errors import AccessDenied
 from tidegate.gateway.access.cache import TTLCache
 from tidegate.gateway.access.fetch import FetchFailed
 from tidegate.gateway.access.grant import parse_claims
-from tidegate.stream.input import header_of
+from tidegate.stream.requests import header_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -8,7 +8,7 @@ import msgspec
 
 from tidegate.gateway.cluster.base import NodeInfo  # noqa: TC001 - msgspec reads the hints
 from tidegate.gateway.http.payloads import one_of, page_limit
-from tidegate.stream.input import BadInput, decoded
+from tidegate.stream.requests import BadInput, decoded
 
 if TYPE_CHECKING:
     from starlette.datastructures import QueryParams

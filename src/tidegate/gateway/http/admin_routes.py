@@ -13,9 +13,8 @@ from tidegate.gateway.http.admin_payloads import (
     parse_revocation,
     parse_streams_query,
 )
-from tidegate.stream.answers import error_answer, json_answer
-from tidegate.stream.input import shown
-from tidegate.stream.refusal import retry_after
+from tidegate.stream.requests import shown
+from tidegate.stream.responses import error_response, json_response, retry_after
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -69,23 +68,23 @@ class AdminRoutes:
     async def _streams(self, request: Request) -> Response:
         await self._check(request)
         after, limit = parse_streams_query(request.query_params)
-        return json_answer(await self._gateway.cluster.streams(after=after, limit=limit))
+        return json_response(await self._gateway.cluster.streams(after=after, limit=limit))
 
     async def _nodes(self, request: Request) -> Response:
         await self._check(request)
-        return json_answer(NodeList(await self._gateway.cluster.nodes()))
+        return json_response(NodeList(await self._gateway.cluster.nodes()))
 
     async def _disconnect_stream(self, request: Request) -> Response:
         await self._check(request)
         stream = request.path_params["stream"]
         if not await self._gateway.disconnect(stream_id=stream):
-            return error_answer(404, "stream_not_found", f"no stream {shown(stream)} is open")
-        return json_answer(DisconnectedAnswer(1))
+            return error_response(404, "stream_not_found", f"no stream {shown(stream)} is open")
+        return json_response(DisconnectedAnswer(1))
 
     async def _disconnect_user(self, request: Request) -> Response:
         await self._check(request)
         count = await self._gateway.disconnect(user=request.path_params["user"])
-        return json_answer(DisconnectedAnswer(count))
+        return json_response(DisconnectedAnswer(count))
 
     async def _revoke(self, request: Request) -> Response:
         await self._check(request)
@@ -93,14 +92,14 @@ class AdminRoutes:
         count = await self._gateway.revoke(
             token_id=requested.token_id, user=requested.user, until=requested.until
         )
-        return json_answer(DisconnectedAnswer(count))
+        return json_response(DisconnectedAnswer(count))
 
     async def _event_streams(self, request: Request) -> Response:
         await self._check(request)
         try:
             async with asyncio.timeout(_INSPECTION_SECONDS):
-                return json_answer(await describe_event_streams(self._gateway.stream_inspector))
+                return json_response(await describe_event_streams(self._gateway.stream_inspector))
         except Exception:  # noqa: BLE001 - whatever a transport raises
             _log.exception("cannot read the event streams")
             error = "the event streams are temporarily unavailable; see the server's log"
-            return error_answer(503, "event_streams_unavailable", error, retry_after())
+            return error_response(503, "event_streams_unavailable", error, retry_after())

@@ -21,9 +21,9 @@ from tidegate.gateway.streams import denial
 from tidegate.stream import EventStream
 from tidegate.stream.cursor import given_cursor
 from tidegate.stream.event_stream import SHORT_QUERY
-from tidegate.stream.input import BadInput, raw_header
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
-from tidegate.stream.refusal import refuse
+from tidegate.stream.requests import BadInput, raw_header
+from tidegate.stream.responses import refuse
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -19,7 +19,7 @@ from tidegate.gateway.names import checked_name
 from tidegate.gateway.position import is_position
 from tidegate.gateway.publishing import Publishable, checked_tags
 from tidegate.gateway.subscription import StreamRequest
-from tidegate.stream.input import BadInput, check_depth, decoded, shown
+from tidegate.stream.requests import BadInput, check_depth, decoded, shown
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -43,12 +43,10 @@ from tidegate.gateway.http.payloads import (
     parse_ticket,
 )
 from tidegate.gateway.names import checked_name
-from tidegate.stream.answers import by_method, error_answer, json_answer
-from tidegate.stream.bodies import BodyError, body_error_answer, read_body
 from tidegate.stream.event_stream import raw_cursor_of
-from tidegate.stream.input import BadInput
 from tidegate.stream.opening import OpeningDenied
-from tidegate.stream.refusal import retry_after
+from tidegate.stream.requests import BadInput, BodyError, body_error_response, read_body
+from tidegate.stream.responses import by_method, error_response, json_response, retry_after
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -130,17 +128,17 @@ class GatewayRoutes:
             try:
                 return await endpoint(request)
             except BadInput as bad:
-                return error_answer(400, bad.code, bad.error)
+                return error_response(400, bad.code, bad.error)
             except InvalidEvent as bad:
-                return error_answer(400, bad.code, bad.problem)
+                return error_response(400, bad.code, bad.problem)
             except InvalidChannelName as bad:
-                return error_answer(400, "invalid_channel", str(bad))
+                return error_response(400, "invalid_channel", str(bad))
             except UnknownNamespace as bad:
-                return error_answer(400, "unknown_namespace", str(bad))
+                return error_response(400, "unknown_namespace", str(bad))
             except SnapshotAhead as conflict:
-                return error_answer(409, "snapshot_ahead", str(conflict))
+                return error_response(409, "snapshot_ahead", str(conflict))
             except OpeningDenied as denied:
-                return error_answer(denied.status, denied.code, denied.error)
+                return error_response(denied.status, denied.code, denied.error)
             except AccessDenied as denied:
                 options = self._admission.stream_options
                 return denial_response(
@@ -153,7 +151,7 @@ class GatewayRoutes:
             except BrokerUnavailable as error:
                 return self._broker_unavailable(str(error))
             except BodyError as error:
-                return body_error_answer(error, rng=self._rng)
+                return body_error_response(error, rng=self._rng)
             except ClientDisconnect:
                 # The client is gone and will not see this response.
                 return Response(status_code=400)
@@ -161,7 +159,7 @@ class GatewayRoutes:
         return handle
 
     def _broker_unavailable(self, error: str) -> Response:
-        return error_answer(503, "broker_unavailable", error, retry_after(self._rng))
+        return error_response(503, "broker_unavailable", error, retry_after(self._rng))
 
     async def _body(self, request: Request, limit: int | None = None) -> bytes:
         most = self._max_body_bytes if limit is None else min(limit, self._max_body_bytes)
@@ -193,7 +191,7 @@ class GatewayRoutes:
         )
         names = requested.channels
         grant = await self._check(request, "subscribe", *names)
-        return json_answer(TicketAnswer(*self._access.make_ticket(grant, names, requested.ttl)))
+        return json_response(TicketAnswer(*self._access.make_ticket(grant, names, requested.ttl)))
 
     # -- streams ---------------------------------------------------------------------------
 
@@ -252,7 +250,7 @@ class GatewayRoutes:
             codes = {failure.code for failure in failures}
             if codes == {"broker_unavailable"}:
                 return self._broker_unavailable(failures[0].error)
-        return json_answer(PublishAnswer([outcome(result) for result in results]))
+        return json_response(PublishAnswer([outcome(result) for result in results]))
 
     async def _publish_granted(
         self, grant: Grant, names: Sequence[str], requests: list[PublishRequest]
@@ -296,25 +294,25 @@ class GatewayRoutes:
 
     async def _channels(self, request: Request) -> Response:
         await self._check_admin(request)
-        return json_answer(await self._gateway.cluster.channels())
+        return json_response(await self._gateway.cluster.channels())
 
     async def _channel(self, request: Request) -> Response:
-        return json_answer(await self._gateway.channel(await self._authorize_read(request)))
+        return json_response(await self._gateway.channel(await self._authorize_read(request)))
 
     async def _presence(self, request: Request) -> Response:
         name = checked_name(request.path_params["channel"])
         await self._check(request, "presence", name)
         after, limit = parse_presence_query(request.query_params)
         try:
-            return json_answer(await self._gateway.presence(name, after=after, limit=limit))
+            return json_response(await self._gateway.presence(name, after=after, limit=limit))
         except ConfigError as error:
-            return error_answer(404, "presence_disabled", str(error))
+            return error_response(404, "presence_disabled", str(error))
 
     async def _history(self, request: Request) -> Response:
         name = await self._authorize_read(request, unfiltered=True)
         after, limit = parse_history_query(request.query_params)
         page = await self._gateway.history(name, after=after, limit=limit)
-        return json_answer(
+        return json_response(
             {
                 "events": [msgspec.Raw(event_envelope(name, one)) for one in page.publications],
                 "epoch": page.head.epoch,
@@ -326,14 +324,14 @@ class GatewayRoutes:
     async def _remove_history(self, request: Request) -> Response:
         name = await self._authorize_write(request)
         head = await self._gateway.remove_history(name)
-        return json_answer(RemovedAnswer(name, head.epoch, head.position))
+        return json_response(RemovedAnswer(name, head.epoch, head.position))
 
     async def _put_snapshot(self, request: Request) -> Response:
         name = await self._authorize_write(request)
         given = parse_snapshot(await self._body(request))
         stored = await self._gateway.put_snapshot(name, given.state, given.position)
         cursor = channel_cursor(name, stored.epoch, stored.position)
-        return json_answer(StoredAnswer(stored.position, stored.epoch, cursor))
+        return json_response(StoredAnswer(stored.position, stored.epoch, cursor))
 
     async def _get_snapshot(self, request: Request) -> Response:
         name = await self._authorize_read(request, unfiltered=True)
@@ -345,14 +343,14 @@ class GatewayRoutes:
         except TimeoutError:
             _log.warning("channel %s: fetching the snapshot timed out", name)
             error = "fetching the snapshot timed out; retry later"
-            return error_answer(503, "snapshot_timeout", error, retry_after(self._rng))
+            return error_response(503, "snapshot_timeout", error, retry_after(self._rng))
         except Exception:  # noqa: BLE001 - the provider is application code
             _log.exception("channel %s: cannot fetch the snapshot", name)
             error = "the snapshot provider failed; see the server's log"
-            return error_answer(500, "snapshot_failed", error)
+            return error_response(500, "snapshot_failed", error)
         if snapshot is None:
-            return error_answer(404, "snapshot_not_found", f"the channel {name} has no snapshot")
-        return json_answer(
+            return error_response(404, "snapshot_not_found", f"the channel {name} has no snapshot")
+        return json_response(
             {
                 "state": msgspec.Raw(snapshot.state),
                 "position": snapshot.position,
@@ -363,4 +361,4 @@ class GatewayRoutes:
 
     async def _openapi(self, request: Request) -> Response:
         await self._policy.grant(request)
-        return json_answer(document(server=request.scope.get("root_path") or "/"))
+        return json_response(document(server=request.scope.get("root_path") or "/"))

@@ -1,7 +1,6 @@
 /*
- * One function, which writes.py has in Python too, where its contract stands: a system call for each
- * socket, and nothing else between two of them. That saves a tenth of the CPU time of a delivery,
- * since the interpreter finds its caches emptied by the kernel after each write.
+ * C version of write_each(); writes.py documents the contract. Each system call evicts the
+ * interpreter from the CPU caches, so looping in C saves about 10% of the CPU time per delivery.
  *
  * Only the stable ABI is used: one binary serves every CPython from 3.11 on.
  */
@@ -27,8 +26,8 @@ static PyObject *write_each(PyObject *module, PyObject *args)
 		return NULL;
 	}
 	/*
-	 * The interpreter's lock is kept, as nothing here waits. Who gives it up for each write gets it
-	 * back 5 ms later each time, for as long as another thread computes.
+	 * Keep the GIL: nothing here blocks, and reacquiring it would take 5 ms per write while
+	 * another thread is busy.
 	 */
 	for (sent = data.len; at < stop; at++) {
 		int fd = ((const int *)fds.buf)[at];

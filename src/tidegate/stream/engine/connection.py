@@ -153,7 +153,7 @@ class Connection:
 
     # -- closing and eviction ------------------------------------------------------------
 
-    def farewell(self, frame: bytes, seconds: float) -> None:
+    def close_gracefully(self, frame: bytes, seconds: float) -> None:
         """Write the backlog and `frame`, then close.
 
         The client is disconnected after `seconds`, or immediately if it is already blocked.
@@ -164,7 +164,7 @@ class Connection:
         if self.ending is not None:
             return
         if self.blocked is not None:
-            self.cut()
+            self.disconnect()
             return
         if self.fd < 0:
             return
@@ -179,11 +179,15 @@ class Connection:
         if not self.full and self.fd >= 0:
             self._finish()
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Reset the connection without a closing frame."""
         if self.fd >= 0:
             self._reset_on_close()
             self.close()
+
+    # Released names, which admission slots may call.
+    farewell = close_gracefully
+    cut = disconnect
 
     @property
     def full(self) -> bool:
@@ -348,7 +352,7 @@ class Connection:
         else:
             self.engine.enqueue(self)
 
-    def _write_final_frames(self, farewell: bytes = b"") -> None:
+    def _write_final_frames(self, closing_frame: bytes = b"") -> None:
         """Drop a blocked client's backlog and try to send its final frames.
 
         The small send buffer is full of unread events, so it is enlarged first. With
@@ -358,9 +362,9 @@ class Connection:
         feed, blocked = self.feed, self.blocked
         assert feed is not None  # noqa: S101 - callers handle a finished feed
         assert blocked is not None  # noqa: S101 - checked by callers
-        frames = [framed(frame, chunked=self.chunked) for frame in feed.last_words()]
-        if farewell:
-            frames.append(framed_each(farewell, chunked=self.chunked))
+        frames = [framed(frame, chunked=self.chunked) for frame in feed.eviction_frames()]
+        if closing_frame:
+            frames.append(framed_each(closing_frame, chunked=self.chunked))
             if self.chunked:
                 frames.append(LAST_CHUNK)
         data = b"".join([blocked.rest, *frames])
@@ -371,11 +375,11 @@ class Connection:
         except OSError:
             sent = 0
         if sent < len(data):
-            self.cut()
+            self.disconnect()
             return
         self.blocked = None
         self.engine.unblocked(self)
-        self._expire_in(_LINGER_SECONDS, graceful=bool(farewell))
+        self._expire_in(_LINGER_SECONDS, graceful=bool(closing_frame))
         self._linger()
 
     # -- closing -------------------------------------------------------------------------
@@ -500,7 +504,7 @@ class Connection:
             return
         self._discarded += len(data)
         if self._discarded > _MAX_DISCARDED:
-            self.cut()
+            self.disconnect()
 
     # -- timers --------------------------------------------------------------------------
 
@@ -514,7 +518,7 @@ class Connection:
                 return ending.deadline
             if ending.graceful:
                 return self._check_read_progress(ending, now)
-            self.cut()
+            self.disconnect()
             return None
         if self._expires is not None and now >= self._expires:
             self._expire()
@@ -524,13 +528,13 @@ class Connection:
             if now < limit:
                 return limit if self._expires is None else min(limit, self._expires)
             if self.feed is None:
-                self.cut()
+                self.disconnect()
                 return None
             self.feed.evict("write_timeout")
             self._write_final_frames()
             return None if self.ending is None else self.ending.deadline
         if has_vanished(self.fd, self.timeouts.write_timeout):
-            self.cut()
+            self.disconnect()
             return None
         group = self.group
         written_at = self.written_at if group is None else max(self.written_at, group.swept_at)
@@ -545,15 +549,15 @@ class Connection:
     def _expire(self) -> None:
         """Close gracefully at the maximum age or when the credentials expire."""
         if self._with_token:
-            farewell = token_expired_bytes(self._retry_ms, int(self.engine.clock() * 1000))
+            closing_frame = token_expired_bytes(self._retry_ms, int(self.engine.clock() * 1000))
         else:
-            farewell = retry_bytes(self._retry_ms)
+            closing_frame = retry_bytes(self._retry_ms)
         if self.blocked is None:
-            self._start_closing(farewell, _LINGER_SECONDS, graceful=True)
+            self._start_closing(closing_frame, _LINGER_SECONDS, graceful=True)
         elif self.feed is None:
-            self.cut()
+            self.disconnect()
         else:
-            self._write_final_frames(farewell)
+            self._write_final_frames(closing_frame)
 
     def _check_read_progress(self, ending: Ending, now: float) -> float | None:
         """Close a finished stream once it is read, or disconnect a client that has stalled."""
@@ -563,7 +567,7 @@ class Connection:
             self.close()
             return None
         if not ending.is_read(left, now, self.timeouts.write_timeout):
-            self.cut()
+            self.disconnect()
             return None
         ending.deadline = now + _LINGER_SECONDS
         return ending.deadline

@@ -188,7 +188,7 @@ class Engine:
             self._epoll_set().register(taken.fd, EVENTS)
         except OSError as error:
             _log.warning("cannot register a stream with epoll: %s", error)
-            connection.cut()
+            connection.disconnect()
             return connection
         self.at(connection, now + (heartbeat if max_age is None else min(heartbeat, max_age)))
         try:
@@ -201,7 +201,7 @@ class Engine:
                 group.write_to(connection, head + b"".join(frames))
         except Exception:  # noqa: BLE001 - isolate the failure to this stream
             _log.exception("a stream failed")
-            connection.cut()
+            connection.disconnect()
         return connection
 
     # -- work queue ----------------------------------------------------------------------
@@ -235,7 +235,7 @@ class Engine:
                 done = work.work(until)
             except Exception:  # noqa: BLE001 - isolate the failure to this item
                 _log.exception("a stream failed")
-                work.cut()
+                work.disconnect()
                 done = True
             if not done and not work.queued:
                 work.queued = True
@@ -449,7 +449,7 @@ class Engine:
             if connection.ending is not None and connection.ending.lingers:
                 connection.close()
             else:
-                connection.cut()
+                connection.disconnect()
 
 
 def _handle_socket_events(connection: Connection, events: int) -> None:
@@ -516,7 +516,7 @@ class _TimerBatch:
             self._at += 16
         return True
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Do nothing: failures are handled per connection."""
 
 
@@ -540,7 +540,7 @@ class _EndBatch:
                     return not self._records
         return True
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Do nothing: failures are handled per connection."""
 
 
@@ -551,4 +551,4 @@ def _disconnect_on_error(connection: Member) -> Iterator[None]:
         yield
     except Exception:  # noqa: BLE001 - isolate the failure to this stream
         _log.exception("a stream failed")
-        connection.cut()
+        connection.disconnect()

@@ -29,7 +29,7 @@ class Work(Protocol):
     def work(self, until: float) -> bool:
         """Work until the given time. Return whether the work is finished."""
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Handle a failure by disconnecting the affected clients, which can then resume."""
 
 
@@ -98,7 +98,7 @@ class Member(Protocol):
     def end(self) -> None:
         """Close normally after the last frame."""
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Abort without a closing frame."""
 
 
@@ -212,7 +212,7 @@ class Group(Generic[M]):
         self._records.append(connection)
         self.live += 1
         if self.live > 1:
-            self.feed.weigh(1)
+            self.feed.add_subscribers(1)
 
     def wait(self, connection: M) -> None:
         """Queue a stream to join at the next opportunity."""
@@ -231,7 +231,7 @@ class Group(Generic[M]):
                 self._vacate(connection.at)
             self.live -= 1
             if self.live:
-                self.feed.weigh(-1)
+                self.feed.add_subscribers(-1)
             elif not self._ended:
                 self._ended = True
                 self.engine.remove_group(self)
@@ -291,11 +291,11 @@ class Group(Generic[M]):
             return not self._candidates and self.feed.arm()
         return self._ended
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Disconnect all members. They may have missed frames and must resume by cursor."""
         for connection in list(self._records):
             if connection is not None:
-                connection.cut()
+                connection.disconnect()
 
     def _rest(self) -> None:
         now = self.engine.now()

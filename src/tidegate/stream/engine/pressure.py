@@ -57,7 +57,7 @@ class Pressure:
         """Start monitoring a stream."""
         self._waiters[waiter] = None
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_CHECK_SECONDS, self.weigh)
+            self._timer = asyncio.get_running_loop().call_later(_CHECK_SECONDS, self.enforce)
 
     def discard(self, waiter: Waiter) -> None:
         """Stop monitoring a stream."""
@@ -70,18 +70,20 @@ class Pressure:
             self._timer.cancel()
             self._timer = None
 
-    def weigh(self) -> None:
+    def enforce(self) -> None:
         """Evict the largest backlogs if over the limit. Repeats while any stream is monitored."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if not self._waiters:
             return
-        cut = largest(self._waiters, self.max_backlog_bytes)
-        if cut:
-            _log.warning("the total backlog exceeds its limit; slow clients evicted: %d", len(cut))
-            self._engine.enqueue(_Evictions(self._engine, cut))
-        self._timer = asyncio.get_running_loop().call_later(_CHECK_SECONDS, self.weigh)
+        evicted = largest(self._waiters, self.max_backlog_bytes)
+        if evicted:
+            _log.warning(
+                "the total backlog exceeds its limit; slow clients evicted: %d", len(evicted)
+            )
+            self._engine.enqueue(_Evictions(self._engine, evicted))
+        self._timer = asyncio.get_running_loop().call_later(_CHECK_SECONDS, self.enforce)
 
 
 class _Evictions:
@@ -100,7 +102,7 @@ class _Evictions:
                 break
         return not self._waiters
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Do nothing: the next check finds the remaining streams."""
 
 

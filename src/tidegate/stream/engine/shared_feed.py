@@ -195,8 +195,8 @@ class SharedFeed:
         """See `Member.end`."""
         self._notify()
 
-    def cut(self) -> None:
-        """See `Member.cut`."""
+    def disconnect(self) -> None:
+        """See `Member.disconnect`."""
         self.abort()
         self._notify()
 
