@@ -15,8 +15,7 @@ from starlette.routing import Route
 
 from tidegate.channel import Channel
 from tidegate.errors import AccessDenied, BrokerUnavailable
-from tidegate.gateway.access.denial import denial_answer
-from tidegate.gateway.access.door import Door
+from tidegate.gateway.access.policy import AccessPolicy, denial_response
 from tidegate.gateway.cluster.stats import TOP_CHANNELS
 from tidegate.stream import EventStream
 from tidegate.stream.deliveries import DELIVERY_SECONDS
@@ -45,7 +44,7 @@ class Dashboard:
 
     def __init__(self, gateway: Gateway, access: Access) -> None:
         self._gateway = gateway
-        self._policy = Door(access, gateway.namespaces)
+        self._policy = AccessPolicy(access, gateway.namespaces)
         self._samples = Channel("dashboard", ring_size=1)
         self._requested = asyncio.Event()
         self.routes = [
@@ -69,7 +68,7 @@ class Dashboard:
             grant = await self._policy.grant(request, ())
             self._policy.check_admin(grant)
         except AccessDenied as denied:
-            return denial_answer(denied, request.scope, form="status")
+            return denial_response(denied, request.scope, form="status")
         self._requested.set()
         return EventStream(
             self._samples,
