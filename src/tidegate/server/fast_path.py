@@ -21,6 +21,7 @@ import httptools
 from starlette.datastructures import Headers
 from starlette.requests import Request
 
+from tidegate.gateway.access.access import AUTHORIZATION
 from tidegate.stream.requests import BODY, FIRST
 from tidegate.stream.responses import INTERNAL, error_response
 
@@ -134,10 +135,12 @@ class FastPath:
         server: tuple[str, int],
         state: dict[str, Any],
         default_headers: Sequence[tuple[bytes, bytes]],
+        carried: dict[str, Any],
     ) -> PendingStream | None:
         """Open a stream, or return ``None`` without side effects.
 
-        `data` is everything the client has sent, and `state` is the lifespan state.
+        `data` is everything the client has sent, and `state` is the lifespan state. `carried`
+        receives the scope entries that save the fallback path from authorizing the request again.
         """
         scope = read_request(data, b"GET")
         if scope is None or b"content-length" in scope[FIRST]:
@@ -148,6 +151,9 @@ class FastPath:
         except Exception:  # noqa: BLE001 - the fallback path raises and logs it
             _log.debug("the fast path failed to open a stream", exc_info=True)
             return None
+        finally:
+            if AUTHORIZATION in scope:
+                carried[AUTHORIZATION] = scope.pop(AUTHORIZATION)
 
     def _begin(
         self, scope: Scope, default_headers: Sequence[tuple[bytes, bytes]]

@@ -174,6 +174,7 @@ class Acceptor:
 
     def _take(self, fd: int, client: tuple[str, int], data: bytes) -> None:
         begun = None
+        carried: dict[str, Any] = {}
         if self._fast_path.is_stream(data):
             begun = self._fast_path.begin(
                 data,
@@ -181,9 +182,10 @@ class Acceptor:
                 server=self._address,
                 state=self._server.lifespan.state,
                 default_headers=self._server.server_state.default_headers,
+                carried=carried,
             )
         if begun is None:
-            self._hand_over(fd, data)
+            self._hand_over(fd, data, carried)
             return
         self._server.server_state.total_requests += 1
         host, port = client
@@ -234,12 +236,12 @@ class Acceptor:
 
     # -- handover to uvicorn -------------------------------------------------------------
 
-    def _hand_over(self, fd: int, data: bytes) -> None:
-        task = self._loop.create_task(self._connect(socket.socket(fileno=fd), data))
+    def _hand_over(self, fd: int, data: bytes, carried: dict[str, Any]) -> None:
+        task = self._loop.create_task(self._connect(socket.socket(fileno=fd), data, carried))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _connect(self, sock: socket.socket, data: bytes) -> None:
+    async def _connect(self, sock: socket.socket, data: bytes, carried: dict[str, Any]) -> None:
         server = self._server
 
         def protocol() -> asyncio.Protocol:
@@ -250,6 +252,7 @@ class Acceptor:
                 _loop=self._loop,
                 fast_path=self._fast_path,
                 first=data,
+                carried=carried,
             )
 
         try:

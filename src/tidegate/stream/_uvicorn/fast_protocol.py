@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from tidegate.stream._uvicorn.protocol import DetachProtocol
 from tidegate.stream.responses import interrupted_response
@@ -61,12 +61,21 @@ class FastProtocol(DetachProtocol):
 
     Args:
         first: bytes that the acceptor has already read.
+        carried: scope entries that the fast path computed for the request in `first`.
     """
 
-    def __init__(self, *args: Any, fast_path: FastHandler, first: bytes, **kwargs: Any) -> None:
+    def __init__(
+        self,
+        *args: Any,
+        fast_path: FastHandler,
+        first: bytes,
+        carried: dict[str, Any],
+        **kwargs: Any,
+    ) -> None:
         super().__init__(*args, **kwargs)
         self._fast_path = fast_path
         self._first = first
+        self._carried = carried
         self._answering = False
         self._is_last = False
         self._waiting = b""
@@ -79,6 +88,12 @@ class FastProtocol(DetachProtocol):
         if self.flow.read_paused:
             # uvloop starts reading after this call, even if reading was paused.
             self.loop.call_soon(self._pause_again)
+
+    def on_message_begin(self) -> None:
+        """Add the carried entries to the connection's first request only."""
+        super().on_message_begin()
+        cast("dict[str, Any]", self.scope).update(self._carried)
+        self._carried.clear()
 
     def _pause_again(self) -> None:
         if self.flow.read_paused and not self.transport.is_closing():
