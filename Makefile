@@ -72,6 +72,7 @@ check: venv ## check formatting, lint, types and import rules
 	$(PY) -m ruff check .
 	$(PY) -m mypy
 	.venv/bin/lint-imports --no-cache
+	$(PY) scripts/import_cycles.py
 
 .PHONY: bench
 bench: venv-bench ## run all benchmarks and write bench/results/
