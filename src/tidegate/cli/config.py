@@ -1,0 +1,105 @@
+"""``tidegate config``: validate and print the effective settings."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import msgspec
+import typer
+
+from tidegate.cli.console import CommandFailed, write_line
+from tidegate.config import load_config
+from tidegate.config.secrets import strip_file_artifacts
+from tidegate.config.section import Section, get_field_types
+from tidegate.config.sections import NamespaceOptions
+from tidegate.errors import ConfigError, ServeError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tidegate.config import Config
+
+__all__ = ["config"]
+
+config = typer.Typer(help="Validate or print the effective settings.")
+
+_HIDDEN: Final = "<hidden>"
+_NOT_SECRET: Final = {("broker", "memory:"), ("snapshot", "stored")}
+
+_File = Annotated[Path | None, typer.Argument(metavar="[FILE]", help="A tidegate.toml.")]
+_FileOption = Annotated[
+    Path | None, typer.Option("--config", metavar="FILE", help="The same as FILE.")
+]
+
+
+@config.command()
+def check(file: _File = None, option: _FileOption = None) -> None:
+    """Validate the file and the environment as "tidegate serve" does, without connecting."""
+    from tidegate.server import ServerSettings, create_app, tls  # noqa: PLC0415 - an extra
+
+    path = file or option
+    try:
+        settings = ServerSettings.from_config(_load(path))
+        tls.tls_options(settings)
+        create_app(settings)
+    except (ConfigError, ServeError) as error:
+        raise CommandFailed(str(error), 2) from None
+    write_line(f"{path} is valid." if path else "The environment is valid. No file was given.")
+
+
+@config.command()
+def show(
+    file: _File = None,
+    option: _FileOption = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of TOML.")] = False,
+) -> None:
+    """Print the defaults merged with the file and the environment. Secrets are hidden."""
+    loaded = _load(file or option)
+    tables = _redact(loaded, type(loaded))
+    tables["namespaces"] = {one.name: _redact(one, NamespaceOptions) for one in loaded.namespaces}
+    text = json.dumps(tables, indent=2) if as_json else "\n".join(_format_tables(tables))
+    write_line(text.strip())
+
+
+def _load(path: Path | None) -> Config:
+    token = strip_file_artifacts(os.environ.get("TIDEGATE_TOKEN", "")) or None
+    try:
+        return load_config(path, overrides={"server": {"token": token}})
+    except ConfigError as error:
+        raise CommandFailed(str(error), 2) from None
+
+
+def _redact(section: object, schema: type[msgspec.Struct]) -> dict[str, Any]:
+    table: dict[str, Any] = {}
+    for name in schema.__struct_fields__:
+        value = getattr(section, name)
+        if isinstance(value, Section):
+            table[name] = _redact(value, type(value))
+        elif field := get_field_types(schema).get(name):
+            hide = field.secret and value and (name, value) not in _NOT_SECRET
+            table[name] = _HIDDEN if hide else msgspec.to_builtins(value)
+    return table
+
+
+def _format_tables(table: dict[str, Any], *path: str) -> Iterator[str]:
+    values = {key: value for key, value in table.items() if not isinstance(value, dict)}
+    if values:
+        keys = (key if re.fullmatch(r"[\w-]+", key) else json.dumps(key) for key in path)
+        yield f"\n[{'.'.join(keys)}]"
+    for key, value in values.items():
+        yield f"# {key} is not set" if value is None else f"{key} = {_format_value(value)}"
+    for key, value in table.items():
+        if key not in values:
+            yield from _format_tables(value, *path, key)
+
+
+def _format_value(value: Any) -> str:
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_format_value, value))}]"
+    if isinstance(value, dict):
+        return f"{{{', '.join(f'{key} = {_format_value(one)}' for key, one in value.items())}}}"
+    return json.dumps(value, ensure_ascii=False)

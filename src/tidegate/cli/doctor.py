@@ -1,0 +1,93 @@
+"""``tidegate doctor``: check a deployment through its proxies."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections import Counter
+from pathlib import Path  # noqa: TC003 - typer reads the hints
+from typing import Annotated
+
+import httpx
+import msgspec
+import typer
+from rich.console import Console
+
+from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.doctor_checks import DeploymentChecks, Finding
+from tidegate.cli.options import DEFAULT_URL, Token, base_url
+
+__all__ = ["doctor"]
+
+_COLORS = {"ok": "green", "warn": "yellow", "fail": "red", "skip": None}
+
+
+def doctor(
+    url: Annotated[
+        str, typer.Argument(envvar="TIDEGATE_URL", help="The base URL that clients use.")
+    ] = DEFAULT_URL,
+    *,
+    token: Token = None,
+    channel: Annotated[
+        str, typer.Option(metavar="NAME", help="The channel for test events.")
+    ] = "tidegate-doctor",
+    origin: Annotated[
+        str | None, typer.Option(metavar="URL", help="Check CORS for pages of this origin.")
+    ] = None,
+    idle: Annotated[
+        float, typer.Option(min=0, metavar="SECONDS", help="How long to stay idle; 0 skips it.")
+    ] = 35,
+    timeout: Annotated[
+        float, typer.Option(min=0.1, metavar="SECONDS", help="The timeout of each step.")
+    ] = 5,
+    cacert: Annotated[
+        Path | None,
+        typer.Option(exists=True, dir_okay=False, help="Trust the certificates in this PEM file."),
+    ] = None,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one JSON object per check.")
+    ] = False,
+) -> None:
+    """Check a deployment for buffering, compression, idle timeouts, HTTP/2, CORS and resume.
+
+    Publishes two test events. Exits with 1 if a check fails.
+    """
+    for option, value in (("--token", token), ("--origin", origin)):
+        if value and not all("!" <= character <= "~" for character in value):
+            raise CommandFailed(f"{option} must be printable ASCII without spaces.", 2)
+    tls = ssl.create_default_context(cafile=cacert) if cacert else httpx.create_ssl_context()
+    http = httpx.AsyncClient(
+        base_url=base_url(url),
+        headers={"Authorization": f"Bearer {token}"} if token else {},
+        verify=tls,
+        timeout=timeout,
+        trust_env=False,  # A local HTTP_PROXY would be checked along with the deployment.
+    )
+    checks = DeploymentChecks(http, tls, channel, timeout, idle, origin and origin.rstrip("/"))
+    counts = asyncio.run(_report(checks, as_json=as_json))
+    if not as_json:
+        write_line(f"\n{', '.join(f'{counts[one]} {one}' for one in _COLORS if counts[one])}")
+    raise typer.Exit(1 if counts["fail"] else 0)
+
+
+async def _report(checks: DeploymentChecks, *, as_json: bool) -> Counter[str]:
+    counts: Counter[str] = Counter()
+    progress = Console(stderr=True)
+    async with checks.http:
+        for name in checks.names:
+            with progress.status(f"Checking {name}"):
+                finding = await checks.run(name)
+            counts[finding.status] += 1
+            if as_json:
+                write_line(msgspec.json.encode({"check": name, **finding._asdict()}).decode())
+            else:
+                _print_finding(name, finding)
+    return counts
+
+
+def _print_finding(name: str, finding: Finding) -> None:
+    status = typer.style(f"{finding.status:<4}", fg=_COLORS[finding.status], bold=True)
+    # The detail may quote the server, which must not control the terminal.
+    typer.echo(f"{status}  {name:<12} {finding.detail.encode('unicode_escape').decode()}")
+    if finding.fix:
+        typer.echo(f"{'':19}Fix: {finding.fix}")
