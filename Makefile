@@ -6,6 +6,7 @@
 #   SEED=1                       fix the test order and Hypothesis's inputs
 
 PY := .venv/bin/python
+NPM_RUN := PATH="$(CURDIR)/.venv/bin:$$PATH" npm --prefix js run --silent
 WORKERS ?= 2
 ARGS ?=
 SEED ?=
@@ -49,6 +50,7 @@ demo-sessions: venv ## start the sessions example
 .PHONY: screenshot
 screenshot: venv-test ## regenerate the README's screenshots
 	$(PY) -m scripts.screenshot $(ARGS)
+	$(PY) -m scripts.screenshot_dashboard
 
 .PHONY: test
 test: venv-test ## test every feature on SQLite, Redis, PostgreSQL and Chromium
@@ -67,11 +69,12 @@ test-minimum: venv-databases ## run a subset of the tests on the oldest supporte
 	$(PY) scripts/check_minimum_versions.py $(SEED_OPTIONS) $(DEFAULT_TIER) $(ARGS)
 
 .PHONY: check
-check: venv ## check formatting, lint, types and import rules
+check: venv-npm ## check formatting, lint, types and import rules
 	$(PY) -m ruff format --check .
 	$(PY) -m ruff check .
 	$(PY) -m mypy
 	.venv/bin/lint-imports --no-cache
+	$(NPM_RUN) check
 	$(PY) scripts/import_cycles.py
 
 .PHONY: bench
@@ -127,6 +130,11 @@ fmt: venv ## format and apply ruff's fixes
 	$(PY) -m ruff format .
 	$(PY) -m ruff check --fix .
 
+.PHONY: js
+js: venv-npm ## format the JavaScript and rebuild the client that the server ships
+	$(NPM_RUN) format
+	$(NPM_RUN) build
+
 .PHONY: cover
 cover: venv-databases ## require 100 % branch coverage of sse, channel and the event bus core
 	@$(PY) -m coverage erase
@@ -149,14 +157,17 @@ lock: venv ## pin the newest tools that pyproject.toml allows
 
 .PHONY: clean
 clean: ## remove .venv, caches and build output
-	rm -rf .venv tests/interop/node_modules .bootstrap.lock .coverage .coverage.* htmlcov mutants dist build
+	rm -rf .venv js/node_modules js/dist tests/interop/node_modules .bootstrap.lock .coverage .coverage.* htmlcov mutants dist build
 	rm -f src/tidegate/stream/engine/*.so
 	rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench/results bench/streams/build
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: venv venv-databases venv-test venv-backends venv-proxies venv-bench
+.PHONY: venv venv-npm venv-databases venv-test venv-backends venv-proxies venv-bench
 venv:
 	@scripts/bootstrap.sh
+
+venv-npm:
+	@scripts/bootstrap.sh npm
 
 venv-databases:
 	@scripts/bootstrap.sh databases

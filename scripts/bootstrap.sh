@@ -9,7 +9,7 @@
 #   databases   PostgreSQL and Redis
 #   backends    MariaDB and PgBouncer
 #   proxies     nginx and Caddy
-#   npm         the JavaScript clients pinned in tests/interop/package-lock.json
+#   npm         the npm packages pinned in js/ and tests/interop/
 #   bench       taskset, and where available iproute2 and nginx with nchan
 #
 # On Debian and Ubuntu, apt installs missing system packages. Elsewhere the script names them and
@@ -24,8 +24,7 @@ VENV=.venv
 LOCK=requirements/dev.txt
 STAMP=$VENV/.tidegate-stamp
 C_PART=src/tidegate/stream/engine/_writes
-INTEROP=tests/interop
-INTEROP_STAMP=$INTEROP/node_modules/.tidegate-stamp
+NPM_STAMP=node_modules/.tidegate-stamp
 
 say() { printf 'bootstrap: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
@@ -240,20 +239,20 @@ install_python_side() {
 
 # --- JavaScript clients ------------------------------------------------------------------------
 
-interop_fingerprint() {
-    cat "$INTEROP/package.json" "$INTEROP/package-lock.json" | cksum
+npm_fingerprint() {
+    cat "$1/package.json" "$1/package-lock.json" | cksum
 }
 
-interop_fresh() {
-    [ -z "$NPM" ] || { [ -r "$INTEROP_STAMP" ] && [ "$(cat "$INTEROP_STAMP")" = "$(interop_fingerprint)" ]; }
+npm_fresh() {
+    [ -z "$NPM" ] || { [ -r "$1/$NPM_STAMP" ] && [ "$(cat "$1/$NPM_STAMP")" = "$(npm_fingerprint "$1")" ]; }
 }
 
-install_interop() {
-    say "installing the pinned packages of $INTEROP"
-    "$VENV/bin/npm" ci --prefix "$INTEROP" --ignore-scripts --no-audit --no-fund --loglevel=error >&2 ||
-        die "npm could not install the packages of $INTEROP (see above)"
-    interop_fingerprint >"$INTEROP_STAMP.new"
-    mv "$INTEROP_STAMP.new" "$INTEROP_STAMP"
+install_npm() {
+    say "installing the pinned packages of $1"
+    "$VENV/bin/npm" ci --prefix "$1" --include=dev --ignore-scripts --no-audit --no-fund --loglevel=error >&2 ||
+        die "npm could not install the packages of $1 (see above)"
+    npm_fingerprint "$1" >"$1/$NPM_STAMP.new"
+    mv "$1/$NPM_STAMP.new" "$1/$NPM_STAMP"
 }
 
 # --- main --------------------------------------------------------------------------------------
@@ -280,10 +279,12 @@ for need in "$@"; do
     esac
 done
 
-fresh && interop_fresh && exit 0
+fresh && npm_fresh js && npm_fresh tests/interop && exit 0
 if command -v flock >/dev/null 2>&1; then
     exec 9>.bootstrap.lock
     flock -w 900 9 || die "another bootstrap has held .bootstrap.lock for 15 minutes"
 fi
 fresh || install_python_side
-interop_fresh || install_interop
+for folder in js tests/interop; do
+    npm_fresh "$folder" || install_npm "$folder"
+done

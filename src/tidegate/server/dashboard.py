@@ -19,6 +19,7 @@ from tidegate.gateway.access.policy import AccessPolicy, denial_response
 from tidegate.gateway.cluster.stats import TOP_CHANNELS
 from tidegate.stream import EventStream
 from tidegate.stream.deliveries import DELIVERY_SECONDS
+from tidegate.stream.responses import json_response
 from tidegate.web import build_client_routes, build_page_routes
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class Dashboard:
         self.routes = [
             *build_client_routes(),
             *build_page_routes(),
+            Route("/dashboard/login-hint", self._login_hint, methods=["GET"]),
             Route("/v1/dashboard/stream", self._stream, methods=["GET"]),
         ]
 
@@ -62,6 +64,16 @@ class Dashboard:
         finally:
             task.cancel()
             await asyncio.wait([task])
+
+    async def _login_hint(self, request: Request) -> Response:
+        """Let the page skip a request that would get a 401, which browsers log as an error."""
+        required = False
+        try:
+            self._policy.grant_now(request.scope)
+        except AccessDenied:
+            # The guard does not check the server's own token and cookie on public paths.
+            required = not {"authorization", "cookie"} & set(request.headers)
+        return json_response({"required": required})
 
     async def _stream(self, request: Request) -> Response:
         try:

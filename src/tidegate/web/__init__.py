@@ -30,7 +30,7 @@ _POLICY: Final = (
     "base-uri 'none'; require-trusted-types-for 'script'"
 )
 
-STATIC_PATHS: Final = frozenset(_CLIENT | _PAGE)
+STATIC_PATHS: Final = frozenset([*_CLIENT, *_PAGE, "/dashboard/login-hint"])
 """The paths that the server serves without authentication."""
 
 

@@ -131,6 +131,7 @@ function showLogin(error) {
   );
   setToken("");
   setAuthorized(false);
+  setText(byId("status"), "Logged out");
   byId("letter").close();
   byId("login").token.focus();
 }
@@ -167,4 +168,9 @@ byId("logout").onclick = () => {
   location.reload();
 };
 addEventListener("hashchange", showView);
-start();
+
+const hint = await fetch("dashboard/login-hint", { signal: AbortSignal.timeout(5000) })
+  .then((response) => response.json())
+  .catch(() => ({}));
+if (hint.required && !getToken()) showLogin({ status: 401 });
+else start();
