@@ -10,36 +10,34 @@ from tidegate import errors
 
 CASES = [
     (
-        errors.SseEncodeError("id", "LF cannot stand in it"),
-        "SSE field 'id': LF cannot stand in it",
-        {"field": "id", "problem": "LF cannot stand in it"},
+        errors.SseEncodeError("id", "LF"),
+        "SSE field 'id': LF",
+        {"field": "id", "problem": "LF"},
     ),
     (
         errors.SseLimitExceeded("line", 1024),
-        (
-            "an SSE line is longer than 1024 bytes; "
-            "raise max_line_bytes if the sender is to be trusted"
-        ),
+        ("an SSE line is longer than 1024 bytes; raise max_line_bytes if you trust the sender"),
         {"what": "line", "limit": 1024},
     ),
     (
         errors.SseDecoderClosed(),
-        "feed() after close(); make a new Decoder for each stream",
+        "feed() after close(); create a new Decoder for each stream",
         {},
     ),
     (
         errors.SubscriberLimitExceeded(64),
-        "the channel already has 64 subscribers, its max_subscribers",
+        "the channel already has 64 subscribers; raise max_subscribers to allow more",
         {"limit": 64},
     ),
     (
         errors.ConcurrentConsumers(),
-        "another task already waits for this subscription; subscribe once for each consumer",
+        "another task is already reading this subscription; subscribe once for each consumer",
         {},
     ),
     (
         errors.InvalidSessionId("a b\n"),
-        r"a session id is 1 to 128 of A-Z a-z 0-9 . _ ~ -, not . or .., and not 'a b\n'",
+        r"invalid session id 'a b\n'; use 1 to 128 characters from "
+        "A-Z a-z 0-9 . _ ~ -, other than . or ..",
         {"session_id": "a b\n"},
     ),
     (
@@ -49,7 +47,7 @@ CASES = [
     ),
     (
         errors.SessionLimitExceeded(5),
-        "there are already 5 sessions, its max_sessions",
+        "there are already 5 sessions; delete some or raise max_sessions",
         {"limit": 5},
     ),
     (
@@ -59,17 +57,18 @@ CASES = [
     ),
     (
         errors.SnapshotConflict(9, 3, 7),
-        "a snapshot at event 9 does not fit: the stored one is at 3, the channel's head at 7",
+        "a snapshot at event 9 is out of range: the stored one is at 3, the channel's head at 7",
         {"last_event_id": 9, "low": 3, "head": 7},
     ),
     (
         errors.InvalidChannelName("a b\n"),
-        r"a channel name is 1 to 200 of A-Z a-z 0-9 . _ ~ : @ | + = -, not . or .., and not 'a b\n'",
+        r"invalid channel name 'a b\n'; use 1 to 200 characters from "
+        "A-Z a-z 0-9 . _ ~ : @ | + = -, other than . or ..",
         {"name": "a b\n"},
     ),
     (
         errors.UnknownNamespace("room"),
-        ("there is no namespace room; configure it, or use a channel of one that is configured"),
+        ("there is no namespace room; configure it, or use a channel in a configured namespace"),
         {"namespace": "room"},
     ),
     (
@@ -80,7 +79,7 @@ CASES = [
     (
         errors.SnapshotAhead("p2", "p1"),
         (
-            "a snapshot at position 'p2' does not fit: the channel's head is at 'p1', "
+            "a snapshot at position 'p2' is out of range: the channel's head is at 'p1', "
             "and a stored snapshot only moves forward"
         ),
         {"position": "p2", "head": "p1"},
@@ -92,7 +91,7 @@ CASES = [
     ),
     (
         errors.StreamDenied({"b": "unknown_namespace", "a": "subscriber_limit"}),
-        "none of the channels may be subscribed to: subscriber_limit, unknown_namespace",
+        "all requested channels were denied: subscriber_limit, unknown_namespace",
         {"denied": {"b": "unknown_namespace", "a": "subscriber_limit"}},
     ),
     (
@@ -106,7 +105,11 @@ CASES = [
         "the bus is not started; use `async with bus`, or await bus.start()",
         {"results": ()},
     ),
-    (errors.BusAlreadyStarted(), "the bus is already running; stop it before starting it again", {}),
+    (
+        errors.BusAlreadyStarted(),
+        "the bus is already running; stop it before starting it again",
+        {},
+    ),
     (errors.BusStopped(), "the bus was stopped; start it again before using it", {}),
     (
         errors.TxRequired("user.created", "tx is None"),
@@ -115,29 +118,29 @@ CASES = [
     ),
     (
         errors.TxBackgroundConflict(),
-        "a publish in the background cannot use a transaction; give tx or background",
+        "a background publish cannot use a transaction; pass either tx or background",
         {},
     ),
     (
         errors.TransportNotFound("kafka", ["memory", "outbox"]),
-        "there is no transport 'kafka'; enabled are: memory, outbox",
+        "there is no transport 'kafka'; enabled transports: memory, outbox",
         {"name": "kafka", "known": ("memory", "outbox")},
     ),
     (
         errors.TransportNotFound("kafka", ["memory"], "the route of 'a'"),
-        "there is no transport 'kafka', which the route of 'a' names; enabled are: memory",
+        "there is no transport 'kafka' (used by the route of 'a'); enabled transports: memory",
         {"where": "the route of 'a'"},
     ),
     (
         errors.TransportNotFound("kafka", []),
-        "there is no transport 'kafka'; enabled are: none",
+        "there is no transport 'kafka'; enabled transports: none",
         {},
     ),
     (
         errors.BackgroundQueueFull(4096),
         (
-            "4096 events wait to be published in the background already, the async_queue_size, "
-            "and the event could not be published on the spot either"
+            "the background queue is full (4096 events) and publishing directly also failed; "
+            "retry, or raise async_queue_size"
         ),
         {"limit": 4096},
     ),
@@ -146,7 +149,8 @@ CASES = [
     (errors.SchemaMismatch("no tables"), "no tables", {}),
     (
         errors.QueueFull("memory", 1024),
-        "a queue of transport memory is full: 1024 events wait in it",
+        "a queue of transport memory is full (1024 events); "
+        "raise queue_size or the handler's concurrency",
         {"transport": "memory", "limit": 1024},
     ),
     (
@@ -172,17 +176,17 @@ CASES = [
     ),
     (
         errors.PayloadTooLarge("an event has too many headers", 33, 32),
-        "an event has too many headers: 33, and at most 32 are allowed",
+        "an event has too many headers: 33 exceeds the limit of 32",
         {"what": "an event has too many headers", "size": 33, "limit": 32},
     ),
     (
         errors.InvalidEventType("user created\n"),
-        r"an event type is 1 to 115 of A-Z a-z 0-9 . _ -, and not 'user created\n'",
+        r"an event type must be 1 to 115 characters from A-Z a-z 0-9 . _ -, not 'user created\n'",
         {"event_type": "user created\n"},
     ),
     (
         errors.InvalidEventClass("User", "it was not declared"),
-        "User is no class of events: it was not declared",
+        "User is not a valid event class: it was not declared",
         {"name": "User", "problem": "it was not declared"},
     ),
     (errors.InvalidConfig("a route is empty"), "a route is empty", {}),
@@ -190,13 +194,13 @@ CASES = [
         errors.GroupRequired("user.created", "redis_stream"),
         (
             "a subscription to user.created needs a group, as transport redis_stream delivers at "
-            "least once; give group=, and keep the name"
+            "least once; pass group= with a stable name"
         ),
         {"event_type": "user.created", "transport": "redis_stream"},
     ),
     (
         errors.SubscribeUnsupported("outbox"),
-        "transport outbox only publishes; subscribe to where its events go",
+        "transport outbox only publishes; subscribe to its destination instead",
         {"transport": "outbox"},
     ),
     (
@@ -207,7 +211,7 @@ CASES = [
     (
         errors.InboxRetentionTooShort(60.0, 2046.0),
         (
-            "the inbox remembers for 60 s, and an event can be repeated for 2046 s; "
+            "the inbox retention is 60 s, but an event can be redelivered for 2046 s; "
             "raise [events.inbox] retention, or allow fewer attempts"
         ),
         {"retention": 60.0, "needed": 2046.0},
@@ -236,8 +240,8 @@ CASES = [
     (
         errors.NotAnEventStream("text/html"),
         (
-            "the answer's content type is 'text/html', not text/event-stream; "
-            "is the URL right, and does a proxy answer in the server's place?"
+            "the response's content type is 'text/html', not text/event-stream; "
+            "check the URL and any proxy in front of the server"
         ),
         {"content_type": "text/html"},
     ),
@@ -250,7 +254,7 @@ CASES = [
         errors.ChainBroken("room:1", "p1", "p2", {"id": "p3"}),
         (
             "events of channel 'room:1' are missing: the next one follows 'p2', "
-            "and what came last is 'p1'"
+            "but the last one received is 'p1'"
         ),
         {"channel": "room:1", "expected": "p1", "got": "p2", "event": {"id": "p3"}},
     ),

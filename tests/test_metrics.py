@@ -29,9 +29,16 @@ def shown(name):
     return f"tidegate_{name}" + ("_total" if METRICS[name].type == "counter" else "")
 
 
-def test_what_has_done_nothing_shows_every_metric():
+GATEWAY_METRICS = {
+    name: metric
+    for name, metric in METRICS.items()
+    if not name.startswith(("outbox_", "events_consumed", "event_streams_"))
+}
+
+
+def test_an_idle_gateway_exports_all_its_metrics():
     found = samples(Gateway().metrics())
-    for name, metric in METRICS.items():
+    for name, metric in GATEWAY_METRICS.items():
         if metric.type == "histogram":
             assert found[f"tidegate_{name}_count",] == 0
             assert found[f"tidegate_{name}_bucket", "+Inf"] == 0
@@ -81,7 +88,7 @@ async def test_who_asks_for_openmetrics_gets_it():
         other = await client.get("/metrics", headers=accept)
         assert other.headers["content-type"].startswith("application/openmetrics-text")
     names = {family.name for family in openmetrics(other.text)}
-    assert {f"tidegate_{name}" for name in METRICS} <= names
+    assert {f"tidegate_{name}" for name in GATEWAY_METRICS} <= names
     assert "process_open_fds" in names
 
 

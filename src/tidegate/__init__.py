@@ -1,7 +1,7 @@
-"""Carries an event to every browser that should see it: in order, resumable, no silent gap.
+"""Ordered, resumable event delivery to browsers, with no silent gaps.
 
-The core, `Channel`, needs msgspec only. What needs an extra is imported when it is first
-asked for; without the extra that raises `tidegate.errors.MissingExtra`, which names it.
+`Channel` requires only msgspec. Other exports are imported on first use and raise
+`tidegate.errors.MissingExtra` if their extra is not installed.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ __all__ = [
     "event",
 ]
 
-_HOMES: Final = {
+_LAZY_EXPORTS: Final = {
     "ChannelView": "tidegate.client",
     "Drain": "tidegate.stream",
     "EventBus": "tidegate.events",
@@ -76,7 +76,7 @@ _HOMES: Final = {
 
 
 def __getattr__(name: str) -> Any:
-    home = _HOMES.get(name)
-    if home is None:
+    module = _LAZY_EXPORTS.get(name)
+    if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(home), name)
+    return getattr(import_module(module), name)

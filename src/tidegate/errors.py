@@ -1,69 +1,68 @@
-"""Every public exception of Tidegate, in one tree.
+"""Tidegate's public exceptions.
 
 ::
 
     TidegateError
     ├── SseError
-    │   ├── SseEncodeError (ValueError)     what was given would corrupt the stream
-    │   ├── SseLimitExceeded                a line or an event is longer than the decoder's bound
-    │   └── SseDecoderClosed (RuntimeError) bytes were fed to a decoder after its close()
-    ├── SubscriberLimitExceeded             a channel has as many subscribers as it may have
-    ├── ConcurrentConsumers (RuntimeError)  two tasks wait for the same subscription
+    │   ├── SseEncodeError (ValueError)
+    │   ├── SseLimitExceeded
+    │   └── SseDecoderClosed (RuntimeError)
+    ├── SubscriberLimitExceeded
+    ├── ConcurrentConsumers (RuntimeError)
     ├── SessionError
-    │   ├── InvalidSessionId (ValueError)   not 1 to 128 of A-Z a-z 0-9 . _ ~ -, or . or ..
-    │   ├── SessionNotFound (LookupError)   no session of that name lives here
-    │   ├── SessionLimitExceeded            as many sessions as there may be
-    │   ├── RunCancelled                    a run ended before its generator did
-    │   └── SnapshotConflict (ValueError)   a snapshot's place does not fit the channel
+    │   ├── InvalidSessionId (ValueError)
+    │   ├── SessionNotFound (LookupError)
+    │   ├── SessionLimitExceeded
+    │   ├── RunCancelled
+    │   └── SnapshotConflict (ValueError)
     ├── GatewayError
-    │   ├── InvalidChannelName (ValueError) not 1 to 200 of A-Z a-z 0-9 . _ ~ : @ | + = -
-    │   ├── UnknownNamespace (LookupError)  namespaces are configured, and this is none of them
-    │   ├── InvalidEvent (ValueError)       an event that no channel takes
-    │   ├── SnapshotAhead (ValueError)      a snapshot's position is none that fits the channel
-    │   ├── BrokerUnavailable               the broker cannot be reached, or not in time
-    │   ├── StreamDenied                    no channel of a stream may be subscribed to
-    │   └── AccessDenied                    a request may not do what it asks for
-    ├── ConfigError (ValueError)            the configuration cannot be read or makes no sense
+    │   ├── InvalidChannelName (ValueError)
+    │   ├── UnknownNamespace (LookupError)
+    │   ├── InvalidEvent (ValueError)
+    │   ├── SnapshotAhead (ValueError)
+    │   ├── BrokerUnavailable
+    │   ├── StreamDenied
+    │   └── AccessDenied
+    ├── ConfigError (ValueError)
     ├── EventBusError
-    │   ├── BusNotStarted (RuntimeError)    it was not started yet
-    │   ├── BusAlreadyStarted (RuntimeError) it was started before
-    │   ├── BusStopped (RuntimeError)       it was stopped
-    │   ├── TxRequired (ValueError)         a publish's transaction cannot be used, or is None
-    │   ├── TxBackgroundConflict (ValueError) a publish has both tx and background
-    │   ├── TransportNotFound (LookupError) a route names a transport that there is not
-    │   ├── BackgroundQueueFull             and publishing on the spot failed too
-    │   ├── QueueFull                       a transport's queue is full
-    │   ├── TransportUnavailable            a transport's server cannot be reached
-    │   ├── DatabaseUnavailable             the database is unreachable or rejected a statement
-    │   ├── SchemaMismatch                  the tables are missing, or from a newer release
-    │   ├── HandlerCrashed                  a handler raised
-    │   ├── ShutdownTimeout                 the bus stopped before its work was done
-    │   ├── NoRouteMatched (LookupError)    no transport can do what was asked for
-    │   ├── UnknownPayload (ValueError)     a payload is not what its type's class says
-    │   ├── PayloadTooLarge (ValueError)    a payload or headers are over a limit
-    │   ├── InvalidEventType (ValueError)   not 1 to 115 of A-Z a-z 0-9 . _ -
-    │   ├── InvalidEventClass (TypeError)   a class cannot be that of an event
-    │   ├── InvalidConfig (ConfigError)     routes or transports make no sense
-    │   ├── GroupRequired (ValueError)      a durable transport asks for a group
-    │   ├── SubscribeUnsupported            a transport only publishes
-    │   ├── DelayUnsupported (ValueError)   nothing of a route can deliver later
-    │   ├── InboxRetentionTooShort (ValueError) the inbox forgets before the last repeat
-    │   ├── InboxInProgress                 another consumer has the event
-    │   ├── InboxLockLost                   another consumer took the event over
-    │   └── Permanent                       for handlers: trying again would not help
+    │   ├── BusNotStarted (RuntimeError)
+    │   ├── BusAlreadyStarted (RuntimeError)
+    │   ├── BusStopped (RuntimeError)
+    │   ├── TxRequired (ValueError)
+    │   ├── TxBackgroundConflict (ValueError)
+    │   ├── TransportNotFound (LookupError)
+    │   ├── BackgroundQueueFull
+    │   ├── QueueFull
+    │   ├── TransportUnavailable
+    │   ├── DatabaseUnavailable
+    │   ├── SchemaMismatch
+    │   ├── HandlerCrashed
+    │   ├── ShutdownTimeout
+    │   ├── NoRouteMatched (LookupError)
+    │   ├── UnknownPayload (ValueError)
+    │   ├── PayloadTooLarge (ValueError)
+    │   ├── InvalidEventType (ValueError)
+    │   ├── InvalidEventClass (TypeError)
+    │   ├── InvalidConfig (ConfigError)
+    │   ├── GroupRequired (ValueError)
+    │   ├── SubscribeUnsupported
+    │   ├── DelayUnsupported (ValueError)
+    │   ├── InboxRetentionTooShort (ValueError)
+    │   ├── InboxInProgress
+    │   ├── InboxLockLost
+    │   └── Permanent
     ├── ClientError
-    │   ├── StreamRefused                   the server's answer says: do not come back
-    │   ├── NotAnEventStream                the answer is 200, but it is no event stream
-    │   ├── StreamUnavailable               as many attempts in a row failed as were allowed
-    │   ├── ChainBroken                     an event of a channel does not follow the one before it
-    │   └── LoadFailed                      the state for a resync could not be loaded
-    ├── PublishRefused                      the server did not take a publish
-    │   └── ItemRefused                     or one item of it
-    ├── ServeError                          the server cannot start as asked
-    └── MissingExtra (ImportError)          a part of Tidegate needs a package that is not installed
+    │   ├── StreamRefused
+    │   ├── NotAnEventStream
+    │   ├── StreamUnavailable
+    │   ├── ChainBroken
+    │   └── LoadFailed
+    ├── PublishRefused
+    │   └── ItemRefused
+    ├── ServeError
+    └── MissingExtra (ImportError)
 
-Each class carries its facts as attributes and formats them in ``str()``.
-Errors of misuse also derive from the built-in class that Python programmers expect.
+Details are available as attributes. Usage errors also inherit from the matching built-in exception.
 """
 
 from __future__ import annotations
@@ -136,22 +135,22 @@ __all__ = [
 ]
 
 
-def _shown(name: object) -> str:
-    """What a user gave, escaped and short."""
+def _quote(name: object) -> str:
+    """Quote, escape and truncate user input for an error message."""
     shown = ascii(name)
     return shown if len(shown) <= 80 else shown[:77] + "..."
 
 
 class TidegateError(Exception):
-    """The root: ``except TidegateError`` catches whatever Tidegate raises on purpose."""
+    """Base class of all Tidegate exceptions."""
 
 
 class SseError(TidegateError):
-    """Something about the bytes of an event stream."""
+    """Base class of SSE encoding and decoding errors."""
 
 
 class SseEncodeError(SseError, ValueError):
-    """What was given cannot be written as SSE without corrupting the stream.
+    """A value cannot be encoded as SSE without corrupting the stream.
 
     Attributes:
         field: ``"id"``, ``"event"``, ``"data"``, ``"retry"`` or ``"comment"``.
@@ -167,7 +166,7 @@ class SseEncodeError(SseError, ValueError):
 
 
 class SseLimitExceeded(SseError):
-    """A line or an event is longer than the decoder allows; the decoder is of no further use.
+    """A line or event exceeds the decoder's size limit. The decoder cannot be reused.
 
     Attributes:
         what: ``"line"`` or ``"event"``.
@@ -181,66 +180,59 @@ class SseLimitExceeded(SseError):
 
     def __str__(self) -> str:
         return (
-            f"an SSE {self.what} is longer than {self.limit} bytes; "
-            f"raise max_{self.what}_bytes if the sender is to be trusted"
+            f"an SSE {self.what} is longer than {self.limit} bytes; raise "
+            f"max_{self.what}_bytes if you trust the sender"
         )
 
 
 class SseDecoderClosed(SseError, RuntimeError):
-    """Bytes were fed to a decoder after its ``close()``: each stream takes a decoder of its own."""
+    """A decoder was used after ``close()``. Each stream needs its own decoder."""
 
     def __str__(self) -> str:
-        return "feed() after close(); make a new Decoder for each stream"
+        return "feed() after close(); create a new Decoder for each stream"
 
 
 class SubscriberLimitExceeded(TidegateError):
-    """A channel has as many subscribers as it may have.
-
-    Attributes:
-        limit: the channel's ``max_subscribers``.
-    """
+    """A channel has reached `limit`, its ``max_subscribers``."""
 
     def __init__(self, limit: int) -> None:
         super().__init__(limit)
         self.limit = limit
 
     def __str__(self) -> str:
-        return f"the channel already has {self.limit} subscribers, its max_subscribers"
+        return (
+            f"the channel already has {self.limit} subscribers; raise max_subscribers to allow more"
+        )
 
 
 class ConcurrentConsumers(TidegateError, RuntimeError):
-    """Two tasks wait for the next frame of the same subscription."""
+    """Two tasks are reading the same subscription."""
 
     def __str__(self) -> str:
-        return "another task already waits for this subscription; subscribe once for each consumer"
+        return "another task is already reading this subscription; subscribe once for each consumer"
 
 
 class SessionError(TidegateError):
-    """Something about a session."""
+    """Base class of session errors."""
 
 
 class InvalidSessionId(SessionError, ValueError):
-    """A session's name is not one.
-
-    Attributes:
-        session_id: the name as given.
-    """
+    """A session id is malformed."""
 
     def __init__(self, session_id: object) -> None:
         super().__init__(session_id)
         self.session_id = session_id
 
     def __str__(self) -> str:
-        shown = _shown(self.session_id)
-        return f"a session id is 1 to 128 of A-Z a-z 0-9 . _ ~ -, not . or .., and not {shown}"
+        shown = _quote(self.session_id)
+        return (
+            f"invalid session id {shown}; use 1 to 128 characters from A-Z a-z 0-9 . _ ~ -, other "
+            "than . or .."
+        )
 
 
 class SessionNotFound(SessionError, LookupError):
-    """No session of that name lives in this process.
-
-    Attributes:
-        session_id: the name as given.
-    """
+    """The session does not exist in this process."""
 
     def __init__(self, session_id: str) -> None:
         super().__init__(session_id)
@@ -251,26 +243,18 @@ class SessionNotFound(SessionError, LookupError):
 
 
 class SessionLimitExceeded(SessionError):
-    """There are as many sessions as there may be.
-
-    Attributes:
-        limit: ``Sessions(max_sessions=…)``.
-    """
+    """The number of sessions has reached `limit`, set by ``Sessions(max_sessions=…)``."""
 
     def __init__(self, limit: int) -> None:
         super().__init__(limit)
         self.limit = limit
 
     def __str__(self) -> str:
-        return f"there are already {self.limit} sessions, its max_sessions"
+        return f"there are already {self.limit} sessions; delete some or raise max_sessions"
 
 
 class RunCancelled(SessionError):
-    """A run was stopped before its generator had ended.
-
-    Attributes:
-        session_id: the session that it was publishing into.
-    """
+    """A run was stopped before its generator finished."""
 
     def __init__(self, session_id: str) -> None:
         super().__init__(session_id)
@@ -281,12 +265,12 @@ class RunCancelled(SessionError):
 
 
 class SnapshotConflict(SessionError, ValueError):
-    """A snapshot's place is ahead of the channel's head or behind the stored snapshot.
+    """A snapshot is ahead of the channel or older than the stored snapshot.
 
     Attributes:
-        last_event_id: the place that was given.
-        low: the lowest acceptable place, that of the stored snapshot.
-        head: the highest acceptable one, the channel's last event id.
+        last_event_id: the rejected snapshot's id.
+        low: the stored snapshot's id, the lowest allowed.
+        head: the channel's latest id, the highest allowed.
     """
 
     def __init__(self, last_event_id: int, low: int, head: int) -> None:
@@ -297,21 +281,17 @@ class SnapshotConflict(SessionError, ValueError):
 
     def __str__(self) -> str:
         return (
-            f"a snapshot at event {self.last_event_id} does not fit: "
-            f"the stored one is at {self.low}, the channel's head at {self.head}"
+            f"a snapshot at event {self.last_event_id} is out of range: the stored one is at "
+            f"{self.low}, the channel's head at {self.head}"
         )
 
 
 class GatewayError(TidegateError):
-    """Something about the channels of a gateway."""
+    """Base class of gateway errors."""
 
 
 class InvalidChannelName(GatewayError, ValueError):
-    """A channel's name is not one.
-
-    Attributes:
-        name: as given.
-    """
+    """A channel name is malformed."""
 
     def __init__(self, name: object) -> None:
         super().__init__(name)
@@ -319,13 +299,13 @@ class InvalidChannelName(GatewayError, ValueError):
 
     def __str__(self) -> str:
         return (
-            "a channel name is 1 to 200 of A-Z a-z 0-9 . _ ~ : @ | + = -, not . or .., "
-            f"and not {_shown(self.name)}"
+            f"invalid channel name {_quote(self.name)}; use 1 to 200 characters from A-Z a-z "
+            "0-9 . _ ~ : @ | + = -, other than . or .."
         )
 
 
 class UnknownNamespace(GatewayError, LookupError):
-    """Namespaces are configured, and the channel's is none of them.
+    """The channel's namespace is not among the configured ones.
 
     Attributes:
         namespace: the part of the channel's name before the first ``:``.
@@ -337,18 +317,18 @@ class UnknownNamespace(GatewayError, LookupError):
 
     def __str__(self) -> str:
         return (
-            f"there is no namespace {self.namespace}; configure it, or use a channel "
-            "of one that is configured"
+            f"there is no namespace {self.namespace}; configure it, or use a channel in a "
+            "configured namespace"
         )
 
 
 class InvalidEvent(GatewayError, ValueError):
-    """An event that no channel takes: its type, its data or its size.
+    """An event has an invalid type, data or size.
 
     Attributes:
-        code: ``invalid_event_type``, ``reserved_event_type``, ``invalid_data``,
-            ``event_too_large`` or another one in ``snake_case``.
-        problem: a sentence.
+        code: ``invalid_event_type``, ``reserved_event_type``, ``invalid_data``, ``event_too_large``
+            or another one in ``snake_case``.
+        problem: a human-readable message.
     """
 
     def __init__(self, code: str, problem: str) -> None:
@@ -361,12 +341,7 @@ class InvalidEvent(GatewayError, ValueError):
 
 
 class SnapshotAhead(GatewayError, ValueError):
-    """A snapshot's position is none that the channel has reached, or is behind the stored one's.
-
-    Attributes:
-        position: as given.
-        head: the channel's head.
-    """
+    """A snapshot's `position` is ahead of the channel's `head` or behind the stored snapshot."""
 
     def __init__(self, position: str, head: str) -> None:
         super().__init__(position, head)
@@ -375,17 +350,13 @@ class SnapshotAhead(GatewayError, ValueError):
 
     def __str__(self) -> str:
         return (
-            f"a snapshot at position {self.position!a} does not fit: the channel's head is at "
-            f"{self.head!a}, and a stored snapshot only moves forward"
+            f"a snapshot at position {self.position!a} is out of range: the channel's head is "
+            f"at {self.head!a}, and a stored snapshot only moves forward"
         )
 
 
 class BrokerUnavailable(GatewayError):
-    """The broker cannot be reached, or did not answer in time.
-
-    Attributes:
-        problem: a sentence; the error behind it, if any, is ``__cause__``.
-    """
+    """The broker is unreachable or timed out. Any underlying error is in ``__cause__``."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(problem)
@@ -396,11 +367,7 @@ class BrokerUnavailable(GatewayError):
 
 
 class StreamDenied(GatewayError):
-    """No channel of a stream may be subscribed to.
-
-    Attributes:
-        denied: the code of each channel, by name.
-    """
+    """Every channel of a stream was denied. `denied` maps each name to an error code."""
 
     def __init__(self, denied: dict[str, str]) -> None:
         super().__init__(denied)
@@ -408,17 +375,17 @@ class StreamDenied(GatewayError):
 
     def __str__(self) -> str:
         reasons = ", ".join(sorted(set(self.denied.values())))
-        return f"none of the channels may be subscribed to: {reasons}"
+        return f"all requested channels were denied: {reasons}"
 
 
 class AccessDenied(GatewayError):
-    """A request may not do what it asks for. An ``authorize`` of yours may raise it.
+    """A request failed authentication or authorization. An ``authorize`` callback may raise it.
 
     Attributes:
-        status: the HTTP status: 401 where other credentials would help, 403 where not, 503
-            where it cannot be found out for now.
-        code: for programs, ``snake_case``.
-        error: a sentence for people; the client reads it.
+        status: 401 if other credentials could help, 403 if not, or 503 if access cannot be checked
+            right now.
+        code: a machine-readable ``snake_case`` code.
+        error: a human-readable message, sent to the client.
     """
 
     def __init__(
@@ -434,26 +401,22 @@ class AccessDenied(GatewayError):
 
 
 class ConfigError(TidegateError, ValueError):
-    """The configuration cannot be read or makes no sense; the message says what to change."""
+    """The configuration is unreadable or invalid."""
 
 
 class EventBusError(TidegateError):
-    """Something about domain events: the bus, its routes, transports and handlers.
+    """Base class of event bus errors.
 
     Attributes:
-        results: if a publish raised it, what each transport of the route answered, as
-            `tidegate.events.SendResult`; else empty.
+        results: one `tidegate.events.SendResult` per transport if a publish failed; otherwise
+            empty.
     """
 
     results: Sequence[Any] = ()
 
 
 class BusNotStarted(EventBusError, RuntimeError):
-    """The bus was not started yet, or it was in another event loop.
-
-    Attributes:
-        problem: a sentence.
-    """
+    """The bus is not started, or is running in another event loop."""
 
     def __init__(
         self, problem: str = "the bus is not started; use `async with bus`, or await bus.start()"
@@ -463,7 +426,7 @@ class BusNotStarted(EventBusError, RuntimeError):
 
 
 class BusAlreadyStarted(EventBusError, RuntimeError):
-    """The bus was started before."""
+    """The bus is already running."""
 
     def __str__(self) -> str:
         return "the bus is already running; stop it before starting it again"
@@ -477,12 +440,7 @@ class BusStopped(EventBusError, RuntimeError):
 
 
 class TxRequired(EventBusError, ValueError):
-    """A publish names a transaction that cannot be used.
-
-    Attributes:
-        event_type: the event's type.
-        problem: a sentence.
-    """
+    """The transaction passed to a publish cannot be used."""
 
     def __init__(self, event_type: str, problem: str) -> None:
         super().__init__(event_type, problem)
@@ -494,20 +452,19 @@ class TxRequired(EventBusError, ValueError):
 
 
 class TxBackgroundConflict(EventBusError, ValueError):
-    """A publish has both ``tx`` and ``background``: by then the transaction could be over."""
+    """A publish has both ``tx`` and ``background``, so it could outlive the transaction."""
 
     def __str__(self) -> str:
-        return "a publish in the background cannot use a transaction; give tx or background"
+        return "a background publish cannot use a transaction; pass either tx or background"
 
 
 class TransportNotFound(EventBusError, LookupError):
-    """A route names a transport that the bus does not have.
+    """A route refers to an unknown or disabled transport.
 
     Attributes:
-        name: as given.
-        known: the names of those that there are.
-        where: what names it, such as ``the route of 'order.*'``; empty if that is no part of the
-            configuration.
+        name: the requested transport.
+        known: the enabled transports.
+        where: the setting that refers to it, such as ``the route of 'order.*'``; may be empty.
     """
 
     PLANNED: ClassVar[tuple[str, ...]] = ("outbox", "redis_stream", "jetstream", "live")
@@ -520,19 +477,18 @@ class TransportNotFound(EventBusError, LookupError):
         self.where = where
 
     def __str__(self) -> str:
-        where = f", which {self.where} names" if self.where else ""
+        where = (f" (used by {self.where})") if self.where else ""
         known = ", ".join(self.known) or "none"
         fix = ""
         if self.name in self.PLANNED:
             fix = f". Set enabled = true in [events.transports.{self.name}]."
-        return f"there is no transport {self.name!a}{where}; enabled are: {known}{fix}"
+        return f"there is no transport {self.name!a}{where}; enabled transports: {known}{fix}"
 
 
 class BackgroundQueueFull(EventBusError):
-    """The queue for publishes in the background was full, and publishing on the spot failed too.
+    """The background queue holds `limit` events, and the fallback to a direct publish failed.
 
-    Attributes:
-        limit: how many events the queue holds. What the publish met is ``__cause__``.
+    The publish error is in ``__cause__``.
     """
 
     def __init__(self, limit: int) -> None:
@@ -541,18 +497,13 @@ class BackgroundQueueFull(EventBusError):
 
     def __str__(self) -> str:
         return (
-            f"{self.limit} events wait to be published in the background already, the "
-            "async_queue_size, and the event could not be published on the spot either"
+            f"the background queue is full ({self.limit} events) and publishing directly also "
+            "failed; retry, or raise async_queue_size"
         )
 
 
 class QueueFull(EventBusError):
-    """A transport did not take an event, as a queue of it is full.
-
-    Attributes:
-        transport: its name.
-        limit: how many events the queue holds.
-    """
+    """A transport rejected an event because a queue has reached `limit` events."""
 
     def __init__(self, transport: str, limit: int) -> None:
         super().__init__(transport, limit)
@@ -560,7 +511,10 @@ class QueueFull(EventBusError):
         self.limit = limit
 
     def __str__(self) -> str:
-        return f"a queue of transport {self.transport} is full: {self.limit} events wait in it"
+        return (
+            f"a queue of transport {self.transport} is full ({self.limit} events); raise "
+            "queue_size or the handler's concurrency"
+        )
 
 
 class TransportUnavailable(EventBusError):
@@ -576,13 +530,7 @@ class SchemaMismatch(EventBusError):
 
 
 class HandlerCrashed(EventBusError):
-    """A handler raised; what it raised is ``__cause__``.
-
-    Attributes:
-        event_type: the type of the event that it was given.
-        handler: the handler's name.
-        problem: the name of what it raised, with its text.
-    """
+    """A handler raised the exception in ``__cause__``. `problem` has its class and message."""
 
     def __init__(self, event_type: str, handler: str, problem: str) -> None:
         super().__init__(event_type, handler, problem)
@@ -595,12 +543,7 @@ class HandlerCrashed(EventBusError):
 
 
 class ShutdownTimeout(EventBusError):
-    """The bus was stopped before all of its work was done.
-
-    Attributes:
-        timeout: how long it had, in seconds.
-        handlers: the names of the handlers that were still running.
-    """
+    """The bus did not stop within `timeout` seconds. `handlers` lists those still running."""
 
     def __init__(self, timeout: float, handlers: Sequence[str] = ()) -> None:
         super().__init__(timeout, tuple(handlers))
@@ -613,12 +556,7 @@ class ShutdownTimeout(EventBusError):
 
 
 class NoRouteMatched(EventBusError, LookupError):
-    """No transport can do with an event what was asked for.
-
-    Attributes:
-        event_type: the event's type, or the pattern.
-        problem: a sentence.
-    """
+    """No transport supports the requested operation for an event type or pattern."""
 
     def __init__(self, event_type: str, problem: str) -> None:
         super().__init__(event_type, problem)
@@ -630,12 +568,7 @@ class NoRouteMatched(EventBusError, LookupError):
 
 
 class UnknownPayload(EventBusError, ValueError):
-    """A payload is not what its type's class says, or is no JSON.
-
-    Attributes:
-        event_type: the event's type.
-        problem: a sentence.
-    """
+    """A payload is not valid JSON or does not match its event class."""
 
     def __init__(self, event_type: str, problem: str) -> None:
         super().__init__(event_type, problem)
@@ -647,12 +580,9 @@ class UnknownPayload(EventBusError, ValueError):
 
 
 class PayloadTooLarge(EventBusError, ValueError):
-    """An event's payload or its headers are over a limit.
+    """An event's payload or headers exceed a limit.
 
-    Attributes:
-        what: what is too large, in words.
-        size: how large it is: bytes, or a number of headers.
-        limit: how large it may be.
+    `what` describes the oversized part. `size` and `limit` are in bytes, or a number of headers.
     """
 
     def __init__(self, what: str, size: int, limit: int) -> None:
@@ -662,32 +592,23 @@ class PayloadTooLarge(EventBusError, ValueError):
         self.limit = limit
 
     def __str__(self) -> str:
-        return f"{self.what}: {self.size}, and at most {self.limit} are allowed"
+        return f"{self.what}: {self.size} exceeds the limit of {self.limit}"
 
 
 class InvalidEventType(EventBusError, ValueError):
-    """An event's type is not one.
-
-    Attributes:
-        event_type: as given.
-    """
+    """An event type is malformed."""
 
     def __init__(self, event_type: object) -> None:
         super().__init__(event_type)
         self.event_type = event_type
 
     def __str__(self) -> str:
-        shown = _shown(self.event_type)
-        return f"an event type is 1 to 115 of A-Z a-z 0-9 . _ -, and not {shown}"
+        shown = _quote(self.event_type)
+        return f"an event type must be 1 to 115 characters from A-Z a-z 0-9 . _ -, not {shown}"
 
 
 class InvalidEventClass(EventBusError, TypeError):
-    """A class cannot be that of an event, or was not declared to be.
-
-    Attributes:
-        name: the class's name.
-        problem: a sentence.
-    """
+    """A class is unsupported as an event, or was not declared with ``@event``."""
 
     def __init__(self, name: str, problem: str) -> None:
         super().__init__(name, problem)
@@ -695,20 +616,15 @@ class InvalidEventClass(EventBusError, TypeError):
         self.problem = problem
 
     def __str__(self) -> str:
-        return f"{self.name} is no class of events: {self.problem}"
+        return f"{self.name} is not a valid event class: {self.problem}"
 
 
 class InvalidConfig(EventBusError, ConfigError):
-    """The routes or transports of a bus make no sense; the message says what to change."""
+    """The bus has invalid routes or transports."""
 
 
 class GroupRequired(EventBusError, ValueError):
-    """A subscription needs a group: its transport remembers by that name what was handled.
-
-    Attributes:
-        event_type: the event's type, or the pattern.
-        transport: the transport's name.
-    """
+    """A subscription needs a consumer group, under which its transport stores progress."""
 
     def __init__(self, event_type: str, transport: str) -> None:
         super().__init__(event_type, transport)
@@ -717,32 +633,24 @@ class GroupRequired(EventBusError, ValueError):
 
     def __str__(self) -> str:
         return (
-            f"a subscription to {self.event_type} needs a group, as transport {self.transport} "
-            "delivers at least once; give group=, and keep the name"
+            f"a subscription to {self.event_type} needs a group, as transport "
+            f"{self.transport} delivers at least once; pass group= with a stable name"
         )
 
 
 class SubscribeUnsupported(EventBusError):
-    """A transport takes events and delivers none.
-
-    Attributes:
-        transport: its name.
-    """
+    """A subscription targets a publish-only transport."""
 
     def __init__(self, transport: str) -> None:
         super().__init__(transport)
         self.transport = transport
 
     def __str__(self) -> str:
-        return f"transport {self.transport} only publishes; subscribe to where its events go"
+        return f"transport {self.transport} only publishes; subscribe to its destination instead"
 
 
 class DelayUnsupported(EventBusError, ValueError):
-    """An event has a ``deliver_at``, and no transport of its route can keep it until then.
-
-    Attributes:
-        event_type: the event's type.
-    """
+    """An event has ``deliver_at``, but no transport on its route supports delayed delivery."""
 
     def __init__(self, event_type: str) -> None:
         super().__init__(event_type)
@@ -753,11 +661,11 @@ class DelayUnsupported(EventBusError, ValueError):
 
 
 class InboxRetentionTooShort(EventBusError, ValueError):
-    """The inbox would forget an event while it can still be repeated.
+    """Inbox records would expire while their events can still be redelivered.
 
     Attributes:
-        retention: how long it remembers, in seconds.
-        needed: how long an event can be repeated at worst, in seconds; it must remember longer.
+        retention: the configured retention, in seconds.
+        needed: the longest redelivery window, in seconds, which the retention must exceed.
     """
 
     def __init__(self, retention: float, needed: float) -> None:
@@ -767,18 +675,13 @@ class InboxRetentionTooShort(EventBusError, ValueError):
 
     def __str__(self) -> str:
         return (
-            f"the inbox remembers for {self.retention:g} s, and an event can be repeated for "
-            f"{self.needed:g} s; raise [events.inbox] retention, or allow fewer attempts"
+            f"the inbox retention is {self.retention:g} s, but an event can be redelivered "
+            f"for {self.needed:g} s; raise [events.inbox] retention, or allow fewer attempts"
         )
 
 
 class InboxInProgress(EventBusError):
-    """Another consumer of the group is handling the event; it will be offered again.
-
-    Attributes:
-        event_id: the event's id.
-        group: the group.
-    """
+    """Another consumer in the group is handling the event. It will be redelivered."""
 
     def __init__(self, event_id: str, group: str) -> None:
         super().__init__(event_id, group)
@@ -790,12 +693,7 @@ class InboxInProgress(EventBusError):
 
 
 class InboxLockLost(EventBusError):
-    """While a handler ran, another consumer of the group took its event over.
-
-    Attributes:
-        event_id: the event's id.
-        group: the group.
-    """
+    """Another consumer in the group took over the event while its handler was running."""
 
     def __init__(self, event_id: str, group: str) -> None:
         super().__init__(event_id, group)
@@ -807,20 +705,20 @@ class InboxLockLost(EventBusError):
 
 
 class Permanent(EventBusError):
-    """For handlers to raise: trying again would not help, so there is no further attempt."""
+    """Raise this from a handler to fail an event without retries."""
 
 
 class ClientError(TidegateError):
-    """Something went wrong on the client's side of a stream."""
+    """Base class of client errors; raised directly when a request gets no usable response."""
 
 
 class StreamRefused(ClientError):
-    """The server's answer to a stream request is final: coming back would not help.
+    """The server permanently rejected a stream request.
 
     Attributes:
         status: the HTTP status.
-        code: the ``code`` of the answer's body, or ``None``.
-        message: the ``error`` sentence of the body, or the reason phrase.
+        code: the response body's ``code``, if any.
+        message: the response body's ``error``, or the HTTP reason phrase.
     """
 
     def __init__(self, status: int, code: str | None, message: str) -> None:
@@ -835,11 +733,7 @@ class StreamRefused(ClientError):
 
 
 class NotAnEventStream(ClientError):
-    """The answer is 200, but its content type is not ``text/event-stream``.
-
-    Attributes:
-        content_type: what the answer declared.
-    """
+    """A 200 response has a content type other than ``text/event-stream``."""
 
     def __init__(self, content_type: str) -> None:
         super().__init__(content_type)
@@ -847,17 +741,15 @@ class NotAnEventStream(ClientError):
 
     def __str__(self) -> str:
         return (
-            f"the answer's content type is {self.content_type!r}, not text/event-stream; "
-            "is the URL right, and does a proxy answer in the server's place?"
+            f"the response's content type is {self.content_type!r}, not text/event-stream; "
+            "check the URL and any proxy in front of the server"
         )
 
 
 class StreamUnavailable(ClientError):
-    """The stream could not be opened in as many attempts in a row as were allowed.
+    """The stream could not be opened within ``max_attempts`` consecutive attempts.
 
-    Attributes:
-        attempts: how many there were.
-        problem: what the last one met; the error behind it, if any, is ``__cause__``.
+    `problem` describes the last failure. Any underlying error is in ``__cause__``.
     """
 
     def __init__(self, attempts: int, problem: str) -> None:
@@ -870,16 +762,16 @@ class StreamUnavailable(ClientError):
 
 
 class ChainBroken(ClientError):
-    """An event of a channel does not follow the one that the client had before it.
+    """The client detected a gap that the server did not report.
 
-    Something between the two was lost without a word. The stream's cursor stands before the gap:
-    asking for the next event goes back there over a new connection, ``reopen`` goes elsewhere.
+    The cursor stays before the gap. Iterate again to reconnect from there, or call ``reopen`` to
+    resume elsewhere.
 
     Attributes:
         channel: the channel's name.
-        expected: the position that the event should have named as its predecessor.
-        got: the one that it names.
-        event: the event, a `tidegate.client.StreamEvent`. It was not handed out.
+        expected: the last position that the client received.
+        got: the event's ``prev``.
+        event: the undelivered `tidegate.client.StreamEvent`.
     """
 
     def __init__(self, channel: str, expected: str, got: str | None, event: Any) -> None:
@@ -891,8 +783,8 @@ class ChainBroken(ClientError):
 
     def __str__(self) -> str:
         return (
-            f"events of channel {self.channel!a} are missing: the next one follows {self.got!a}, "
-            f"and what came last is {self.expected!a}"
+            f"events of channel {self.channel!a} are missing: the next one follows "
+            f"{self.got!a}, but the last one received is {self.expected!a}"
         )
 
 
@@ -901,12 +793,12 @@ class LoadFailed(ClientError):
 
 
 class PublishRefused(TidegateError):
-    """The server did not take a publish; nothing of it was published.
+    """The server rejected a publish; nothing was published.
 
     Attributes:
         status: the HTTP status.
-        code: the ``code`` of the answer's body, or ``None``.
-        message: the ``error`` sentence of the body, or the reason phrase.
+        code: the response body's ``code``, if any.
+        message: the response body's ``error``, or the HTTP reason phrase.
     """
 
     def __init__(self, status: int, code: str | None, message: str) -> None:
@@ -921,11 +813,9 @@ class PublishRefused(TidegateError):
 
 
 class ItemRefused(PublishRefused):
-    """One item of a publish was not taken; others of the same call may have been.
+    """One item of a batch was rejected; the others may have been published.
 
-    Attributes:
-        channel: the channel that it was for.
-        status: the HTTP status of the whole answer; 0 for a publish straight to a broker.
+    `status` is that of the whole response, or 0 when publishing directly to a broker.
     """
 
     def __init__(self, status: int, code: str | None, message: str, channel: str) -> None:
@@ -939,16 +829,11 @@ class ItemRefused(PublishRefused):
 
 
 class ServeError(TidegateError):
-    """The server cannot start as asked; the message says what to change."""
+    """The server cannot start with the given settings."""
 
 
 class MissingExtra(TidegateError, ImportError):
-    """A part of Tidegate needs a package that is not installed.
-
-    Attributes:
-        package: the package that could not be imported.
-        extra: the extra that brings it.
-    """
+    """An optional `package` is not installed. `extra` is the Tidegate extra that provides it."""
 
     def __init__(self, package: str, extra: str) -> None:
         super().__init__(package, extra)

@@ -1,8 +1,7 @@
-"""The names of all metrics, and what shows them to Prometheus.
+"""Metric definitions and the Prometheus collector.
 
-Nothing is counted here. `Metrics` reads at each scrape what gateways and sessions count anyway, so
-that no event and no stream costs anything for being measured. Nothing is global: each gateway
-has metrics of its own, which go into a registry of their own or into yours.
+Each scrape reads counters that gateways and sessions already keep, so metrics add no cost per event
+or stream. There is no global registry: each gateway has its own collector.
 """
 
 from __future__ import annotations
@@ -37,16 +36,16 @@ if TYPE_CHECKING:
 __all__ = ["BACKLOG_BYTES", "BACKLOG_FRAMES", "METRICS", "Metric", "Metrics", "Reading", "Readings"]
 
 BACKLOG_FRAMES: Final = (0, 1, 4, 16, 64, 128, 192, 256, 512, 1024)
-"""Up to which numbers of waiting frames streams are told apart."""
+"""Histogram buckets for backlog length, in frames."""
 
 BACKLOG_BYTES: Final = (0, *(1024 * 4**power for power in range(8)))
-"""Likewise for their bytes: to 16 MiB."""
+"""Histogram buckets for backlog size, up to 16 MiB."""
 
 Reading = int | Mapping[tuple[str, ...], int] | Histogram
 """The value of a metric: a number, one for each set of labels, or a histogram."""
 
 Readings = Callable[[], Mapping[str, Reading]]
-"""Returns values by the metrics' names, of those that it knows; may be called from any thread."""
+"""Returns one source's samples by metric name. May be called from any thread."""
 
 _EVICTIONS: Final = [(reason,) for reason in get_args(EvictionReason)]
 _LOST: Final[tuple[ResyncReason, ...]] = (
@@ -55,14 +54,14 @@ _LOST: Final[tuple[ResyncReason, ...]] = (
 
 
 class Metric(msgspec.Struct, frozen=True):
-    """What there is to know of a metric before it has a value.
+    """A metric definition.
 
     Attributes:
-        type: Prometheus's. The name of a counter ends in ``_total``.
-        help: what it says.
-        labels: the names of its labels.
-        samples: their values that are shown, with 0, before anything has happened.
-        bounds: of a histogram's buckets.
+        type: the Prometheus type. Counters are exported with a ``_total`` suffix.
+        help: the description.
+        labels: the label names.
+        samples: label values to export as 0 before their first observation.
+        bounds: the upper bounds of a histogram's buckets.
     """
 
     type: Literal["counter", "gauge", "histogram"]
@@ -74,8 +73,8 @@ class Metric(msgspec.Struct, frozen=True):
 
 METRICS: Final[Mapping[str, Metric]] = {
     "streams": Metric("gauge", "Open streams."),
-    "channels": Metric("gauge", "Channels that streams of this node have, or had a moment ago."),
-    "subscriptions": Metric("gauge", "Channels of all open streams, summed up."),
+    "channels": Metric("gauge", "Channels with current or recent subscribers on this node."),
+    "subscriptions": Metric("gauge", "Channel subscriptions across all open streams."),
     "publications": Metric("counter", "Events published through this node and stored."),
     "deliveries": Metric("counter", "Events written to streams, once for each stream."),
     "delivery_seconds": Metric(
@@ -85,42 +84,42 @@ METRICS: Final[Mapping[str, Metric]] = {
     ),
     "backlog_frames": Metric(
         "histogram",
-        "Frames that wait for a stream; each scrape looks at every stream once.",
+        "Queued frames per stream, sampled once per scrape.",
         bounds=BACKLOG_FRAMES,
     ),
     "backlog_bytes": Metric(
         "histogram",
-        "Bytes that wait for a stream; each scrape looks at every stream once.",
+        "Queued bytes per stream, sampled once per scrape.",
         bounds=BACKLOG_BYTES,
     ),
-    "slow_warnings": Metric("counter", "Warnings given to clients that read too slowly."),
+    "slow_warnings": Metric("counter", "Warnings sent to slow clients."),
     "evictions": Metric(
-        "counter", "Streams cut because their clients read too slowly.", ("reason",), _EVICTIONS
+        "counter", "Streams closed because the client read too slowly.", ("reason",), _EVICTIONS
     ),
     "resumes": Metric(
         "counter",
-        "Channels of returning streams: recovered, or resync with the reason of the loss.",
+        "Channel resume attempts, by outcome and resync reason.",
         ("outcome", "reason"),
         [("recovered", ""), *(("resync", reason) for reason in _LOST)],
     ),
     "resync": Metric(
         "counter",
-        "Streams told that events of a channel are gone.",
+        "Resync notices sent because events are no longer available.",
         ("reason",),
         [(reason,) for reason in (*_LOST, "frames_dropped")],
     ),
     "gaps_healed": Metric(
-        "counter", "Gaps between broker and node that were closed before a client saw them."
+        "counter", "Gaps between broker and node repaired before reaching a client."
     ),
     "history_reads": Metric(
         "counter",
-        "Reads of missed events: from the node's ring, or from the broker for all who wait.",
+        "History reads, from the node's ring or from the broker (shared by waiting clients).",
         ("source",),
         [("ring",), ("broker",)],
     ),
     "broker_up": Metric("gauge", "1 while the broker can be reached, else 0."),
-    "broker_reconnects": Metric("counter", "Times that the broker could be reached again."),
-    "drain_active": Metric("gauge", "1 from the moment that the node is told to stop, else 0."),
+    "broker_reconnects": Metric("counter", "Reconnections to the broker."),
+    "drain_active": Metric("gauge", "1 once graceful shutdown has started, else 0."),
     "outbox_up": Metric("gauge", "1 while the relay can query the outbox, else 0."),
     "outbox_backlog": Metric("gauge", "Outbox rows that are due and not delivered yet."),
     "outbox_oldest_age_seconds": Metric("gauge", "Age of the oldest row in the outbox backlog."),
@@ -135,17 +134,15 @@ METRICS: Final[Mapping[str, Metric]] = {
         "gauge", "Streams above max_len_approx because a consumer group is behind."
     ),
 }
-"""All metrics by their names, without ``tidegate_`` and ``_total``."""
+"""All metrics by name, without the ``tidegate_`` prefix and ``_total`` suffix."""
 
 
 class Metrics:
-    """A collector for prometheus-client, and an endpoint that shows it.
+    """A prometheus-client collector with an HTTP endpoint.
 
-    Add ``metrics.endpoint`` to the routes of an application, or register the whole with a registry
-    of your own. It may be scraped from any thread. What no reading knows is not shown.
-
-    Args:
-        readings: whose values to show; those of the same name are added up.
+    Add `endpoint` to an application's routes, or register the collector with your own registry. It
+    can be scraped from any thread. Samples with the same name are summed across `readings`; metrics
+    that no source provides are omitted.
     """
 
     def __init__(self, *readings: Readings) -> None:
@@ -153,7 +150,7 @@ class Metrics:
         self._registry: CollectorRegistry | None = None
 
     def describe(self) -> Iterator[Family]:
-        """Name the metrics without reading them: what a registry asks first."""
+        """List the metrics for registration, without reading their values."""
         for name, metric in METRICS.items():
             yield _family(name, metric, ())
 
@@ -166,13 +163,9 @@ class Metrics:
                 yield _family(name, metric, known)
 
     def text(self, accept: str = "") -> tuple[bytes, str]:
-        """Return all metrics, and those of the process, as a scraper reads them.
+        """Return the exposition body, including process metrics, and its media type.
 
-        Args:
-            accept: the request's ``Accept``: who names OpenMetrics gets that.
-
-        Returns:
-            The text, and its media type.
+        Uses OpenMetrics if the ``Accept`` header in `accept` requests it.
         """
         if self._registry is None:
             self._registry = CollectorRegistry()
@@ -182,7 +175,7 @@ class Metrics:
         return encode(self._registry), media_type
 
     async def endpoint(self, request: Request) -> Response:
-        """Answer a scrape: an endpoint for Starlette's and FastAPI's ``add_route``."""
+        """Handle a scrape. Pass this to Starlette's or FastAPI's ``add_route``."""
         body, media_type = self.text(",".join(request.headers.getlist("accept")))
         return Response(body, headers={"content-type": media_type, "cache-control": "no-store"})
 

@@ -346,7 +346,7 @@ def test_a_subscriber_that_could_not_even_be_cut_is_cut_before_the_next_event(ca
     broken.on_ready = fail
     channel.publish("t", 1)
     assert [r.getMessage() for r in caplog.records] == [
-        "channel 'c': a diagnostic could not be given"
+        "channel 'c': a diagnostic could not be reported"
     ]
     channel.publish("t", 2)
     assert ids(broken.take()) == [1]
@@ -367,7 +367,7 @@ def test_a_failing_diagnostic_machinery_does_not_fail_the_publish(caplog):
     )()
     assert channel.publish("t").id == 1
     assert [r.getMessage() for r in caplog.records] == [
-        "channel 'c': a diagnostic could not be given"
+        "channel 'c': a diagnostic could not be reported"
     ]
     subscription.abort()
 

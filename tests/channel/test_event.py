@@ -248,7 +248,7 @@ def test_a_publishers_value_is_written_as_compact_json():
 def test_what_cannot_be_written_is_one_kind_of_error_with_a_reason():
     cycle = []
     cycle.append(cycle)
-    with pytest.raises(ValueError, match="nested too deeply, or holds itself"):
+    with pytest.raises(ValueError, match="nested too deeply or contains itself"):
         encode_json(cycle)
     with pytest.raises(ValueError, match="type object cannot be encoded") as caught:
         encode_json(object())

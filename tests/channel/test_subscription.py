@@ -44,7 +44,7 @@ async def test_a_second_consumer_is_refused_also_when_the_first_was_just_handed_
     channel = Channel()
     subscription = channel.subscribe()
     task = await waiting(subscription)
-    with pytest.raises(ConcurrentConsumers, match="another task already waits"):
+    with pytest.raises(ConcurrentConsumers, match="another task is already reading"):
         await anext(subscription)
     channel.publish("t", 1)
     with pytest.raises(RuntimeError):

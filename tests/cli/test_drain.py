@@ -25,15 +25,15 @@ def test_it_ends_the_streams_and_then_the_server(cli):
         read_until(stream, b"stream_open")
         done = cli("drain", "--port", url.address[1])
         assert (done.returncode, done.stderr) == (0, "")
-        assert done.stdout.splitlines()[0].startswith(f"{url} ends its streams, in ")
+        assert done.stdout.splitlines()[0].startswith(f"{url} is draining, for ")
         assert done.stdout.splitlines()[0].endswith(" s at most")
-        assert done.stdout.splitlines()[1:] == [f"{url} has ended"]
+        assert done.stdout.splitlines()[1:] == [f"{url} has stopped"]
         assert b'"errorKind":"draining"' in read_to_end(stream)
         stream.close()
         assert url.process.wait(20) == 0
         again = cli("drain", "--port", url.address[1])
         assert again.returncode == 1
-        assert f"no server of yours runs on port {url.address[1]}" in again.stderr
+        assert f"no running server found on port {url.address[1]}" in again.stderr
 
 
 def test_a_server_with_a_file_of_its_own_is_found_by_that(cli, tmp_path, folder):
@@ -42,7 +42,7 @@ def test_a_server_with_a_file_of_its_own_is_found_by_that(cli, tmp_path, folder)
         assert path.read_text().splitlines()[:2] == [str(url.process.pid), str(url)]
         assert cli("drain").returncode == 1
         done = cli("drain", "--pid-file", path, "--port", 1)
-        assert (done.returncode, f"is of {url}, not of port 1" in done.stderr) == (2, True)
+        assert (done.returncode, f"belongs to {url}, not to port 1" in done.stderr) == (2, True)
         second = cli("serve", "--port", 0, "--pid-file", path)
         assert second.returncode == 1
         assert "belongs to a server that runs" in second.stderr
@@ -59,14 +59,14 @@ def test_of_several_servers_one_has_to_be_named(cli, folder):
     ):
         done = cli("drain")
         assert done.returncode == 2
-        assert "http://127.0.0.1:1, http://127.0.0.1:2; say which one by --port" in done.stderr
+        assert "http://127.0.0.1:1, http://127.0.0.1:2; select one with --port" in done.stderr
 
 
 def test_what_was_left_behind_ends_nobody(cli, folder):
     path = folder / "1-1.pid"
     path.write_text("1\nhttp://127.0.0.1:1\n1\n")
-    assert "no server of yours runs" in cli("drain").stderr
-    assert "is of no server that runs" in cli("drain", "--pid-file", path).stderr
+    assert "no running server found" in cli("drain").stderr
+    assert "does not belong to a running server" in cli("drain", "--pid-file", path).stderr
 
 
 def test_one_that_does_not_end_in_time_is_told(cli, folder):
@@ -77,7 +77,7 @@ def test_one_that_does_not_end_in_time_is_told(cli, folder):
     finally:
         signal.signal(signal.SIGTERM, before)
     assert done.returncode == 1
-    assert "still runs after 0.1 s" in done.stderr
+    assert "still running after 0.1 s" in done.stderr
 
 
 def test_another_users_server_is_told(cli, folder, monkeypatch):

@@ -60,7 +60,7 @@ def test_without_a_file_the_environment_counts(cli):
 @pytest.mark.parametrize(
     ("content", "event_type", "problem"),
     [
-        (CONFIG, "page viewed", "an event type is 1 to 115"),
+        (CONFIG, "page viewed", "an event type must be 1 to 115"),
         ("[events]\ncolour = 1", "a", "there is no key colour"),
         ('[events]\ndefault_transport = "kafka"', "a", "there is no transport 'kafka'"),
         (CONFIG.replace("page.*", "page.["), "a", "pattern 'page.[' ends too early"),
@@ -73,7 +73,7 @@ def test_what_is_wrong_is_one_sentence(cli, config, content, event_type, problem
     assert (done.returncode, done.stdout) == (2, "")
     assert problem in done.stderr
     assert done.stderr.count("\n") == 1
-    assert done.stderr.count(str(config)) == (problem != "an event type is 1 to 115")
+    assert done.stderr.count(str(config)) == (problem != "an event type must be 1 to 115")
 
 
 def test_a_wrong_variable_is_not_put_down_to_the_file(cli, config):

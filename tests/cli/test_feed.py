@@ -6,10 +6,10 @@ import pytest
 
 from tests.cli.commands import eventually
 from tidegate.cli.feed import Feed, OutputQueue
-from tidegate.cli.publisher import Away, Refused
+from tidegate.cli.publisher import RejectedError, RetryableError
 
 LAST = {"type": "exit", "data": {"code": 0}}
-AWAY = Away("connection refused")
+AWAY = RetryableError("connection refused")
 
 
 def line(number):
@@ -140,7 +140,7 @@ async def test_a_server_that_stays_away_is_given_up_when_the_source_has_ended():
 
 
 async def test_the_end_of_the_source_is_worth_an_attempt_at_once():
-    rig = Rig(Away("busy", retry_after=1000.0), patience=10_000.0)
+    rig = Rig(RetryableError("busy", retry_after=1000.0), patience=10_000.0)
     rig.lines(1)
     running = asyncio.create_task(rig.run())
     await rig.asked.wait()
@@ -150,7 +150,7 @@ async def test_the_end_of_the_source_is_worth_an_attempt_at_once():
 
 
 async def test_abandoning_ends_the_wait_for_a_server_that_is_away():
-    rig = Rig(Away("busy", retry_after=1000.0), patience=10_000.0)
+    rig = Rig(RetryableError("busy", retry_after=1000.0), patience=10_000.0)
     rig.lines(1)
     running = asyncio.create_task(rig.run())
     await rig.asked.wait()
@@ -188,7 +188,7 @@ async def test_abandoning_does_not_stop_what_works():
 
 
 async def test_a_refusal_ends_all_attempts_but_not_the_counting():
-    rig = Rig(Refused("no"))
+    rig = Rig(RejectedError("no"))
     rig.lines(1, 2)
     running = asyncio.create_task(rig.run())
     await eventually(lambda: rig.told)

@@ -32,7 +32,7 @@ def test_a_session_is_written_with_its_prefix(session_id):
     ],
 )
 def test_what_follows_the_prefix_must_be_an_id(text):
-    with pytest.raises(BadName, match="names no session"):
+    with pytest.raises(BadName, match="is not a valid session"):
         parse_target(text)
 
 
@@ -43,7 +43,7 @@ def test_a_bare_name_is_a_channel(name):
 
 @pytest.mark.parametrize("text", ["", ".", "..", "/session/..", "a/b", "a b", "x" * 201, "ro\nom"])
 def test_anything_else_is_no_name(text):
-    with pytest.raises(BadName, match="a session is written session/ID"):
+    with pytest.raises(BadName, match="use session/ID"):
         parse_target(text)
 
 
@@ -96,10 +96,13 @@ def test_a_base_url_loses_only_its_last_slashes(text, url):
         ("ftp://example.org", "not the URL of a server"),
         ("http://", "not the URL of a server"),
         ("http://example.org:0", "not the URL of a server"),
-        ("http://example.org:99999", "is no URL"),
-        ("http://[::1", "is no URL"),
-        ("http://example.org\r", "'http://example.org.r' has characters that stand in no URL"),
-        ("http://exam ple.org", "characters that stand in no URL"),
+        ("http://example.org:99999", "is not a valid URL"),
+        ("http://[::1", "is not a valid URL"),
+        (
+            "http://example.org\r",
+            "'http://example.org.r' contains spaces or non-printable characters; remove them from the URL",
+        ),
+        ("http://exam ple.org", "non-printable characters"),
         ("http://example.org/?a=1", "has a query or a fragment"),
         ("http://example.org/#a", "has a query or a fragment"),
     ],

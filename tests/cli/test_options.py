@@ -4,24 +4,24 @@ import pytest
 
 from tidegate.cli.console import CommandFailed
 from tidegate.cli.names import ChannelTarget, SessionTarget
-from tidegate.cli.options import base_url, tags_of, target_of
+from tidegate.cli.options import base_url, parse_tags, parse_target_argument
 
 
 def test_what_is_right_comes_out():
-    assert target_of("session/build") == SessionTarget("build")
-    assert target_of("room:1") == ChannelTarget("room:1")
-    assert tags_of(["a:b", "c:", "d:e:f"]) == {"a": "b", "c": "", "d": "e:f"}
+    assert parse_target_argument("session/build") == SessionTarget("build")
+    assert parse_target_argument("room:1") == ChannelTarget("room:1")
+    assert parse_tags(["a:b", "c:", "d:e:f"]) == {"a": "b", "c": "", "d": "e:f"}
     assert base_url("http://localhost:8765/") == "http://localhost:8765"
 
 
 @pytest.mark.parametrize(
     ("check", "text"),
     [
-        (target_of, "room/1"),
+        (parse_target_argument, "room/1"),
         (base_url, "localhost"),
-        (tags_of, ["a"]),
-        (tags_of, [":b"]),
-        (tags_of, ["a:1", "a:2"]),
+        (parse_tags, ["a"]),
+        (parse_tags, [":b"]),
+        (parse_tags, ["a:1", "a:2"]),
     ],
 )
 def test_what_is_wrong_ends_the_command(check, text):

@@ -12,9 +12,9 @@ from functools import partial
 
 import httpx
 import pytest
+from tests.cli.test_session import nowhere
 
 from tests.cli.commands import end_of, eventually, gone, process, redirected, wait_until
-from tests.cli.test_session import nowhere
 from tests.servers import serve_app, serve_process
 from tidegate.cli.names import SessionTarget
 from tidegate.cli.pipe import PipeSettings, exit_data, exit_status, run_pipe
@@ -164,7 +164,7 @@ def test_a_death_by_a_signal_is_named(served, session_id, cli):
 
 @pytest.mark.parametrize(
     ("command", "status", "words"),
-    [("no-such-command", 127, "there is no command"), ("/etc/passwd", 126, "cannot be executed")],
+    [("no-such-command", 127, "command not found"), ("/etc/passwd", 126, "cannot be executed")],
 )
 def test_a_command_that_cannot_be_started(served, session_id, cli, command, status, words):
     done = cli("pipe", f"session/{session_id}", "--", command, url=served.url)
@@ -362,7 +362,7 @@ def test_a_server_that_is_not_there_at_the_start_means_no_command(session_id, cl
     )
     assert done.returncode == 1
     assert done.stderr.endswith("; the command was not run\n")
-    assert ["back in " in line for line in done.stderr.splitlines()] == [True, False]
+    assert ["retrying in " in line for line in done.stderr.splitlines()] == [True, False]
     assert not marker.exists()
 
 
@@ -419,7 +419,7 @@ def test_after_its_patience_the_command_runs_on_and_the_loss_is_counted(session_
         done = cli(*arguments, *python(source), url=url)
     assert done.returncode == 1
     waits, first, second, third = done.stderr.splitlines()
-    assert "back in " in waits
+    assert "retrying in " in waits
     assert first.startswith("tidegate: the output is no longer published: ")
     assert "503" in first
     assert second == "tidegate: 20000 lines of the output could not be published"
@@ -580,7 +580,7 @@ def test_with_data_each_line_is_there_once_though_the_server_dies(tmp_path, numb
         with serve():
             status, stderr = end_of(run)
             assert status == 0
-            assert all("back in " in line for line in stderr.splitlines())
+            assert all("retrying in " in line for line in stderr.splitlines())
             published()
     assert lines_of(history) == [str(line) for line in range(900)]
     assert history[-1] == ("exit", {"code": 0})
@@ -600,7 +600,7 @@ def test_what_is_lost_is_announced_to_a_channel_once(tmp_path, fifo, capfd):
             assert run.stdout.readline() == b"before\n"
             wait_until(lambda: lines_of(channel_pairs(url)) == ["before"])
         fifo.write("lost\n")
-        assert b"back in " in run.stderr.readline()
+        assert b"retrying in " in run.stderr.readline()
         assert b"no longer published" in run.stderr.readline()
         with serve():
             wait_until(lambda: ("output_lost", {"lines": 1}) in channel_pairs(url))

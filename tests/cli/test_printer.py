@@ -60,7 +60,7 @@ def test_control_frames_are_asides(printed):
 def test_the_opening_is_said_in_words_and_a_moved_cursor_is_not_said(printed):
     data = {"channels": {"a": {}, "b": {}}, "denied": {"c": "unknown_namespace"}}
     assert printed("control", control("stream_open", data)).err == (
-        "     · open: a, b\n     · not followed: c, unknown_namespace\n"
+        "     · open: a, b\n     · subscription denied: c, unknown_namespace\n"
     )
     assert printed("control", control("stream_open", "?")).err == '     · stream_open "?"\n'
     assert printed("control", control("stream_cursor", {})).err == ""
@@ -68,5 +68,7 @@ def test_the_opening_is_said_in_words_and_a_moved_cursor_is_not_said(printed):
 
 def test_a_wait_is_said_with_its_cause(printed):
     waiting = StreamState("waiting", 1, 2.5, "ConnectError: refused")
-    assert printed("state", waiting).err.startswith(f"     · back in 2.5 s: no server at {URL}; ")
+    assert printed("state", waiting).err.startswith(
+        f"     · retrying in 2.5 s: no server at {URL}; "
+    )
     assert printed("state", StreamState("open")).err == ""

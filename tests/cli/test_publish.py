@@ -14,7 +14,7 @@ from tests.cli.test_session import nowhere
 from tests.cli.commands import SECONDS, end_of, process, redirected, wait_until
 from tests.servers import serve_app, serve_process
 from tidegate.cli.publish import publish_input
-from tidegate.cli.publisher import SessionDoor
+from tidegate.cli.publisher import SessionTargetPublisher
 from tidegate.cli.records import RecordReader
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
@@ -209,7 +209,7 @@ class Lines:
 async def test_an_interrupted_input_leaves_no_doubt(served, session_id, capsys, chunk, told):
     source = Lines(chunk)
     publishing = asyncio.create_task(
-        publish_input(SessionDoor(served.url, session_id), source, RecordReader())
+        publish_input(SessionTargetPublisher(served.url, session_id), source, RecordReader())
     )
     await source.read_again.wait()
     publishing.cancel()
@@ -323,7 +323,7 @@ def test_a_version_that_is_not_newer_and_a_key_that_is_known_publish_nothing(cli
     assert first.stderr == ""
     again = cli(*arguments, url=served.url)
     assert (again.returncode, again.stdout) == (0, first.stdout)
-    assert again.stderr == "not published again: the channel remembers the key\n"
+    assert again.stderr == "not published again: the idempotency key was already used\n"
     arguments = ["publish", channel, "n", "--version", "2"]
     for done in (cli(*arguments, url=served.url), cli(*arguments, "--json", url=served.url)):
         assert done.returncode == 3

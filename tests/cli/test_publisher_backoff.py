@@ -2,7 +2,7 @@
 
 import pytest
 
-from tidegate.cli.publisher import Away, retry_delay
+from tidegate.cli.publisher import RetryableError, retry_delay
 
 
 def longest():
@@ -27,5 +27,5 @@ def test_what_the_server_asked_for_is_the_least():
 
 
 def test_being_away_says_why_and_for_how_long():
-    away = Away("connection refused", 3.0)
+    away = RetryableError("connection refused", 3.0)
     assert (str(away), away.retry_after) == ("connection refused", 3.0)

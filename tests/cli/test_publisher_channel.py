@@ -9,7 +9,7 @@ from tests.cli.test_session import nowhere
 
 from tests.servers import serve_app
 from tidegate.cli.console import CommandFailed
-from tidegate.cli.publisher import Away, ChannelDoor, Refused
+from tidegate.cli.publisher import ChannelTargetPublisher, RejectedError, RetryableError
 from tidegate.gateway import Namespace
 from tidegate.server import ServerSettings, create_app
 
@@ -28,7 +28,7 @@ def answering(status, body=b"{}"):
 
 
 async def test_the_position_of_the_last_event_comes_back(served, channel):
-    async with ChannelDoor(served.url, channel) as door:
+    async with ChannelTargetPublisher(served.url, channel) as door:
         last = await door.publish([{"type": "a"}, {"type": "b", "data": 1, "meta": {"x": 2}}])
         receipt = door.receipt()
     history = await asyncio.to_thread(served.history, channel)
@@ -40,7 +40,7 @@ async def test_the_position_of_the_last_event_comes_back(served, channel):
 
 async def test_the_same_dict_is_the_same_event_in_whatever_company(served, channel):
     events = [{"type": "a"}, {"type": "b"}, {"type": "c"}]
-    async with ChannelDoor(served.url, channel) as door:
+    async with ChannelTargetPublisher(served.url, channel) as door:
         await door.publish(events[:2])
         await door.publish(events[1:])
         assert door.receipt()["duplicate"] is False
@@ -51,7 +51,7 @@ async def test_the_same_dict_is_the_same_event_in_whatever_company(served, chann
 
 async def test_a_key_tags_and_a_version_are_the_events(served, channel):
     event = {"type": "a", "idempotencyKey": "k", "tags": {"t": "u"}, "version": 3}
-    async with ChannelDoor(served.url, channel) as door:
+    async with ChannelTargetPublisher(served.url, channel) as door:
         await door.publish([dict(event)])
         await door.publish([dict(event)])
         assert door.receipt()["duplicate"] is True
@@ -62,38 +62,38 @@ async def test_a_key_tags_and_a_version_are_the_events(served, channel):
 
 
 async def test_bad_events_are_refused_as_such(served, channel):
-    async with ChannelDoor(served.url, channel) as door:
-        with pytest.raises(Refused, match="choose another type") as refusal:
+    async with ChannelTargetPublisher(served.url, channel) as door:
+        with pytest.raises(RejectedError, match="choose another type") as refusal:
             await door.publish([{"type": "a"}, {"type": "open"}])
-        assert refusal.value.about_events
+        assert refusal.value.invalid_events
     assert await asyncio.to_thread(served.history, channel) == []
 
 
 async def test_attaching_finds_a_channel_that_may_be(served, channel):
-    async with ChannelDoor(served.url, channel) as door:
+    async with ChannelTargetPublisher(served.url, channel) as door:
         await door.attach()
     settings = ServerSettings(port=0, token="t", namespaces=(Namespace(name="room"),))
     with serve_app(create_app(settings)) as url:
-        async with ChannelDoor(url, channel, token="t") as door:
+        async with ChannelTargetPublisher(url, channel, token="t") as door:
             await door.attach()
-        async with ChannelDoor(url, "other:1", token="t") as door:
-            with pytest.raises(Refused, match="unknown_namespace"):
+        async with ChannelTargetPublisher(url, "other:1", token="t") as door:
+            with pytest.raises(RejectedError, match="unknown_namespace"):
                 await door.attach(60.0)
 
 
 async def test_whoever_may_only_publish_is_let_in(channel):
     with serve_app(answering(403, b'{"code":"access_denied"}')) as url:
-        async with ChannelDoor(url, channel) as door:
+        async with ChannelTargetPublisher(url, channel) as door:
             await door.attach()
-            with pytest.raises(Refused, match="access_denied"):
+            with pytest.raises(RejectedError, match="access_denied"):
                 await door.publish([{"type": "a"}])
 
 
 async def test_a_server_that_is_not_there_is_away(channel):
-    async with ChannelDoor(nowhere(), channel) as door:
-        with pytest.raises(Away, match="no server at http"):
+    async with ChannelTargetPublisher(nowhere(), channel) as door:
+        with pytest.raises(RetryableError, match="no server at http"):
             await door.publish([{"type": "a"}])
-        with pytest.raises(Away, match="no server at http"):
+        with pytest.raises(RetryableError, match="no server at http"):
             await door.attach(0.01)
 
 
@@ -112,7 +112,7 @@ async def test_attaching_waits_for_a_server_that_comes(channel):
         await writer.drain()
         writer.close()
 
-    async with ChannelDoor(f"http://127.0.0.1:{port}", channel) as door:
+    async with ChannelTargetPublisher(f"http://127.0.0.1:{port}", channel) as door:
         attaching = asyncio.create_task(door.attach(60.0, rng=rng))
         await tried.wait()
         async with await asyncio.start_server(answer, "127.0.0.1", port), asyncio.timeout(30):
@@ -121,38 +121,38 @@ async def test_attaching_waits_for_a_server_that_comes(channel):
 
 async def test_a_token_that_is_missing_or_wrong_is_a_refusal_at_once(channel):
     with serve_app(create_app(ServerSettings(port=0, token="secret"))) as url:
-        for token, words in ((None, "give --token"), ("wrong", "is not the server's")):
-            async with ChannelDoor(url, channel, token=token) as door:
-                with pytest.raises(Refused, match=words):
+        for token, words in ((None, "pass --token"), ("wrong", "rejected the token")):
+            async with ChannelTargetPublisher(url, channel, token=token) as door:
+                with pytest.raises(RejectedError, match=words):
                     await door.attach(60.0)
-                with pytest.raises(Refused, match=words):
+                with pytest.raises(RejectedError, match=words):
                     await door.publish([{"type": "a"}])
 
 
 async def test_a_server_that_has_its_channels_closed_names_its_options(channel):
     with serve_app(create_app(ServerSettings(port=0))) as url:
-        async with ChannelDoor(url, channel, token="any") as door:
-            with pytest.raises(Refused, match=r"--token .* --dev"):
+        async with ChannelTargetPublisher(url, channel, token="any") as door:
+            with pytest.raises(RejectedError, match=r"--token .* --dev"):
                 await door.attach(60.0)
 
 
 @pytest.mark.parametrize("status", [429, 502, 503])
 async def test_a_server_that_cannot_now_is_away(channel, status):
     with serve_app(answering(status)) as url:
-        async with ChannelDoor(url, channel) as door:
-            with pytest.raises(Away, match=str(status)):
+        async with ChannelTargetPublisher(url, channel) as door:
+            with pytest.raises(RetryableError, match=str(status)):
                 await door.attach()
-            with pytest.raises(Away, match=str(status)):
+            with pytest.raises(RetryableError, match=str(status)):
                 await door.publish([{"type": "a"}])
 
 
 @pytest.mark.parametrize(
     ("code", "error"),
     [
-        ("broker_unavailable", Away),
-        ("rate_limited", Away),
-        ("access_denied", Refused),
-        ("broker_error", Refused),
+        ("broker_unavailable", RetryableError),
+        ("rate_limited", RetryableError),
+        ("access_denied", RejectedError),
+        ("broker_error", RejectedError),
     ],
 )
 async def test_an_event_that_was_not_taken_alone_stands_for_all(channel, code, error):
@@ -161,10 +161,10 @@ async def test_an_event_that_was_not_taken_alone_stands_for_all(channel, code, e
         {"channel": channel, "error": "no", "code": code},
     ]
     with serve_app(answering(200, json.dumps({"results": results}).encode())) as url:
-        async with ChannelDoor(url, channel) as door:
+        async with ChannelTargetPublisher(url, channel) as door:
             with pytest.raises(error, match=code) as failure:
                 await door.publish([{"type": "a"}, {"type": "b"}])
-    assert getattr(failure.value, "about_events", False) is (code == "broker_error")
+    assert getattr(failure.value, "invalid_events", False) is (code == "broker_error")
 
 
 @pytest.mark.parametrize(
@@ -172,5 +172,5 @@ async def test_an_event_that_was_not_taken_alone_stands_for_all(channel, code, e
 )
 def test_a_token_that_no_header_carries_and_a_url_that_is_none_end_the_command(channel, url, token):
     with pytest.raises(CommandFailed) as failure:
-        ChannelDoor(url, channel, token=token)
+        ChannelTargetPublisher(url, channel, token=token)
     assert failure.value.exit_code == 2

@@ -9,7 +9,7 @@ from tests.gateway.access.support import SECRET
 from tests.gateway.access.support import token as signed
 from tests.servers import serve_app
 from tidegate.cli.console import CommandFailed
-from tidegate.cli.publisher import Away, Refused, SessionDoor
+from tidegate.cli.publisher import RejectedError, RetryableError, SessionTargetPublisher
 from tidegate.config import AccessConfig
 from tidegate.server import ServerSettings, create_app
 
@@ -21,7 +21,7 @@ def nowhere():
 
 
 async def test_publishing_makes_the_session(served, session_id):
-    async with SessionDoor(served.url, session_id, client_id="me") as door:
+    async with SessionTargetPublisher(served.url, session_id, client_id="me") as door:
         assert await door.publish([{"type": "a"}, {"type": "b", "data": 1}]) == 2
         assert await door.publish([{"type": "c"}]) == 3
     events = await asyncio.to_thread(served.events, session_id)
@@ -33,21 +33,21 @@ async def test_publishing_makes_the_session(served, session_id):
 
 
 async def test_publishing_makes_the_session_again(served, session_id):
-    async with SessionDoor(served.url, session_id) as door:
+    async with SessionTargetPublisher(served.url, session_id) as door:
         assert await door.publish([{"type": "a"}, {"type": "b"}]) == 2
         await asyncio.to_thread(served.call, lambda sessions: sessions.delete(session_id))
         assert await door.publish([{"type": "c"}]) == 1
 
 
 async def test_unless_it_is_not_to(served, session_id):
-    async with SessionDoor(served.url, session_id, create=False) as door:
-        with pytest.raises(Refused, match="session_not_found") as refusal:
+    async with SessionTargetPublisher(served.url, session_id, create=False) as door:
+        with pytest.raises(RejectedError, match="session_not_found") as refusal:
             await door.publish([{"type": "a"}])
-    assert not refusal.value.about_events
+    assert not refusal.value.invalid_events
 
 
 async def test_attaching_makes_the_session_or_finds_it(served, session_id):
-    async with SessionDoor(served.url, session_id) as door:
+    async with SessionTargetPublisher(served.url, session_id) as door:
         await door.attach()
         await door.publish([{"type": "a"}])
         await door.attach()
@@ -55,19 +55,19 @@ async def test_attaching_makes_the_session_or_finds_it(served, session_id):
 
 
 async def test_bad_events_are_refused_as_such(served, session_id):
-    async with SessionDoor(served.url, session_id) as door:
+    async with SessionTargetPublisher(served.url, session_id) as door:
         for _ in range(2):  # without the session, and with it
-            with pytest.raises(Refused, match="choose another type") as refusal:
+            with pytest.raises(RejectedError, match="choose another type") as refusal:
                 await door.publish([{"type": "open"}])
-            assert refusal.value.about_events
+            assert refusal.value.invalid_events
             await door.attach()
 
 
 async def test_a_server_that_is_not_there_is_away(session_id):
-    async with SessionDoor(nowhere(), session_id) as door:
-        with pytest.raises(Away, match="no server at http"):
+    async with SessionTargetPublisher(nowhere(), session_id) as door:
+        with pytest.raises(RetryableError, match="no server at http"):
             await door.publish([{"type": "a"}])
-        with pytest.raises(Away, match="no server at http"):
+        with pytest.raises(RetryableError, match="no server at http"):
             await door.attach(0.01)
 
 
@@ -80,7 +80,7 @@ async def test_attaching_waits_for_a_server_that_comes(session_id):
         tried.set()
         return 1.0
 
-    async with SessionDoor(f"http://127.0.0.1:{port}", session_id) as door:
+    async with SessionTargetPublisher(f"http://127.0.0.1:{port}", session_id) as door:
         attaching = asyncio.create_task(door.attach(60.0, rng=rng))
         await tried.wait()
         server = await asyncio.start_server(_created, "127.0.0.1", port)
@@ -91,18 +91,18 @@ async def test_attaching_waits_for_a_server_that_comes(session_id):
 async def test_a_token_that_is_missing_or_wrong_is_a_refusal_at_once(session_id):
     with serve_app(create_app(ServerSettings(port=0, token="secret"))) as url:
         for token in (None, "wrong"):
-            async with SessionDoor(url, session_id, token=token) as door:
-                with pytest.raises(Refused, match="401"):
+            async with SessionTargetPublisher(url, session_id, token=token) as door:
+                with pytest.raises(RejectedError, match="401"):
                     await door.attach(60.0)
-        async with SessionDoor(url, session_id, token="secret") as door:
+        async with SessionTargetPublisher(url, session_id, token="secret") as door:
             await door.attach()
 
 
 async def test_what_is_wrong_with_a_token_of_its_own_rights_the_server_says(session_id):
     settings = ServerSettings(port=0, access=AccessConfig(jwt_key=SECRET))
     with serve_app(create_app(settings)) as url:
-        async with SessionDoor(url, session_id, token=signed(exp=1)) as door:
-            with pytest.raises(Refused, match="expired"):
+        async with SessionTargetPublisher(url, session_id, token=signed(exp=1)) as door:
+            with pytest.raises(RejectedError, match="expired"):
                 await door.attach()
 
 
@@ -115,14 +115,14 @@ async def test_a_server_that_cannot_now_is_away(session_id, status):
             await send({"type": "http.response.body", "body": b""})
 
     with serve_app(app) as url:
-        async with SessionDoor(url, session_id) as door:
-            with pytest.raises(Away, match=str(status)):
+        async with SessionTargetPublisher(url, session_id) as door:
+            with pytest.raises(RetryableError, match=str(status)):
                 await door.publish([{"type": "a"}])
 
 
 def test_a_token_that_no_header_carries_ends_the_command(session_id):
     with pytest.raises(CommandFailed) as failure:
-        SessionDoor("http://localhost", session_id, token="two words")
+        SessionTargetPublisher("http://localhost", session_id, token="two words")
     assert failure.value.exit_code == 2
 
 

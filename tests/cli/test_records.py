@@ -11,7 +11,7 @@ from tidegate.cli.records import (
     CHANNEL_FIELDS,
     BadRecord,
     RecordReader,
-    event_of,
+    parse_event,
     parse_json,
     unsendable,
 )
@@ -59,18 +59,18 @@ def test_an_object_with_a_type_is_an_event():
     ],
 )
 def test_any_other_json_is_a_message_with_the_line_as_it_is(line):
-    assert event_of(line) is None
+    assert parse_event(line) is None
     assert read(line.encode()) == ([{"type": "message", "data": line}], None)
 
 
 def test_an_event_of_a_channel_may_have_more():
     line = '{"type":"x","tags":{"a":"b"},"version":2,"idempotencyKey":"k"}'
-    assert event_of(line) is None
-    assert event_of(line, CHANNEL_FIELDS) == json.loads(line)
+    assert parse_event(line) is None
+    assert parse_event(line, CHANNEL_FIELDS) == json.loads(line)
     events, problem = read(b'{"type":"x","more":1}', ndjson=True, fields=CHANNEL_FIELDS)
     assert events == []
     assert str(problem) == (
-        "line 1 has a field 'more'; an event has type, data, meta, tags, version and idempotencyKey"
+        "line 1 has an unknown field 'more'; the allowed fields are type, data, meta, tags, version and idempotencyKey"
     )
 
 
@@ -101,7 +101,7 @@ def test_ndjson_passes_over_empty_lines_but_counts_them():
         (b'{"type":null}', "line 1 has no 'type', or one that is not a string"),
         (
             b'{"type":"x","b\xc3\xb6se":1}',
-            "line 1 has a field 'b\\xf6se'; an event has type, data and meta",
+            "line 1 has an unknown field 'b\\xf6se'; the allowed fields are type, data and meta",
         ),
         (b'{"type":"x","data":Infinity}', "line 1 is not JSON: Infinity is not JSON"),
         (b'{"type":"x","data":-1e400}', "line 1 is not JSON: a number is out of range"),

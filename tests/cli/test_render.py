@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.cli.render import clock_of, compact, printable
+from tidegate.cli.render import compact, format_timestamp, printable
 
 
 def test_text_that_prints_stays_as_it_is():
@@ -50,8 +50,8 @@ def test_indented_json_is_the_same_value_afterwards(value):
 
 
 def test_the_clock_is_in_utc_to_the_millisecond():
-    assert clock_of({"serverTimestamp": 1_719_000_000_123}) == "20:00:00.123Z"
-    assert clock_of({"serverTimestamp": 0.0}) == "00:00:00.000Z"
+    assert format_timestamp({"serverTimestamp": 1_719_000_000_123}) == "20:00:00.123Z"
+    assert format_timestamp({"serverTimestamp": 0.0}) == "00:00:00.000Z"
 
 
 @pytest.mark.parametrize(
@@ -59,4 +59,4 @@ def test_the_clock_is_in_utc_to_the_millisecond():
     [None, {}, [], {"serverTimestamp": "x"}, {"serverTimestamp": True}, {"serverTimestamp": 1e300}],
 )
 def test_without_a_time_there_is_no_clock(meta):
-    assert clock_of(meta) == ""
+    assert format_timestamp(meta) == ""

@@ -70,7 +70,7 @@ def test_a_port_that_is_taken_is_one_sentence(cli):
         (["--host", "192.0.2.1", "--token", "x"], 1, "cannot be bound"),
         (["--host", "no.such.host.invalid", "--token", "x"], 1, "is no address of this machine"),
         (["--port", "70000"], 2, "'--port'"),
-        (["--broker", "memory:", "--data", "d"], 2, "--broker and --data exclude each other"),
+        (["--broker", "memory:", "--data", "d"], 2, "--broker and --data are mutually exclusive"),
         (["--broker", "http://h"], 2, "a broker's URL is memory:"),
         (["--broker", "nonsense"], 2, "gateway.broker must be the URL of a broker"),
         (["--data", ""], 2, "gateway.data must be a folder"),
@@ -166,10 +166,10 @@ def test_a_folder_that_cannot_be_used_is_one_sentence(cli, tmp_path, path, words
     ("content", "words"),
     [
         ("[server]\nprot = 1\n", "there is no key prot; did you mean port?"),
-        ('[server]\nport = "x"\n', "server.port must be a whole number from 0 to 65535"),
+        ('[server]\nport = "x"\n', "server.port must be an integer from 0 to 65535"),
         ('[server]\nhost = "0.0.0.0"\n', "give a --token"),
-        ('[gateway]\nbroker = "nosuch://127.0.0.1"\n', "nosuch"),
-        ("[server", "it is no TOML"),
+        ('[gateway]\nbroker = "nosuch://127.0.0.1"\n', "memory:"),
+        ("[server", "invalid TOML"),
         (None, "there is no such file"),
     ],
 )

@@ -185,7 +185,7 @@ def test_it_is_made_again_on_demand(session_id):
             second.publish(session_id, ("n", "after"))
             status, stderr = end_of(run)
     assert status == 0
-    assert "session is gone; making it again" in stderr
+    assert "session is gone; recreating it" in stderr
 
 
 def test_the_patience_for_a_session_that_is_gone_has_an_end(session_id):
@@ -218,7 +218,7 @@ def test_after_an_eviction_it_comes_back_and_prints_each_event_once(
     assert status == 0
     assert [json.loads(line)["data"] for line in lines] == list(range(1, 1001))
     assert "client_evicted" in stderr
-    assert "back in " in stderr
+    assert "retrying in " in stderr
 
 
 def test_ctrl_c_ends_it_with_130_and_without_a_word(served, session_id):
@@ -308,7 +308,10 @@ def test_the_token_comes_from_the_environment_or_the_command_line(cli, session_i
         assert cli(*arguments, "--token", "secret", url=url).returncode == 0
         refused = cli(*arguments, "--token", "wrong", url=url)
         assert refused.returncode == 1
-        assert refused.stderr == "tidegate: the token is not the server's (401)\n"
-        assert "give --token or TIDEGATE_TOKEN" in cli(*arguments, url=url).stderr
+        assert (
+            refused.stderr
+            == "tidegate: the server rejected the token (401); check --token or TIDEGATE_TOKEN\n"
+        )
+        assert "pass --token or set TIDEGATE_TOKEN" in cli(*arguments, url=url).stderr
         refused = cli(*arguments, "--create", "--token", "wrong", url=url)
         assert (refused.returncode, refused.stderr.count("\n")) == (1, 1)

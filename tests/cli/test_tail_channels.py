@@ -105,7 +105,7 @@ def test_channels_that_are_not_served_are_named(cli):
         assert "unknown_namespace" in done.stderr
         with process("tail", "room:1", "other:1", "--token", "t", url=url) as run:
             said = run.stderr.readline() + run.stderr.readline()
-            assert b"not followed: other:1, unknown_namespace" in said
+            assert b"subscription denied: other:1, unknown_namespace" in said
             assert b"open: room:1\n" in said
 
 

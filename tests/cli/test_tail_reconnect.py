@@ -2,7 +2,7 @@
 
 import pytest
 
-from tidegate.cli.tail import through_restarts
+from tidegate.cli.tail import follow_across_restarts
 from tidegate.errors import StreamRefused
 
 pytestmark = pytest.mark.timeout(60)
@@ -36,7 +36,7 @@ GONE = StreamRefused(404, "session_not_found", "no such session")
 
 async def test_each_outage_is_told_once_and_resumes_at_the_place():
     stream, said = Script("a", GONE, GONE, "b", GONE, "c"), []
-    events = through_restarts(stream, patience=60, say=said.append, rng=lambda: 1.0)
+    events = follow_across_restarts(stream, patience=60, say=said.append, rng=lambda: 1.0)
     assert [event async for event in events] == ["a", "b", "c"]
     assert said == ["session is gone; waiting for it"] * 2
     assert stream.reopened == [("e1-7", None)] * 3
@@ -45,7 +45,7 @@ async def test_each_outage_is_told_once_and_resumes_at_the_place():
 async def test_a_plain_place_takes_its_epoch_along():
     stream = Script(GONE)
     stream.cursor = "7"
-    events = through_restarts(stream, patience=60, say=lambda _: None, rng=lambda: 1.0)
+    events = follow_across_restarts(stream, patience=60, say=lambda _: None, rng=lambda: 1.0)
     assert [event async for event in events] == []
     assert stream.reopened == [("7", "e1")]
 
@@ -54,7 +54,7 @@ async def test_a_plain_place_takes_its_epoch_along():
     "refusal", [GONE, StreamRefused(404, None, "a proxy's"), StreamRefused(403, "x", "no")]
 )
 async def test_without_patience_or_for_another_reason_it_ends(refusal):
-    events = through_restarts(Script(refusal), patience=0, say=lambda _: None)
+    events = follow_across_restarts(Script(refusal), patience=0, say=lambda _: None)
     with pytest.raises(StreamRefused):
         await anext(events)
 
@@ -66,6 +66,8 @@ async def test_it_is_made_before_each_attempt():
         made.append(1)
 
     stream = Script(GONE, GONE, "a")
-    events = through_restarts(stream, patience=60, make=make, say=lambda _: None, rng=lambda: 1.0)
+    events = follow_across_restarts(
+        stream, patience=60, make=make, say=lambda _: None, rng=lambda: 1.0
+    )
     assert [event async for event in events] == ["a"]
     assert len(made) == 2

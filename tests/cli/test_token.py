@@ -46,10 +46,10 @@ def test_a_private_key_signs_with_its_own_algorithm(cli):
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        ([], "give the --key to sign with"),
+        ([], "no signing key"),
         (["--key", "short"], "at least 32 characters"),
-        (["--key", public_pem(private_key())], "the key is a public one"),
-        (["--key", "-----BEGIN PRIVATE KEY-----\nnot one"], "no PEM"),
+        (["--key", public_pem(private_key())], "cannot sign with a public key"),
+        (["--key", "-----BEGIN PRIVATE KEY-----\nnot one"], "in PEM format"),
         (["--key", SECRET, "--ttl", "soon"], "--ttl must be seconds"),
         (["--key", SECRET, "--ttl", "0"], "more than 0"),
     ],

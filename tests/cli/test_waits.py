@@ -7,7 +7,7 @@ import pytest
 
 from tests.cli.commands import end_of, process
 from tests.servers import serve_process
-from tidegate.cli.waits import publisher_waits, say_wait
+from tidegate.cli.waits import build_retry_callback, print_retry
 from tidegate.client import StreamState
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
@@ -15,19 +15,19 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 
 def test_the_first_wait_of_an_outage_is_said_and_the_next_ones_are_not(capsys):
     for attempt in (1, 2, 3):
-        say_wait(attempt, 0.25, 60.0, "it is busy")
+        print_retry(attempt, 0.25, 60.0, "it is busy")
     assert capsys.readouterr() == (
         "",
-        "     · back in 0.2 s, and again for up to 60 s: it is busy\n",
+        "     · retrying in 0.2 s, for up to 60 s: it is busy\n",
     )
 
 
 def test_a_publisher_s_wait_has_the_words_of_the_others(capsys):
-    told = publisher_waits("http://127.0.0.1:1", 10.0)
+    told = build_retry_callback("http://127.0.0.1:1", 10.0)
     told(StreamState("waiting", 1, 0.5, "ConnectError: refused"))
     told(StreamState("waiting", 1, 0.5, "answered 503"))
     first, second = capsys.readouterr().err.splitlines()
-    assert first.startswith("     · back in 0.5 s, and again for up to 10 s: no server at http://")
+    assert first.startswith("     · retrying in 0.5 s, for up to 10 s: no server at http://")
     assert second.endswith(": answered 503")
 
 
@@ -42,7 +42,7 @@ def test_each_command_says_that_it_waits_and_goes_on_when_the_server_is_there(ta
     ):
         for run in (publish, pipe):
             said = run.stderr.readline().decode()
-            assert said.startswith("     · back in ")
-            assert "and again for up to 100 s: no server at http://" in said
+            assert said.startswith("     · retrying in ")
+            assert "for up to 100 s: no server at http://" in said
         with serve_process("--dev", port=port):
             assert end_of(publish) == end_of(pipe) == (0, "")

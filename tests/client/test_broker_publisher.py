@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 from tidegate.client import Published, PublishItem
-from tidegate.client.broker_publisher import BrokerDoor, NullSink, names_broker
+from tidegate.client.broker_publisher import BrokerPublisher, NullSink, is_broker_url
 from tidegate.errors import ClientError, ConfigError, ItemRefused
 from tidegate.gateway.brokers.base import Head, Publication, PublishError
 from tidegate.gateway.brokers.memory import MemoryBroker
 
 
-class Away(MemoryBroker):
+class RetryableError(MemoryBroker):
     """A memory broker that is away for the first calls, or has one bad channel."""
 
     def __init__(self, failures=0, bad=()):
@@ -36,7 +36,7 @@ class Away(MemoryBroker):
 
 
 def door(broker, **options):
-    return BrokerDoor(
+    return BrokerPublisher(
         broker, (), **{"retries": True, "random": lambda: 0.0, "now": lambda: 5.0, **options}
     )
 
@@ -46,7 +46,7 @@ def item(channel="a", key="k"):
 
 
 async def test_a_publish_whose_answer_was_lost_is_repeated_and_stored_once():
-    broker = Away(failures=2)
+    broker = RetryableError(failures=2)
     told = []
     made = door(broker, on_state=told.append)
     await made.start()
@@ -63,7 +63,7 @@ async def test_a_publish_whose_answer_was_lost_is_repeated_and_stored_once():
 
 
 async def test_where_some_are_stored_the_rest_is_told_and_not_repeated():
-    broker = Away(bad=["b"])
+    broker = RetryableError(bad=["b"])
     made = door(broker)
     await made.start()
     first, second = await made.publish([item("a"), item("b")], 20.0)
@@ -76,7 +76,7 @@ async def test_where_some_are_stored_the_rest_is_told_and_not_repeated():
 
 @pytest.mark.parametrize(("retries", "deadline"), [(False, 20.0), (True, 0.01)])
 async def test_a_broker_that_stays_away_is_told(retries, deadline):
-    broker = Away(failures=1000)
+    broker = RetryableError(failures=1000)
     made = door(broker, retries=retries, random=lambda: 1.0)
     await made.start()
     (result,) = await made.publish([item()], deadline)
@@ -92,7 +92,7 @@ async def test_a_broker_that_does_not_answer_is_told():
 
     made = door(Silent())
     await made.start()
-    with pytest.raises(ClientError, match=r"did not answer within 0\.01 s"):
+    with pytest.raises(ClientError, match=r"did not respond within 0\.01 s"):
         await made.publish([item()], 0.01)
     await made.stop()
 
@@ -148,4 +148,4 @@ def test_who_only_publishes_wants_to_know_nothing():
     ],
 )
 def test_a_brokers_url_is_told_from_a_servers(url, broker):
-    assert names_broker(url) is broker
+    assert is_broker_url(url) is broker

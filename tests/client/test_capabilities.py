@@ -47,4 +47,4 @@ def test_a_server_that_does_not_know_it_is_not_asked(answer, status, caplog):
 )
 def test_without_limits_it_is_not_sent(limits, caplog):
     assert ask(100, {"features": ["slow_client_warning"], "limits": limits}) is None
-    assert "names no limits" in caplog.text
+    assert "advertises no limits" in caplog.text

@@ -65,7 +65,7 @@ async def test_without_async_with_it_is_closed_by_hand_or_says_what_to_write():
         sender = publisher(server)
         assert (await sender.publish("a", "x")).id == "p0"
         await sender.aclose()
-    with pytest.raises(RuntimeError, match="write: async with Publisher"):
+    with pytest.raises(RuntimeError, match="use: async with Publisher"):
         await Publisher(broker="memory:").publish("a", "x")
 
 
@@ -152,7 +152,7 @@ async def test_no_item_is_no_request():
 async def test_an_answer_to_something_else_is_none():
     with scripted(lambda peer: peer.answer(200, {"results": []})) as server:
         async with publisher(server) as sender:
-            with pytest.raises(ClientError, match="0 results to 1 events"):
+            with pytest.raises(ClientError, match="0 results for 1 events"):
                 await sender.publish("a", "x")
 
 
@@ -178,7 +178,7 @@ async def test_a_callers_client_is_used_and_left_open():
 
 def test_a_publisher_has_one_way_to_publish():
     for options in ({}, {"url": "http://h", "broker": "memory:"}):
-        with pytest.raises(TypeError, match="a url or a broker"):
+        with pytest.raises(TypeError, match="one of url and broker"):
             Publisher(**options)
     with pytest.raises(ValueError, match="http://HOST"):
         Publisher("h:1")

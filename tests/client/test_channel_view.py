@@ -20,7 +20,7 @@ from tidegate.client import (
     load_channel,
     load_channel_sync,
 )
-from tidegate.client.follow import LoadPatience
+from tidegate.client.follow import LoadBackoff
 from tidegate.errors import ChainBroken, ClientError, LoadFailed
 
 
@@ -219,7 +219,7 @@ def test_what_is_no_state_changes_nothing():
     with pytest.raises(LoadFailed):
         view.loaded({"state": 1, "cursor": 5})
     assert (view.state, view.awaiting_resync) == ([], True)
-    with pytest.raises(ValueError, match="say whose state it is"):
+    with pytest.raises(ValueError, match="pass channel="):
         make().loaded(None)
 
 
@@ -536,7 +536,7 @@ async def test_many_channels_are_loaded_in_turn_without_a_wait():
 
     with scripted(script) as server:
         view = ChannelView(load, add, initial={}, merge=put)
-        patience = LoadPatience(random=lambda: 1.0)
+        patience = LoadBackoff(random=lambda: 1.0)
         source = connect(server.url, channels=names)
         async with asyncio.timeout(20), Following(view, source, patience=patience) as states:
             for _ in names:
@@ -560,7 +560,7 @@ async def test_a_load_that_fails_is_tried_again_for_the_same_channel():
     with scripted(Channel(events=1)) as server:
         view = make(load)
         source = connect(server.url, channels=["a"], from_beginning=True)
-        patience = LoadPatience(random=lambda: 0.0)
+        patience = LoadBackoff(random=lambda: 0.0)
         async with asyncio.timeout(20), Following(view, source, patience=patience) as states:
             assert [await anext(states), await anext(states)] == [[], [1]]
         assert asked == ["a", "a"]

@@ -138,7 +138,7 @@ def test_a_malformed_frame_is_counted_reported_once_and_moves_the_cursor(bad, ca
     assert drain(core) == [2]
     assert core.cursor.text == "e1-3"
     assert core.statistics().malformed == 2
-    assert caplog.text.count("a frame is passed over") == 1
+    assert caplog.text.count("skipped a malformed frame") == 1
 
 
 def test_a_malformed_frame_reaches_no_log_unescaped(caplog):
@@ -500,15 +500,15 @@ def test_max_queued_needs_a_sessions_url():
 @pytest.mark.parametrize("name", ["max_queued", "max_attempts"])
 def test_counts_are_positive_integers(name):
     for wrong in (True, "5", 5.0):
-        with pytest.raises(TypeError, match=f"{name} is an int"):
+        with pytest.raises(TypeError, match=f"{name} must be an int"):
             make(**{name: wrong})
-    with pytest.raises(ValueError, match=f"{name} is at least 1"):
+    with pytest.raises(ValueError, match=f"{name} must be at least 1"):
         make(**{name: 0})
 
 
 @pytest.mark.parametrize("retry", [-1.0, float("inf"), float("nan")])
 def test_retry_is_a_time(retry):
-    with pytest.raises(ValueError, match="retry is 0 s or more"):
+    with pytest.raises(ValueError, match="retry must be 0 s or more"):
         make(retry=retry)
 
 
@@ -652,14 +652,14 @@ def test_a_stream_of_channels_asks_for_nothing_of_sessions():
 
 
 def test_a_place_in_channels_is_a_text():
-    with pytest.raises(TypeError, match="a text, not int"):
+    with pytest.raises(TypeError, match="a string, not int"):
         channels("a", last_event_id=5)
-    with pytest.raises(ValueError, match="carries its epochs"):
+    with pytest.raises(ValueError, match="includes its epochs"):
         channels("a", last_event_id="5", epoch="e1")
 
 
 def test_the_url_of_a_stream_without_channels_is_refused_unless_it_is_anothers():
-    with pytest.raises(ValueError, match="a stream of channels names them"):
+    with pytest.raises(ValueError, match="no channels given"):
         make("http://h/v1/stream")
     assert make("http://h/v1/stream", plain=True).request().url == "http://h/v1/stream"
 

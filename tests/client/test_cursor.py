@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.client.cursor import MAX_NUMBER, Cursor, epoch_of
+from tidegate.client.cursor import MAX_NUMBER, Cursor, parse_epoch
 
 epochs = st.text("abcdefXYZ019._~-", min_size=1, max_size=20).filter(lambda e: not e.isdigit())
 numbers = st.integers(0, MAX_NUMBER)
@@ -76,12 +76,12 @@ def test_a_caller_gives_a_number_a_text_or_nothing():
 
 @pytest.mark.parametrize("bad", [True, 1.0, b"5", []])
 def test_another_type_is_refused(bad):
-    with pytest.raises(TypeError, match="last_event_id is an int or a str"):
+    with pytest.raises(TypeError, match="last_event_id must be an int or a str"):
         Cursor.given(bad)
 
 
 def test_an_epoch_of_another_type_is_refused():
-    with pytest.raises(TypeError, match="epoch is a str, not int"):
+    with pytest.raises(TypeError, match="epoch must be a str, not int"):
         Cursor.given(1, 5)
 
 
@@ -90,11 +90,11 @@ def test_an_epoch_of_another_type_is_refused():
     [
         (-1, None, "0 to 2\\^53-1, not -1"),
         (MAX_NUMBER + 1, None, "0 to 2"),
-        ("", None, "a cursor is 1 to 4096"),
-        ("a b", None, "a cursor is 1 to 4096"),
-        (1, "", "an epoch is 1 to 128"),
-        (1, "a b", "an epoch is 1 to 128"),
-        (1, "x" * 129, "an epoch is 1 to 128"),
+        ("", None, "a cursor must be 1 to 4096"),
+        ("a b", None, "a cursor must be 1 to 4096"),
+        (1, "", "an epoch must be 1 to 128"),
+        (1, "a b", "an epoch must be 1 to 128"),
+        (1, "x" * 129, "an epoch must be 1 to 128"),
         ("e1-7", "e2", "this cursor carries its own"),
         ("opaque", "e2", "this cursor carries its own"),
     ],
@@ -106,12 +106,12 @@ def test_what_is_out_of_range_is_refused(last_event_id, epoch, message):
 
 @pytest.mark.parametrize("epoch", ["e1", "A-Z.a_z~0-9", "x" * 128])
 def test_an_epoch_of_a_response_is_kept(epoch):
-    assert epoch_of(epoch) == epoch
+    assert parse_epoch(epoch) == epoch
 
 
 @pytest.mark.parametrize("odd", [None, "", "x" * 129, "a b", "é", "\u20ac", "a\n", "a,b", "\x00"])
 def test_what_no_request_could_carry_back_is_no_epoch(odd):
-    assert epoch_of(odd) is None
+    assert parse_epoch(odd) is None
 
 
 @pytest.mark.parametrize("text", ["5", "e1-5", "1ABCDE.0", "x" * 8192])
@@ -125,13 +125,13 @@ def test_the_cursor_of_channels_is_never_parsed(text):
 @pytest.mark.parametrize("text", ["", "a b", "é", "a\n", "x" * 8193])
 def test_what_no_header_carries_is_no_cursor_of_channels(text):
     assert Cursor.opaque(text) is None
-    with pytest.raises(ValueError, match="a cursor is 1 to 8192"):
+    with pytest.raises(ValueError, match="a cursor must be 1 to 8192"):
         Cursor.given_opaque(text)
 
 
 def test_a_caller_gives_the_cursor_of_channels_as_a_text_alone():
     assert Cursor.given_opaque(None) is None
-    with pytest.raises(TypeError, match=r"a text, not int; keep stream\.cursor"):
+    with pytest.raises(TypeError, match=r"a string, not int; use stream\.cursor"):
         Cursor.given_opaque(5)
-    with pytest.raises(ValueError, match="carries its epochs itself"):
+    with pytest.raises(ValueError, match="includes its epochs"):
         Cursor.given_opaque("5", "e1")

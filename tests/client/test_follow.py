@@ -20,7 +20,7 @@ from tidegate.client import (
     load_session,
     load_session_sync,
 )
-from tidegate.client.follow import LoadPatience
+from tidegate.client.follow import LoadBackoff
 from tidegate.errors import ClientError, ConcurrentConsumers, LoadFailed, StreamRefused
 
 
@@ -29,7 +29,7 @@ def collect(state, event):
 
 
 def calm():
-    return LoadPatience(random=lambda: 0.0)
+    return LoadBackoff(random=lambda: 0.0)
 
 
 def follow(url, **options):
@@ -321,7 +321,7 @@ async def test_states_that_never_link_are_given_up():
     with scripted(session) as server:
         view = SessionView(lambda: Loaded([], 3, "e1"), collect, initial=[])
         states = Following(view, follow(server.session), patience=calm())
-        with pytest.raises(LoadFailed, match="5 states were loaded in a row"):
+        with pytest.raises(LoadFailed, match="5 states loaded in a row"):
             async for _ in states:
                 pass
         assert [cursor for cursor, _ in session.cursors] == ["3"] * 5
@@ -381,9 +381,7 @@ def test_close_from_another_thread_ends_the_loading():
 
     view = SessionView(load, collect, initial=[])
     with ThreadPoolExecutor(1) as pool:
-        states = SyncFollowing(
-            view, "http://h/session/a", patience=LoadPatience(random=lambda: 1.0)
-        )
+        states = SyncFollowing(view, "http://h/session/a", patience=LoadBackoff(random=lambda: 1.0))
         waiting = pool.submit(next, states, "the end")
         assert failed.wait(20)
         states.close()
@@ -391,7 +389,7 @@ def test_close_from_another_thread_ends_the_loading():
 
 
 def test_patience_waits_longer_each_time_and_not_before_the_first_load():
-    patience = LoadPatience(attempts=4, random=lambda: 1.0)
+    patience = LoadBackoff(attempts=4, random=lambda: 1.0)
     assert patience.before() == 0
     assert [patience.failed(OSError()) for _ in range(3)] == [1, 2, 4]
     with pytest.raises(LoadFailed, match="in 4 attempts: OSError"):

@@ -73,7 +73,7 @@ def test_a_url_that_httpx_cannot_take_is_a_value_error():
 @pytest.mark.parametrize(
     ("error", "message"),
     [
-        (httpx.TooManyRedirects("x"), "from one URL to the next"),
+        (httpx.TooManyRedirects("x"), "too many redirects"),
         (httpx.UnsupportedProtocol("x"), "not http or https"),
         (httpx.LocalProtocolError("Illegal header value b's3cret\\n'"), "characters that HTTP"),
     ],
@@ -106,7 +106,7 @@ def test_which_errors_prove_that_nothing_was_sent():
 
 
 def test_an_error_that_quotes_the_server_is_shown_harmless():
-    text = http.problem_of(httpx.RemoteProtocolError("\x1b[2J\n" * 1000))
+    text = http.describe_error(httpx.RemoteProtocolError("\x1b[2J\n" * 1000))
     assert text.isprintable()
     assert len(text) < 600
 
@@ -131,7 +131,7 @@ def test_a_host_that_nobody_can_be_is_not_reached():
 )
 def test_an_encoding_that_was_not_asked_for_is_named(header, encoding):
     headers = [] if header is None else [(b"content-encoding", header.encode("latin-1"))]
-    assert http.unasked_encoding(httpx.Response(200, headers=headers)) == encoding
+    assert http.unexpected_encoding(httpx.Response(200, headers=headers)) == encoding
 
 
 async def test_a_compressed_body_is_not_made_larger():

@@ -3,13 +3,13 @@
 import pytest
 
 from tests.client.support import scripted
-from tidegate.client.http import Question, fetch, fetch_sync
+from tidegate.client.http import StateRequest, fetch, fetch_sync
 from tidegate.errors import ClientError, LoadFailed
 
 
 async def both(server, method="GET", **options):
     """Ask with and without an event loop, and return both answers."""
-    question = Question(method, f"{server.url}/x?y=z", "t", {"X-Mine": "1"}, **options)
+    question = StateRequest(method, f"{server.url}/x?y=z", "t", {"X-Mine": "1"}, **options)
     return [await fetch(question, None, 20.0), fetch_sync(question, None, 20.0)]
 
 
@@ -41,7 +41,7 @@ async def test_a_404_of_a_known_code_is_an_answer_and_no_other_is():
 @pytest.mark.parametrize("status", [408, 429, 500, 503])
 async def test_what_may_pass_is_told_from_what_is_final(status):
     with scripted(lambda peer: peer.answer(status)) as server:
-        question = Question("GET", server.url, None, None)
+        question = StateRequest("GET", server.url, None, None)
         with pytest.raises(ClientError, match=f"answered {status}") as raised:
             await fetch(question, None, 20.0)
         assert not isinstance(raised.value, LoadFailed)
@@ -49,18 +49,18 @@ async def test_what_may_pass_is_told_from_what_is_final(status):
 
 async def test_no_connection_may_pass():
     with scripted(lambda peer: peer.cut()) as server:
-        question = Question("GET", f"{server.url}/x?secret", None, None)
+        question = StateRequest("GET", f"{server.url}/x?secret", None, None)
         with pytest.raises(ClientError, match="no state could be loaded from http") as raised:
             fetch_sync(question, None, 20.0)
         assert not isinstance(raised.value, LoadFailed)
         assert "secret" not in str(raised.value)
     with pytest.raises(ClientError, match="no state could be loaded from http"):
-        fetch_sync(Question("GET", "http://a..b", None, None), None, 20.0)
+        fetch_sync(StateRequest("GET", "http://a..b", None, None), None, 20.0)
 
 
 async def test_what_is_no_json_is_final():
     with (
         scripted(lambda peer: peer.answer(200, b"<html>")) as server,
-        pytest.raises(LoadFailed, match="did not answer with JSON"),
+        pytest.raises(LoadFailed, match="did not respond with JSON"),
     ):
         await both(server)

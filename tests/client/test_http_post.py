@@ -29,11 +29,11 @@ def accept(peer):
     peer.answer(200, {"n": 1})
 
 
-async def post(server, *, harmless=True, deadline=20.0, **options):
+async def post(server, *, idempotent=True, deadline=20.0, **options):
     made = poster(**options)
     try:
         url = server if isinstance(server, str) else f"{server.url}/x"
-        return await made.post(url, {"a": 1}, dict, deadline, harmless=harmless)
+        return await made.post(url, {"a": 1}, dict, deadline, idempotent=idempotent)
     finally:
         await made.aclose()
 
@@ -63,7 +63,7 @@ async def test_what_is_harmless_is_repeated_after_a_cut():
 
 
 async def test_what_is_harmless_is_repeated_after_a_silence(monkeypatch):
-    monkeypatch.setattr(http, "ATTEMPT", 0.05)
+    monkeypatch.setattr(http, "ATTEMPT_TIMEOUT", 0.05)
     with scripted(in_turn(lambda peer: peer.wait_gone(), accept)) as server:
         assert await post(server) == {"n": 1}
         await eventually(lambda: not server.open)
@@ -82,7 +82,7 @@ async def test_a_no_is_a_no_also_to_what_is_harmless(status):
 async def test_what_may_do_harm_is_not_repeated(status):
     with scripted(in_turn(lambda peer: peer.answer(status), accept)) as server:
         with pytest.raises((PublishRefused, ClientError)):
-            await post(server, harmless=False)
+            await post(server, idempotent=False)
         assert len(server.requests) == 1
 
 
@@ -124,13 +124,13 @@ async def test_without_retries_the_first_failure_raises():
 async def test_the_last_failure_is_told_when_the_time_is_over():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-    with pytest.raises(ClientError, match="did not answer: ConnectError"):
+    with pytest.raises(ClientError, match="did not respond: ConnectError"):
         await post(f"http://127.0.0.1:{port}/x", deadline=0.2, random=lambda: 0.5)
 
 
 async def test_an_answer_of_another_form_is_not_asked_for_again():
     with scripted(lambda peer: peer.answer(200, [1])) as server:
-        with pytest.raises(ClientError, match="did not answer as a server does"):
+        with pytest.raises(ClientError, match="sent an invalid response"):
             await post(server)
         assert len(server.requests) == 1
 
@@ -138,7 +138,7 @@ async def test_an_answer_of_another_form_is_not_asked_for_again():
 async def test_a_cancelled_call_leaves_no_connection():
     with scripted(lambda peer: peer.wait_gone()) as server:
         made = poster()
-        call = asyncio.create_task(made.post(f"{server.url}/x", {}, dict, 20.0, harmless=True))
+        call = asyncio.create_task(made.post(f"{server.url}/x", {}, dict, 20.0, idempotent=True))
         await eventually(lambda: server.requests)
         call.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -46,7 +46,7 @@ def test_the_answer_of_the_route_is_read():
     ],
 )
 def test_anything_else_is_no_state(answer):
-    with pytest.raises(LoadFailed, match="what was loaded is no session's state"):
+    with pytest.raises(LoadFailed, match="not a session state"):
         Loaded.read(answer)
 
 
@@ -119,7 +119,7 @@ async def test_an_answer_longer_than_is_read_is_final_and_not_read_to_its_end(mo
         with scripted(script) as server:
             error = await both(server.session)
             assert isinstance(error, LoadFailed)
-            assert f"more than the {len(exact)} bytes that are read" in str(error)
+            assert f"more than the {len(exact)} bytes" in str(error)
 
 
 async def test_an_error_without_an_end_is_not_read_to_its_end():
@@ -139,7 +139,7 @@ async def test_a_compressed_answer_was_not_asked_for():
     with scripted(lambda peer: peer.answer(200, body, content_encoding="gzip")) as server:
         error = await both(server.session)
         assert isinstance(error, LoadFailed)
-        assert str(error).endswith("/load answered in the encoding gzip, unasked")
+        assert str(error).endswith("/load responded with the unrequested content encoding gzip")
 
 
 async def test_what_a_server_says_is_harmless_to_print():

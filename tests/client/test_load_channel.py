@@ -83,5 +83,5 @@ def test_an_answer_that_was_read_is_one():
     ],
 )
 def test_any_other_answer_is_none(answer):
-    with pytest.raises(LoadFailed, match="no channel's state"):
+    with pytest.raises(LoadFailed, match="not a channel state"):
         LoadedChannel.read(answer)

@@ -12,7 +12,7 @@ from tests.client.support import scripted
 from tests.integration.support import serve_sessions
 from tests.servers import eventually
 from tidegate.client import SessionInfo, SessionPublisher, connect
-from tidegate.client.http import MAX_ANSWER
+from tidegate.client.http import MAX_RESPONSE
 from tidegate.errors import ClientError, PublishRefused
 
 CREATED = {"sessionId": "a1", "epoch": "e1", "lastEventId": 0}
@@ -107,7 +107,7 @@ async def test_without_retries_every_failure_raises_at_once():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     async with publisher(f"http://127.0.0.1:{port}", retries=False) as sessions:
-        with pytest.raises(ClientError, match="did not answer: ConnectError"):
+        with pytest.raises(ClientError, match="did not respond: ConnectError"):
             await sessions.publish("a1", [EVENT])
     with scripted(lambda peer: peer.answer(503, retry_after="0")) as server:
         async with publisher(server, retries=False) as sessions:
@@ -155,7 +155,7 @@ async def test_an_error_of_which_nobody_knows_how_far_it_came_is_not_repeated(st
 async def test_a_request_that_was_cut_is_not_repeated():
     with scripted(lambda peer: peer.cut()) as server:
         async with publisher(server) as sessions:
-            with pytest.raises(ClientError, match="did not answer") as raised:
+            with pytest.raises(ClientError, match="did not respond") as raised:
                 await sessions.publish("a1", [EVENT])
         assert isinstance(raised.value.__cause__, httpx.TransportError)
         assert len(server.requests) == 1
@@ -177,14 +177,14 @@ async def test_no_connection_within_the_deadline_is_told():
         port = taken.getsockname()[1]
     sessions = SessionPublisher(f"http://127.0.0.1:{port}", random=lambda: 0.5)
     async with sessions:
-        with pytest.raises(ClientError, match="did not answer: ConnectError"):
+        with pytest.raises(ClientError, match="did not respond: ConnectError"):
             await sessions.publish("a1", [EVENT], deadline=0.2)
 
 
 async def test_no_answer_within_the_deadline_is_told():
     with scripted(lambda peer: peer.wait_gone()) as server:
         async with publisher(server) as sessions:
-            with pytest.raises(ClientError, match=r"did not answer within 0\.1 s"):
+            with pytest.raises(ClientError, match=r"did not respond within 0\.1 s"):
                 await sessions.publish("a1", [EVENT], deadline=0.1)
             await eventually(lambda: not server.open)
 
@@ -193,9 +193,9 @@ async def test_no_answer_within_the_deadline_is_told():
 async def test_an_answer_that_is_none_is_told(answer):
     with scripted(lambda peer: peer.answer(200, answer)) as server:
         async with publisher(server) as sessions:
-            with pytest.raises(ClientError, match="did not answer as a server does"):
+            with pytest.raises(ClientError, match="sent an invalid response"):
                 await sessions.publish("a1", [EVENT])
-            with pytest.raises(ClientError, match="did not answer as a server does"):
+            with pytest.raises(ClientError, match="sent an invalid response"):
                 await sessions.create()
 
 
@@ -205,11 +205,11 @@ async def test_no_more_of_an_answer_is_read_than_its_bound():
         while True:
             peer.write(b" " * 2**16)
 
-    padded = b'{"lastEventId": 3}'.ljust(MAX_ANSWER)
+    padded = b'{"lastEventId": 3}'.ljust(MAX_RESPONSE)
     with scripted(in_turn(lambda peer: peer.answer(202, padded), endless)) as server:
         async with publisher(server) as sessions:
             assert await sessions.publish("a1", [EVENT]) == 3
-            with pytest.raises(ClientError, match=f"more than the {MAX_ANSWER} bytes"):
+            with pytest.raises(ClientError, match=f"more than the {MAX_RESPONSE} bytes"):
                 await sessions.publish("a1", [EVENT])
             await eventually(lambda: not server.open)
 
@@ -230,7 +230,7 @@ async def test_a_compressed_answer_was_not_asked_for():
     body = gzip.compress(b'{"lastEventId": 3}')
     with scripted(lambda peer: peer.answer(202, body, content_encoding="gzip")) as server:
         async with publisher(server) as sessions:
-            with pytest.raises(ClientError, match="in the encoding gzip, unasked"):
+            with pytest.raises(ClientError, match="unrequested content encoding gzip"):
                 await sessions.publish("a1", [EVENT])
 
 
@@ -275,5 +275,5 @@ def test_wrong_arguments_are_refused_at_once():
         SessionPublisher("h:1")
     with pytest.raises(ValueError, match="visible ASCII"):
         SessionPublisher("http://h", token="a b")
-    with pytest.raises(ValueError, match="a client id is"):
+    with pytest.raises(ValueError, match="a client id must be"):
         SessionPublisher("http://h", client_id="a b")

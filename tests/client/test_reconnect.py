@@ -9,7 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate.client.cursor import Cursor
-from tidegate.client.reconnect import MAX_RETRY, Reconnect, Verdict, backoff, judge, retry_after
+from tidegate.client.reconnect import (
+    MAX_RETRY,
+    Reconnect,
+    Verdict,
+    backoff,
+    classify_response,
+    retry_after,
+)
 
 fractions = st.floats(0, 1, exclude_max=True)
 
@@ -19,32 +26,32 @@ fractions = st.floats(0, 1, exclude_max=True)
     ["text/event-stream", "text/event-stream; charset=utf-8", " Text/Event-Stream ;x"],
 )
 def test_a_stream_is_open(content_type):
-    assert judge(200, content_type, can_refresh=True) is Verdict.OPEN
+    assert classify_response(200, content_type, can_refresh=True) is Verdict.OPEN
 
 
 @pytest.mark.parametrize(
     "content_type", ["", "text/html", "text/event-streams", "application/json"]
 )
 def test_200_of_another_content_type_is_final(content_type):
-    assert judge(200, content_type, can_refresh=True) is Verdict.NOT_AN_EVENT_STREAM
+    assert classify_response(200, content_type, can_refresh=True) is Verdict.NOT_AN_EVENT_STREAM
 
 
 @pytest.mark.parametrize("status", [408, 429, 500, 502, 503, 504, 599])
 def test_what_may_pass_is_tried_again(status):
-    assert judge(status, "text/event-stream", can_refresh=True) is Verdict.RETRY
+    assert classify_response(status, "text/event-stream", can_refresh=True) is Verdict.RETRY
 
 
 @pytest.mark.parametrize(
     "status", [201, 202, 205, 206, 301, 304, 400, 402, 403, 404, 405, 409, 410, 413, 421, 451]
 )
 def test_what_will_not_pass_is_final(status):
-    assert judge(status, "text/event-stream", can_refresh=True) is Verdict.REFUSED
+    assert classify_response(status, "text/event-stream", can_refresh=True) is Verdict.REFUSED
 
 
 def test_204_ends_and_401_asks_once_for_another_token():
-    assert judge(204, "", can_refresh=True) is Verdict.FINISHED
-    assert judge(401, "", can_refresh=True) is Verdict.REFRESH
-    assert judge(401, "", can_refresh=False) is Verdict.REFUSED
+    assert classify_response(204, "", can_refresh=True) is Verdict.FINISHED
+    assert classify_response(401, "", can_refresh=True) is Verdict.REFRESH
+    assert classify_response(401, "", can_refresh=False) is Verdict.REFUSED
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.client.support import control, frame
 from tidegate.channel.frames import StreamErrorKind
 from tidegate.client.control import REFUSING_KINDS
-from tidegate.client.refusal import MAX_SHOWN, refusal, refused_by, shown
+from tidegate.client.refusal import MAX_SHOWN, escape_text, parse_rejection_frame, refusal
 from tidegate.sse import Decoder
 from tidegate.stream.refusal import refuse
 
@@ -28,12 +28,14 @@ def stream_error(**data):
 
 
 def test_what_a_terminal_would_obey_is_escaped_and_what_prints_is_kept():
-    assert shown(HOSTILE) == (r"\x1b[2J\x07\x9b31m\x7f\u202eevil\u2066\u200b\u2028\r\n\ud800 é日")
+    assert escape_text(HOSTILE) == (
+        r"\x1b[2J\x07\x9b31m\x7f\u202eevil\u2066\u200b\u2028\r\n\ud800 é日"
+    )
 
 
 @given(st.text(st.characters()), st.integers(1, 100))
 def test_nothing_that_comes_out_controls_anything_or_is_over_its_bound(text, limit):
-    out = shown(text, limit)
+    out = escape_text(text, limit)
     assert len(out) <= limit
     assert not any(unicodedata.category(one) in {"Cc", "Cf", "Cs", "Zl", "Zp"} for one in out)
     if text.isprintable() and len(text) <= limit:
@@ -41,9 +43,9 @@ def test_nothing_that_comes_out_controls_anything_or_is_over_its_bound(text, lim
 
 
 def test_what_is_cut_off_is_seen_to_be():
-    assert shown("x" * 512) == "x" * 512
-    assert shown("x" * 10**6) == "x" * 511 + "…"
-    assert len(shown("\x1b" * 10**6)) == MAX_SHOWN
+    assert escape_text("x" * 512) == "x" * 512
+    assert escape_text("x" * 10**6) == "x" * 511 + "…"
+    assert len(escape_text("\x1b" * 10**6)) == MAX_SHOWN
 
 
 @pytest.mark.parametrize(
@@ -75,9 +77,12 @@ def test_all_texts_of_a_refusal_are_harmless():
 
 def test_a_first_frame_that_refuses_says_why():
     frame_ = stream_error(error="full\x1b[2J", errorKind="subscriber_limit")
-    assert refused_by(frame_) == r"subscriber_limit: full\x1b[2J"
-    assert refused_by(stream_error(errorKind="draining")) == "draining"
-    assert len(refused_by(stream_error(error="x" * 10**5, errorKind="draining"))) == MAX_SHOWN
+    assert parse_rejection_frame(frame_) == r"subscriber_limit: full\x1b[2J"
+    assert parse_rejection_frame(stream_error(errorKind="draining")) == "draining"
+    assert (
+        len(parse_rejection_frame(stream_error(error="x" * 10**5, errorKind="draining")))
+        == MAX_SHOWN
+    )
 
 
 @pytest.mark.parametrize(
@@ -94,7 +99,7 @@ def test_a_first_frame_that_refuses_says_why():
     ],
 )
 def test_any_other_first_frame_is_no_refusal(first):
-    assert refused_by(only(first)) is None
+    assert parse_rejection_frame(only(first)) is None
 
 
 @pytest.mark.parametrize("kind", typing.get_args(StreamErrorKind))
@@ -107,6 +112,6 @@ def test_the_server_refuses_with_the_kinds_that_refuse_here(kind):
     assert (status in {429, 503}) is (kind in REFUSING_KINDS)
     if status is not None:
         answer = refuse(scope, kind, "why")
-        assert refused_by(only(bytes(answer.body))) == f"{kind}: why"
+        assert parse_rejection_frame(only(bytes(answer.body))) == f"{kind}: why"
         names = {name for name, _ in answer.raw_headers}
         assert not names & {b"tidegate-stream-id", b"last-event-id"}, "the client takes it for one"

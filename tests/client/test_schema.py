@@ -97,7 +97,7 @@ def test_a_payload_that_does_not_fit_is_counted_told_and_handed_on(payload_class
     assert typed.problem
     assert (schema.bad, told) == (1, [schema.last_bad])
     assert (schema.last_bad.event, schema.last_bad.problem) == (bad, typed.problem)
-    assert "the payload of event 7 does not fit its type 'token'" in caplog.text
+    assert "the payload of event 7 is invalid for type 'token'" in caplog.text
 
 
 def test_a_problem_reaches_no_log_unescaped(caplog):
@@ -189,7 +189,7 @@ def test_a_class_that_does_not_say_what_its_fields_are_is_refused():
     class Opaque:
         pass
 
-    with pytest.raises(TypeError, match="does not say what its fields are"):
+    with pytest.raises(TypeError, match="does not declare its fields"):
         EventSchema().register("token", Opaque)
     with pytest.raises(TypeError):
         EventSchema().register("token", 5)

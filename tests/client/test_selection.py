@@ -18,7 +18,7 @@ def test_a_channels_name_is_what_the_gateway_says(name):
     if is_channel_name(name):
         assert checked_channel(name) == name
     else:
-        with pytest.raises(InvalidChannelName, match="a channel name is 1 to 200 of"):
+        with pytest.raises(InvalidChannelName, match="invalid channel name"):
             checked_channel(name)
 
 
@@ -34,24 +34,24 @@ def test_a_channel_that_is_named_twice_counts_once_and_the_order_is_kept():
 
 @pytest.mark.parametrize("channels", ["room:1", 5])
 def test_channels_are_a_list(channels):
-    with pytest.raises(TypeError, match="channels is a list of names"):
+    with pytest.raises(TypeError, match="channels must be a list of names"):
         Selection.given(channels)
 
 
 def test_no_channel_at_all_is_no_stream():
     with pytest.raises(ValueError, match="at least one channel"):
         Selection.given([])
-    assert not Selection.given(None).says_anything
+    assert not Selection.given(None).has_options
 
 
 @pytest.mark.parametrize("tail", [True, "5", 1.0])
 def test_a_tail_is_a_number(tail):
-    with pytest.raises(TypeError, match="tail is an int"):
+    with pytest.raises(TypeError, match="tail must be an int"):
         Selection.given(["a"], tail=tail)
 
 
 def test_a_tail_is_not_negative_and_not_beside_the_beginning():
-    with pytest.raises(ValueError, match="tail is 0 or more"):
+    with pytest.raises(ValueError, match="tail must be 0 or more"):
         Selection.given(["a"], tail=-1)
     with pytest.raises(ValueError, match="not both"):
         Selection.given(["a"], tail=1, from_beginning=True)
@@ -59,19 +59,19 @@ def test_a_tail_is_not_negative_and_not_beside_the_beginning():
 
 @pytest.mark.parametrize("tags", ["k:v", [("k", "v")], {"k": 1}, {1: "v"}])
 def test_tags_are_a_mapping_of_texts(tags):
-    with pytest.raises(TypeError, match="tags is a mapping"):
+    with pytest.raises(TypeError, match="tags must be a mapping"):
         Selection.given(["a"], tags)
 
 
 @pytest.mark.parametrize("key", ["", "a:b"])
 def test_a_tags_name_can_be_told_from_its_value(key):
-    with pytest.raises(ValueError, match="a tag's name"):
+    with pytest.raises(ValueError, match="a tag name"):
         Selection.given(["a"], {key: "v"})
 
 
 @pytest.mark.parametrize("tags", [{"k": "\udcff"}, {"\ud800": "v"}])
 def test_a_tag_that_is_no_text_is_refused_before_anything_is_asked(tags):
-    with pytest.raises(ValueError, match="half a surrogate pair"):
+    with pytest.raises(ValueError, match="a lone surrogate"):
         Selection.given(["a"], tags)
 
 

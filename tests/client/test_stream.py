@@ -433,7 +433,7 @@ async def test_redirects_are_followed_and_not_without_an_end():
     with scripted(script) as server:
         async with follow(server.session) as stream:
             assert (await anext(stream)).id == 1
-        with pytest.raises(ClientError, match="from one URL to the next"):
+        with pytest.raises(ClientError, match="too many redirects"):
             await follow(f"{server.url}/session/a2").__aenter__()
         with pytest.raises(ClientError, match="not http or https"):
             await follow(f"{server.url}/session/a3").__aenter__()
@@ -618,7 +618,7 @@ async def test_cancelling_while_connecting_leaves_nothing_open():
 def test_wrong_arguments_are_refused_at_once():
     with pytest.raises(ValueError, match="http://HOST"):
         connect("ftp://h/")
-    with pytest.raises(TypeError, match="a URL is a str"):
+    with pytest.raises(TypeError, match="a URL must be a str"):
         connect(5)
     with pytest.raises(ValueError, match="visible ASCII"):
         connect("http://h/session/a", token="a b")
@@ -873,7 +873,7 @@ async def test_a_gap_that_the_caller_accepts_is_passed_by_reopening_behind_it():
                 await anext(stream)
             await stream.reopen(raised.value.event.cursor)
             assert [(await anext(stream)).position for _ in range(2)] == [None, "p04"]
-            with pytest.raises(TypeError, match="a text, not int"):
+            with pytest.raises(TypeError, match="a string, not int"):
                 await stream.reopen(5)
         assert server.requests[1].cursor == "c.p03"
 
@@ -896,9 +896,9 @@ async def test_a_stream_left_at_a_gap_leaves_nothing_behind():
 def test_what_is_no_selection_of_channels_is_refused_at_once():
     with pytest.raises(ValueError, match="a channel name is"):
         connect("http://h", channels=["a b"])
-    with pytest.raises(TypeError, match="channels is a list"):
+    with pytest.raises(TypeError, match="channels must be a list"):
         connect("http://h", channels="a")
-    with pytest.raises(ValueError, match="not with a session's"):
+    with pytest.raises(ValueError, match="not a session URL"):
         connect("http://h/session/a", tail=5)
-    with pytest.raises(ValueError, match="so needs a URL of the form"):
+    with pytest.raises(ValueError, match="requires a URL of the form"):
         connect("http://h", channels=["a"], max_queued=20)

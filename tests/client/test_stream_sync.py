@@ -148,7 +148,7 @@ def test_what_is_final_raises():
             follow(f"{server.url}/session/a1").__enter__()
         with pytest.raises(NotAnEventStream, match="text/html"):
             follow(f"{server.url}/session/a2").__enter__()
-        with pytest.raises(ClientError, match="from one URL to the next"):
+        with pytest.raises(ClientError, match="too many redirects"):
             follow(f"{server.url}/session/a3").__enter__()
         with pytest.raises(StreamRefused, match="403: Whatever"):
             follow(f"{server.url}/session/a4").__enter__()

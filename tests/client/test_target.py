@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tidegate.client.cursor import Cursor
-from tidegate.client.target import MAX_URL, Selection, Target, bearer, gateway_url, shown_url
+from tidegate.client.target import MAX_URL, Selection, Target, bearer, gateway_url, redact_url
 
 BASE = "http://h:1/api"
 SESSION = Target(f"{BASE}/session/a~1/events", f"{BASE}/session/a~1/load", f"{BASE}/capabilities")
@@ -57,7 +57,7 @@ def test_what_is_no_url_is_refused(url):
 
 
 def test_a_url_is_a_str():
-    with pytest.raises(TypeError, match="a URL is a str, not bytes"):
+    with pytest.raises(TypeError, match="a URL must be a str, not bytes"):
         Target.read(b"http://h")
 
 
@@ -136,14 +136,14 @@ def test_a_token_that_no_header_carries_is_refused_and_not_shown(token):
 
 
 def test_a_token_is_a_str():
-    with pytest.raises(TypeError, match="a token is a str, not bytes"):
+    with pytest.raises(TypeError, match="a token must be a str, not bytes"):
         bearer(b"t")
     assert bearer(None) == {}
 
 
 def test_a_log_gets_neither_password_nor_query():
-    assert shown_url("http://me:pw@h:1/session/a/events?ticket=t") == "http://h:1/session/a/events"
-    assert shown_url("http://h/é") == "http://h/\\xe9"
+    assert redact_url("http://me:pw@h:1/session/a/events?ticket=t") == "http://h:1/session/a/events"
+    assert redact_url("http://h/é") == "http://h/\\xe9"
 
 
 def asks(url, *channels, cursor=None, parameters=None, **options):
@@ -219,9 +219,9 @@ def test_channels_have_to_stand_somewhere(url):
 
 
 def test_channels_stand_in_one_place():
-    with pytest.raises(ValueError, match="names its channels already"):
+    with pytest.raises(ValueError, match="already lists channels"):
         asks("http://h/v1/stream?channel=a", "b")
-    with pytest.raises(ValueError, match="not with a session's"):
+    with pytest.raises(ValueError, match="not a session URL"):
         asks("http://h/session/a", "b")
     with pytest.raises(ValueError, match="a channel name is"):
         asks("http://h/v1/stream?channel=a%20b")

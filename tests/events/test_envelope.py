@@ -43,7 +43,7 @@ def test_what_is_no_type(event_type):
 
 def test_a_body_of_one_mebibyte_passes_and_not_a_byte_more():
     check_body("a", b"x" * 1048576)
-    with pytest.raises(PayloadTooLarge, match="1048577, and at most 1048576"):
+    with pytest.raises(PayloadTooLarge, match="1048577 exceeds the limit of 1048576"):
         check_body("a", b"x" * 1048577)
 
 
@@ -57,7 +57,7 @@ def test_32_headers_pass_and_those_of_tidegate_are_not_counted():
 
 def test_the_names_and_values_of_headers_are_counted_in_bytes():
     check_headers({"é" * 64: "é" * 512, "n" * 128: "v" * 1024})
-    with pytest.raises(PayloadTooLarge, match="129, and at most 128"):
+    with pytest.raises(PayloadTooLarge, match="129 exceeds the limit of 128"):
         check_headers({"é" * 64 + "n": ""})
     with pytest.raises(PayloadTooLarge, match="header 'n' has too many bytes: 1025"):
         check_headers({"n": "é" * 512 + "v"})

@@ -81,7 +81,7 @@ def test_fields_that_come_back_are_fine(cls):
         (Generated, "is written as a and"),
         (Excluded, "field a of Excluded is left out of its JSON"),
         (ExcludedData, "is left out"),
-        (Around, "Around is no class of events: field a of Excluded is left out"),
+        (Around, "Around is not a valid event class: field a of Excluded is left out"),
     ],
 )
 def test_a_field_that_would_get_lost_is_refused(cls, problem):

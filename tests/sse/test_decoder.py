@@ -238,7 +238,7 @@ def test_feeding_a_closed_decoder_is_an_error(chunk):
     decoder.close()
     for _ in range(2):
         with pytest.raises(
-            SseDecoderClosed, match=r"^feed\(\) after close\(\); make a new"
+            SseDecoderClosed, match=r"^feed\(\) after close\(\); create a new"
         ) as error:
             decoder.feed(chunk)
         assert isinstance(error.value, SseError)
@@ -333,7 +333,7 @@ def test_the_bounds_are_16_mib_and_none_is_no_bound():
 @pytest.mark.parametrize("bound", ["max_line_bytes", "max_event_bytes"])
 def test_a_bound_below_one_byte_is_refused(bound):
     for value in (0, -1):
-        with pytest.raises(ValueError, match=f"at least 1 byte, or None for no bound, not {value}"):
+        with pytest.raises(ValueError, match=f"at least 1 byte, or None for no limit, not {value}"):
             Decoder(**{bound: value})
 
 

@@ -94,18 +94,18 @@ def test_enum_members_are_written_by_their_value():
 @pytest.mark.parametrize(
     ("field", "value", "problem"),
     [
-        ("id", "a\rb", "CR cannot stand in it"),
-        ("id", "a\n", "LF cannot stand in it"),
-        ("id", "\0", "NUL cannot stand in it"),
-        ("event", "a\rb", "CR cannot stand in it"),
-        ("event", "\na", "LF cannot stand in it"),
-        ("retry", -1, "it cannot be negative"),
-        ("retry", True, "it takes an int, not bool"),
-        ("retry", False, "it takes an int, not bool"),
-        ("retry", 3.0, "it takes an int, not float"),
-        ("retry", "3000", "it takes an int, not str"),
-        ("retry", 10**300, "it has more than 300 digits"),
-        pytest.param("retry", 10**5000, "it has more than 300 digits", id="very long"),
+        ("id", "a\rb", "CR"),
+        ("id", "a\n", "LF"),
+        ("id", "\0", "NUL"),
+        ("event", "a\rb", "CR"),
+        ("event", "\na", "LF"),
+        ("retry", -1, "must not be negative"),
+        ("retry", True, "must be an int, not bool"),
+        ("retry", False, "must be an int, not bool"),
+        ("retry", 3.0, "must be an int, not float"),
+        ("retry", "3000", "must be an int, not str"),
+        ("retry", 10**300, "must not have more than 300 digits"),
+        pytest.param("retry", 10**5000, "must not have more than 300 digits", id="very long"),
     ],
 )
 def test_what_would_corrupt_the_stream_is_refused(field, value, problem):
@@ -125,7 +125,7 @@ def test_a_lone_surrogate_is_refused_and_its_field_is_named(field, code):
     with pytest.raises(SseEncodeError) as refused:
         encode(retry=1, **fields)
     assert refused.value.field == field
-    assert refused.value.problem == f"U+{code}, a lone surrogate, has no UTF-8"
+    assert refused.value.problem == f"U+{code} is a lone surrogate and cannot be encoded as UTF-8"
 
 
 def test_two_halves_of_a_pair_are_lone_surrogates_too():
@@ -136,7 +136,7 @@ def test_two_halves_of_a_pair_are_lone_surrogates_too():
 @pytest.mark.parametrize("field", ["event", "data", "id", "comment"])
 @pytest.mark.parametrize("value", [b"abc", 7, True, ["a"]])
 def test_a_value_that_is_no_str_is_a_type_error(field, value):
-    with pytest.raises(TypeError, match=rf"^SSE field '{field}' takes a str, not \w+$"):
+    with pytest.raises(TypeError, match=rf"^SSE field '{field}' must be a str, not \w+$"):
         encode(**{field: value})
 
 

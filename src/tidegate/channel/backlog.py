@@ -1,4 +1,4 @@
-"""One subscriber's bounded queue of frames not yet taken. Pure."""
+"""A subscriber's bounded queue of undelivered frames."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ _UNCOUNTED = -1
 
 
 class Backlog(Watermarks):
-    """What waits for one consumer, its caps, and when to warn.
+    """The frames queued for one consumer.
 
-    Live frames count against the caps; forced frames (replay, control frames) and an
-    event handed to a waiting consumer never do. Each entry carries its own tag, so the
-    order of live and forced frames does not matter.
+    Only live frames count against the limits. Replayed events, control frames and an event passed
+    to a waiting consumer are exempt. Each entry records whether it counts, so both kinds can be
+    interleaved.
 
     Attributes:
-        waiting: a consumer waits; the next frame is handed to it uncounted.
-        closed: nothing is taken in any more.
+        waiting: a consumer is waiting, so the next frame is exempt.
+        closed: new frames are ignored.
     """
 
     __slots__ = ("_entries", "_uncounted_to", "closed", "waiting")
 
     def __init__(self, max_frames: int, max_bytes: int) -> None:
         super().__init__(max_frames, max_bytes)
-        # Without a deque while a wire waits: an empty one takes 760 bytes of each idle stream.
+        # Allocated lazily: an empty deque would cost 760 bytes per idle stream.
         self._entries: deque[tuple[ChannelEvent, int]] | None = None
         self._uncounted_to = 0
         self.waiting = False
@@ -44,22 +44,18 @@ class Backlog(Watermarks):
         return 0 if self._entries is None else len(self._entries)
 
     def push(self, event: ChannelEvent) -> EvictionReason | None:
-        """Take in a live event, or say which cap forbids it.
+        """Queue a live event, or return the eviction reason if it would exceed a limit.
 
-        A closed backlog skips the event. The event is serialized only if it is counted.
-
-        Returns:
-            ``None`` when the event was taken or skipped, else the reason for eviction.
+        A closed backlog ignores the event. The event is serialized only if it is counted.
         """
         if self.closed:
             return None
         if self.waiting:
-            # Into the buffer, uncounted, and the waiter is only woken: a consumer that
-            # is cancelled in this very moment then loses nothing. (Setting the event as
-            # the waiter's result loses it.)
+            # Buffer the event instead of making it the waiter's result, which would be lost if the
+            # consumer were cancelled at this moment.
             self.waiting = False
             self._append(event, _UNCOUNTED)
-            assert event.id is not None  # noqa: S101 - it is no control frame
+            assert event.id is not None  # noqa: S101 - not a control frame
             self._uncounted_to = event.id
             return None
         if self.live_count >= self.max_frames:
@@ -78,7 +74,7 @@ class Backlog(Watermarks):
         self._entries.append((event, size))
 
     def force_push(self, frame: ChannelEvent) -> None:
-        """Put a frame at the back, whatever the caps say; ignored when closed."""
+        """Append a frame regardless of the limits, unless closed."""
         if not self.closed:
             self.waiting = False
             self._append(frame, _UNCOUNTED)
@@ -86,9 +82,9 @@ class Backlog(Watermarks):
                 self._uncounted_to = frame.id
 
     def put_back(self, events: Sequence[ChannelEvent]) -> None:
-        """Put what was taken last in front again; it counts as before, whatever the caps say.
+        """Return the latest taken events to the front, counted as before.
 
-        Also on a closed backlog: what waits there can still be taken.
+        This ignores the limits and also works when closed.
         """
         if self._entries is None:
             self._entries = deque()
@@ -101,7 +97,7 @@ class Backlog(Watermarks):
             self._entries.appendleft((event, size))
 
     def pop(self) -> ChannelEvent | None:
-        """Take the oldest frame; ``None`` when there is none."""
+        """Remove and return the oldest frame, if any."""
         if not self._entries:
             return None
         event, size = self._entries.popleft()
@@ -111,28 +107,28 @@ class Backlog(Watermarks):
         return event
 
     def events(self) -> list[ChannelEvent]:
-        """Return the frames that wait, the oldest first."""
+        """Return the queued frames, oldest first."""
         return [event for event, _ in self._entries or ()]
 
     def first_id(self) -> int | None:
-        """Return the id of the oldest event that waits, control frames passed over."""
+        """Return the id of the oldest queued event, skipping control frames."""
         return next((event.id for event, _ in self._entries or () if event.id is not None), None)
 
     def rest(self) -> None:
-        """Let go of the room for what waits, if nothing does.
+        """Free the deque if it is empty.
 
-        That is asked here, with no call behind the answer: a signal handler may publish at any.
+        Make no calls between the check and the assignment: a signal handler could publish there.
         """
         if not self._entries:
             self._entries = None
 
     def close(self) -> None:
-        """Take nothing in any more; what waits can still be taken."""
+        """Stop accepting frames. Queued frames remain readable."""
         self.closed = True
         self.waiting = False
 
     def abort(self) -> None:
-        """Take nothing in any more and drop what waits."""
+        """Stop accepting frames and discard the queued ones."""
         self.close()
         self._entries = None
         self.live_count = 0

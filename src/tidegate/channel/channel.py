@@ -43,31 +43,30 @@ _ABSENT: Final = object()
 
 
 class Channel:
-    """One ordered stream of events with a bounded replay ring and any number of readers.
+    """An ordered event stream with a bounded replay buffer and multiple subscribers.
 
-    Every event gets the next id, from 1 without gaps. A subscriber that comes back with
-    the id it saw last gets what it missed, or is told that it cannot
-    (``state_resync_required``). A subscriber that is too slow is warned, then cut
-    (``client_evicted``), and nobody waits for it.
+    Event ids are consecutive, starting at 1. A subscriber that resumes with its last id receives
+    the missed events, or ``state_resync_required`` if they are gone. A slow subscriber is warned,
+    then evicted (``client_evicted``); it never blocks the publisher.
 
-    Everything but `publish_threadsafe` belongs to one event loop and runs without a
-    suspension point. A channel holds no task and may outlive its loop.
+    Except for `publish_threadsafe`, use a channel from one event loop. Its methods never suspend.
+    It owns no tasks and may outlive the loop.
 
     Args:
-        name: for logs and errors.
+        name: used in logs and errors.
         ring_size: events kept for replay, 0 to 1,000,000.
         max_ring_bytes: bytes of events kept for replay; ``None`` for no bound.
         budget: a memory limit shared with other channels, usually `history_budget`.
         max_subscribers: concurrent subscribers. Each open HTTP stream counts as one.
-        max_queued: live frames that may wait for one subscriber.
-        max_queued_bytes: bytes of live frames that may wait for one subscriber.
-        replay_budget_bytes: bytes that one replay may have.
-        on_diagnostic: called with a kind and its data; see `DiagnosticKind`. Without
-            one, each is a line in the log ``tidegate.channel``. It may publish,
-            subscribe, abort or close; what it raises is logged and changes nothing.
-        clock: the time in seconds since 1970.
-        epoch: identifies this channel's id sequence. The default is random, and is regenerated
-            in a forked process.
+        max_queued: backlog limit per subscriber, in live frames.
+        max_queued_bytes: backlog limit per subscriber, in bytes.
+        replay_budget_bytes: maximum size of one replay.
+        on_diagnostic: called with a `DiagnosticKind` and its data; by default these are logged to
+            ``tidegate.channel``. It may publish, subscribe, abort or close. Its exceptions are
+            logged and ignored.
+        clock: returns the Unix time in seconds.
+        epoch: identifies this channel's id sequence. The default is random, and is regenerated in a
+            forked process.
 
     Raises:
         TypeError: an option has the wrong type (a bool is not an integer).
@@ -115,12 +114,12 @@ class Channel:
         self._ring = Ring(self._ring_size, max_ring_bytes)
         self._budget = budget
         self._subscribers: dict[Subscriber, object] = {}
-        # A fan-out walks a snapshot, made anew only after somebody came or went.
+        # Fan-out iterates over a snapshot, rebuilt only when the subscribers change.
         self._snapshot: tuple[Subscriber, ...] | None = ()
         self._diagnostics = Diagnostics(name, on_diagnostic)
         self._failed: list[Subscriber] = []
-        # What interrupts a call of ours (a signal handler, a finalizer that the garbage
-        # collector runs, a model's own serializer) finds it half done, and has to wait.
+        # Re-entrant calls from signal handlers, finalizers or custom serializers would see
+        # inconsistent state, so they are deferred.
         self._busy = False
         self._deferred: deque[tuple[Any, Any, Any, Any, bool]] = deque()
         self._known_types: set[object] = set()
@@ -128,14 +127,14 @@ class Channel:
         self._closed = False
         self._evicted = 0
         self._warned = 0
-        # Streams that share the subscriber of another one.
+        # Additional streams that share an existing subscriber.
         self._sharing = 0
-        # Weak, and one for all events: an event must not keep a channel alive.
+        # All events share this weak reference, so they do not keep the channel alive.
         self._weak = weakref.ref(self)
         self._handoff = Handoff(self._publish_handed_over)
         self._bind_loop()
 
-    # -- what one can ask --------------------------------------------------------------
+    # Properties and statistics.
 
     @property
     def name(self) -> str:
@@ -144,7 +143,7 @@ class Channel:
 
     @property
     def epoch(self) -> str:
-        """Names this life of the channel: ids of another epoch mean nothing here."""
+        """Identifies this channel's id sequence. Ids from another epoch are not comparable."""
         if self._epoch_pid is not None and self._epoch_pid != os.getpid():
             # After a fork, parent and child assign the same ids to different events.
             self._epoch, self._epoch_pid = secrets.token_hex(8), os.getpid()
@@ -167,16 +166,16 @@ class Channel:
 
     @property
     def ring_size(self) -> int:
-        """The most events kept for replay."""
+        """The maximum number of events retained for replay."""
         return self._ring_size
 
     @property
     def max_subscribers(self) -> int:
-        """The most subscribers at one time."""
+        """The maximum number of concurrent subscribers."""
         return self._max_subscribers
 
     def statistics(self) -> ChannelStatistics:
-        """Return the counters at this moment."""
+        """Return a snapshot of the counters."""
         return ChannelStatistics(
             subscribers=self._streams,
             ring_events=len(self._ring),
@@ -191,7 +190,7 @@ class Channel:
         state = "closed" if self.closed else f"{self._streams} subscribers"
         return f"<Channel {self._name!r} at {self._ring.last}, {state}>"
 
-    # -- publish -----------------------------------------------------------------------
+    # Publishing.
 
     def publish(
         self,
@@ -201,21 +200,21 @@ class Channel:
         meta: dict[str, Any] | None = None,
         originator_client_id: str | None = None,
     ) -> ChannelEvent | None:
-        """Append an event and offer it to every subscriber; never raises, never waits.
+        """Append an event and queue it for every subscriber. Never raises or waits.
 
         Args:
-            type: 1 to 128 of ``A-Z a-z 0-9 . _ : -``, not ``open``, ``error`` or a
-                reserved name. Another one is reported, and on the wire the event is
-                replaced by one of type ``event_unserializable``.
-            data: anything that JSON can express; must not be changed afterwards.
-            meta: goes into the envelope's ``_meta``; copied. Not a dict: ignored. A
-                ``serverTimestamp`` in it is kept if it is a finite number.
-            originator_client_id: who caused the event.
+            type: 1 to 128 characters from ``A-Z a-z 0-9 . _ : -``, and not ``open``, ``error`` or a
+                reserved name. An invalid type triggers a diagnostic and is sent as
+                ``event_unserializable``.
+            data: any JSON-serializable value. Do not modify it afterwards.
+            meta: copied into the envelope's ``_meta``; ignored unless it is a dict. A finite
+                numeric ``serverTimestamp`` is preserved.
+            originator_client_id: the client that caused the event.
 
         Returns:
-            The event. ``None`` when the channel is closed; and when the call interrupted
-            another call of this channel, as a signal handler or a finalizer may: the
-            event is then published as soon as that one is done.
+            The event, or ``None`` if the channel is closed. A re-entrant call, for example from a
+            signal handler or finalizer, also returns ``None``; its event is published when the
+            outer call finishes.
         """
         try:
             loop = self._handoff.loop
@@ -227,7 +226,7 @@ class Channel:
                     self._bind_loop()
                 return self._publish(type, data, meta, originator_client_id)
         except RecursionError:
-            # The stack was full before anything was done.
+            # The stack overflowed before any state changed.
             return None
 
     def publish_threadsafe(
@@ -255,7 +254,7 @@ class Channel:
         self.publish(event_type, data, meta=meta, originator_client_id=originator_client_id)
 
     def _publish_reserved(self, type: str, data: Any = None) -> ChannelEvent | None:  # noqa: A002
-        """Publish an ordinary event under a reserved name: the server's own ``session_closed``."""
+        """Publish an event with a reserved type, such as ``session_closed``."""
         return self._publish(type, data, None, None, reserved=True)
 
     def _publish(
@@ -274,16 +273,16 @@ class Channel:
             return None
         event = self._publish_now(type, data, meta, originator_client_id, reserved)
         if self._deferred or self._closing:
-            self._settle()
+            self._run_deferred()
         return event
 
-    def _settle(self) -> None:
-        """Do what came in the middle of another call."""
+    def _run_deferred(self) -> None:
+        """Run the calls deferred by re-entrancy."""
         while True:
             try:
                 call = self._deferred.popleft()
             except IndexError:
-                # Not asked before: a signal handler may publish, and settle, in between.
+                # Checking first would race with a signal handler that also drains the queue.
                 break
             self._publish_now(*call)
         if self._closing:
@@ -308,21 +307,21 @@ class Channel:
         finally:
             self._busy = False
             if not done:
-                # A KeyboardInterrupt, say: who knows which of them have the event?
+                # After a KeyboardInterrupt, for example, any subscriber may have missed the event.
                 self._failed.extend(self._subscribers)
         if event is None:
             return None
         try:
             if self._failed:
-                self._cut_failed()
+                self._close_failed()
             if self._budget is not None:
                 self._budget.charge(self._ring.retained_bytes - retained)
-            self._note(event)
+            self._queue_report(event)
             self._diagnostics.flush()
         except RecursionError:
             return event
-        except Exception:  # noqa: BLE001 - no memory
-            _log_failure("channel %r: a diagnostic could not be given", self._name)
+        except Exception:  # noqa: BLE001 - out of memory
+            _log_failure("channel %r: a diagnostic could not be reported", self._name)
         return event
 
     def _append(
@@ -337,9 +336,9 @@ class Channel:
             return None
         try:
             if self._failed:
-                self._cut_failed()
+                self._close_failed()
             if type.__class__ is not str and isinstance(type, str):
-                # A StrEnum's member, say: the wire and all who compare want its value.
+                # Use the plain value of a subclass such as StrEnum for encoding and comparison.
                 type = str.__str__(type)  # noqa: A001
             event = ChannelEvent(
                 self._ring.last + 1,
@@ -347,19 +346,18 @@ class Channel:
                 data,
                 stamped_meta(meta, self._now_ms()),
                 originator_client_id,
-                sound=reserved or self._is_sound(type),
+                sound=reserved or self._is_valid_type(type),
                 owner=self._weak,
             )
             while self._snapshot is None:
-                # Making it may run the garbage collector, which may abort a subscription.
+                # Building the tuple can trigger garbage collection, which may remove a subscriber.
                 with contextlib.suppress(RuntimeError):
                     self._snapshot = tuple(self._subscribers)
             self._ring.append(event)
         except RecursionError:
-            # Nothing was published, and no id was used. On a full stack not even the call
-            # that logs would succeed.
+            # No event was published and no id consumed. Logging would overflow the stack too.
             return None
-        except Exception:  # noqa: BLE001 - a foreign dict or clock, no memory
+        except Exception:  # noqa: BLE001 - a custom dict or clock, out of memory
             _log_failure("channel %r: an event could not be published", self._name)
             return None
         return event
@@ -368,38 +366,38 @@ class Channel:
         for subscriber in self._snapshot or ():
             try:
                 self._offer(subscriber, event)
-            except Exception:  # noqa: BLE001 - a full stack, no memory
-                # To be cut before the next event, so that it has no silent gap. Only
-                # noted here: on a full stack a call would fail as well.
+            except Exception:  # noqa: BLE001 - stack overflow or out of memory
+                # Disconnect it before the next event to avoid a silent gap. Only record it here,
+                # because another call could overflow the stack again.
                 self._failed.append(subscriber)
 
-    def _is_sound(self, type_: object) -> bool:
+    def _is_valid_type(self, type_: object) -> bool:
         if type_.__class__ is str and type_ in self._known_types:
             return True
         if not is_event_type(type_):
             return False
-        # Bounded: a publisher that makes up a type for each event must not grow it.
+        # Bound the cache in case every event has a different type.
         if len(self._known_types) < _MAX_KNOWN_TYPES:
             self._known_types.add(type_)
         return True
 
-    def _cut_failed(self) -> None:
+    def _close_failed(self) -> None:
         while self._failed:
             subscriber = self._failed[-1]
             self._detach(subscriber)
             subscriber.close()
             self._failed.pop()
 
-    def _note(self, event: ChannelEvent) -> None:
-        """Remember to report an event that is known to be unserializable, once."""
+    def _queue_report(self, event: ChannelEvent) -> None:
+        """Queue one diagnostic if the event is known to be unserializable."""
         if event.claim_report():
             self._diagnostics.add(
                 "event_unserializable", {"id": event.id, "type": escape_type(event.type)}
             )
 
     def _report(self, event: ChannelEvent) -> None:
-        """Report an event that was found unserializable, once, when the channel is consistent."""
-        self._note(event)
+        """Report an unserializable event once, as soon as the channel's state is consistent."""
+        self._queue_report(event)
         if not self._busy:
             self._diagnostics.flush()
 
@@ -475,9 +473,9 @@ class Channel:
         finally:
             self._busy = False
             self._flush_soon()
-            self._settle()
+            self._run_deferred()
 
-    # -- subscribe ---------------------------------------------------------------------
+    # Subscribing.
 
     def subscribe(
         self,
@@ -486,16 +484,16 @@ class Channel:
         epoch: str | None = None,
         max_queued: int | None = None,
     ) -> ChannelSubscription:
-        """Attach a subscriber; on return it misses nothing any more.
+        """Attach a subscriber, which receives every event published after this call.
 
         Args:
-            last_event_id: the id seen last; what follows it is replayed, then comes one
-                ``replay_complete``. 0 is the beginning; ``None``: live events only.
-            epoch: the epoch in which that id was seen, if known.
-            max_queued: this subscriber's cap of live frames; by default the channel's.
+            last_event_id: replay the events after this id, followed by ``replay_complete``. Use 0
+                for all retained events, or ``None`` for live events only.
+            epoch: the epoch of that id, if known.
+            max_queued: overrides the channel's backlog limit for this subscriber.
 
         Returns:
-            The subscription; one of a closed channel ends at once.
+            The subscription. It ends immediately if the channel is closed.
 
         Raises:
             SubscriberLimitExceeded: there are ``max_subscribers`` already.
@@ -530,11 +528,11 @@ class Channel:
             self._snapshot = None
         finally:
             self._busy = False
-        # Last: a callback may publish, or close the channel.
+        # Do this last, because a callback may publish or close the channel.
         for frame in replayed:
-            self._note(frame)
+            self._queue_report(frame)
         self._diagnostics.flush()
-        self._settle()
+        self._run_deferred()
         return subscription
 
     def _replay(
@@ -553,13 +551,12 @@ class Channel:
         subscriber.budget_exceeded = replay.budget_exceeded
         return replay.frames
 
-    # -- the end -----------------------------------------------------------------------
+    # Closing and detaching.
 
     def close(self) -> None:
-        """End the channel: subscribers take what waits for them, then end. Idempotent.
+        """Close the channel. Subscribers can still read their queued frames. Idempotent.
 
-        In the middle of another call it is done as soon as that one is; `closed` is true
-        at once.
+        A re-entrant call sets `closed` immediately and completes when the outer call finishes.
         """
         self._closing = True
         if self._busy:
@@ -573,7 +570,7 @@ class Channel:
         self._sharing = 0
 
     def _detach(self, subscriber: Subscriber) -> bool:
-        """Free a subscriber's place; tell whether it had one."""
+        """Remove a subscriber and return whether it was attached."""
         attached = self._subscribers.pop(subscriber, _ABSENT) is not _ABSENT
         if attached:
             self._snapshot = None
@@ -586,7 +583,7 @@ class Channel:
         return len(self._subscribers) + self._sharing
 
     def _share(self, subscriber: Subscriber, streams: int) -> None:
-        """Count streams that come to share a subscriber, or leave it."""
+        """Adjust the number of additional streams that share a subscriber."""
         if subscriber in self._subscribers:
             subscriber.sharing += streams
             self._sharing += streams
@@ -594,14 +591,7 @@ class Channel:
     def _fork(
         self, subscriber: Subscriber, unsent: list[ChannelEvent], max_queued: int, max_bytes: int
     ) -> ChannelSubscription:
-        """Attach a subscriber that stands where another one stands.
-
-        Args:
-            subscriber: the other one.
-            unsent: what that one has taken and this one has not had yet.
-            max_queued: the cap of the new one in frames.
-            max_bytes: its cap in bytes.
-        """
+        """Attach a new subscriber at the same position; see `ChannelSubscription.fork`."""
         fork = Subscriber(self, Backlog(max_queued, max_bytes))
         fork.has_socket = subscriber.has_socket
         handle = ChannelSubscription(fork)
@@ -623,11 +613,11 @@ class Channel:
             fork.evicted = subscriber.evicted
             fork.close()
         self._flush_soon()
-        self._settle()
+        self._run_deferred()
         return handle
 
     def _flush_soon(self) -> None:
-        """Give out reports when whoever writes to many streams is done: a callback may end some."""
+        """Defer diagnostics until after the fan-out pass, because a callback may close streams."""
         if not self._diagnostics.pending:
             return
         try:
@@ -637,7 +627,7 @@ class Channel:
         else:
             loop.call_soon(self._diagnostics.flush)
 
-    # -- small things ------------------------------------------------------------------
+    # Helpers.
 
     def _now_ms(self) -> int:
         return int(self._clock() * 1000)
@@ -651,6 +641,6 @@ class Channel:
 
 
 def _log_failure(message: str, name: str) -> None:
-    # On a full stack logging fails as well, and publish must not raise.
+    # Logging can also overflow the stack, and publish must not raise.
     with contextlib.suppress(Exception):
         _log.exception(message, name)

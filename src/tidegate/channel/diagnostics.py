@@ -1,4 +1,4 @@
-"""Where a channel says what its publisher cannot be told: a callback, or one log line."""
+"""Reporting of problems that `publish` cannot raise, through a callback or the log."""
 
 from __future__ import annotations
 
@@ -20,12 +20,10 @@ _GENERATIONS: Final = 8
 
 
 class Diagnostics:
-    """Collects reports while a channel is busy and gives them out when it is consistent.
+    """Queues reports and emits them in order once the channel's state is consistent.
 
-    They are given out in the order in which they arose. A callback may publish,
-    subscribe, abort or close: what that causes is reported after it has returned. A
-    callback whose every publish causes another report would go on for ever: from the
-    eighth generation on the reports go to the log.
+    A callback may publish, subscribe, abort or close; the resulting reports follow after it
+    returns. To prevent an endless loop, reports beyond eight such generations are only logged.
     """
 
     __slots__ = ("_callback", "_generation", "_name", "_pending")
@@ -34,34 +32,34 @@ class Diagnostics:
         self._name = name
         self._callback = callback
         self._pending: deque[tuple[int, DiagnosticKind, dict[str, Any]]] = deque()
-        # That of the report whose callback runs; 0 when none does.
+        # Generation of the report being handled, or 0 outside a callback.
         self._generation = 0
 
     def add(self, kind: DiagnosticKind, data: dict[str, Any]) -> None:
-        """Remember a report; ``data`` is copied, so that no callback can change a frame."""
+        """Queue a report. `data` is copied so that the callback cannot modify a frame."""
         self._pending.append((self._generation + 1, kind, dict(data)))
 
     @property
     def pending(self) -> bool:
-        """Whether there is something to give out."""
+        """Whether any reports are queued."""
         return bool(self._pending)
 
     def flush(self) -> None:
-        """Give out what was remembered, unless a flush is under way that will. Never raises."""
+        """Emit the queued reports, unless a flush is already running. Never raises."""
         if self._generation:
             return
         try:
             while self._pending:
                 self._generation, kind, data = self._pending.popleft()
-                self._give(kind, data, self._generation > _GENERATIONS)
+                self._emit(kind, data, self._generation > _GENERATIONS)
         finally:
             self._generation = 0
 
     def emit_from_thread(self, kind: DiagnosticKind, data: dict[str, Any]) -> None:
-        """Give out one report in the calling thread. Never raises."""
-        self._give(kind, data, False)
+        """Emit one report in the calling thread. Never raises."""
+        self._emit(kind, data, False)
 
-    def _give(self, kind: DiagnosticKind, data: dict[str, Any], log_only: bool) -> None:
+    def _emit(self, kind: DiagnosticKind, data: dict[str, Any], log_only: bool) -> None:
         if self._callback is None or log_only:
             _log.warning("channel %r: %s %r", self._name, kind, data)
             return

@@ -1,4 +1,4 @@
-"""One event, or one control frame, and its wire envelope. Pure."""
+"""Channel events and their JSON envelope."""
 
 from __future__ import annotations
 
@@ -16,42 +16,42 @@ _MAX_TIME: Final = 1e300
 
 
 def encode_json(value: object) -> bytes:
-    """Write a publisher's value as compact JSON, NaN and the infinities as ``null``.
+    """Encode compact JSON, with NaN and infinities as ``null``.
 
-    Dataclasses, msgspec structs and pydantic models are written by what they hold.
+    Supports dataclasses, msgspec structs and pydantic models.
 
     Raises:
-        ValueError: it is not expressible in JSON.
+        ValueError: the value is not JSON-serializable.
     """
     try:
         return dump_json(value)
     except (KeyboardInterrupt, SystemExit):
         raise
     except RecursionError:
-        raise ValueError("it is nested too deeply, or holds itself") from None
-    except BaseException as error:  # unknown objects, a panic in Rust
+        raise ValueError("the value is nested too deeply or contains itself") from None
+    except BaseException as error:  # unsupported types, or a panic in a Rust extension
         raise ValueError(str(error) or type(error).__name__) from error
 
 
 class EventOwner(Protocol):
-    """Who is told that an event turned out to be unserializable."""
+    """Notified when an event turns out to be unserializable."""
 
     def _report(self, event: ChannelEvent) -> None: ...
 
 
 class ChannelEvent:
-    """An event of a channel or, without an ``id``, a control frame for one subscriber.
+    """A channel event, or a control frame for one subscriber.
 
-    Subscribers share it: treat it, and what ``data`` holds, as read-only.
+    Subscribers share the object, so treat it and its `data` as read-only.
 
     Attributes:
-        id: the place in the channel, from 1 without gaps; ``None`` for a control frame.
-        v: the version of the envelope, 1.
-        type: what happened.
-        data: what the publisher gave; anything that JSON can express, dataclasses,
-            msgspec structs and pydantic models included.
-        meta: the publisher's own, and ``serverTimestamp`` in ms since 1970.
-        originator_client_id: who caused it, if the publisher said so.
+        id: consecutive from 1; ``None`` for a control frame.
+        v: the envelope version, 1.
+        type: the event type.
+        data: any JSON-serializable value, including dataclasses, msgspec structs and pydantic
+            models.
+        meta: the publisher's metadata, plus ``serverTimestamp`` in Unix milliseconds.
+        originator_client_id: the client that caused the event, if given.
     """
 
     __slots__ = (
@@ -92,10 +92,9 @@ class ChannelEvent:
     def to_json(self) -> bytes:
         """Return the wire envelope: compact JSON in UTF-8, encoded at most once.
 
-        NaN and the infinities become ``null``. Never raises: what cannot be encoded, or
-        has a type that may not travel, is replaced by an envelope of the same id and of
-        type ``event_unserializable``, so that the sequence has no silent hole; that is
-        reported once through the channel's diagnostics.
+        NaN and infinities become ``null``. Never raises: an event with unserializable data or an
+        invalid type becomes ``event_unserializable`` with the same id, so there is no silent gap.
+        The channel's diagnostics report it once.
         """
         if self._json is None:
             self._json = self._encode()
@@ -107,18 +106,18 @@ class ChannelEvent:
 
     @property
     def wire_type(self) -> str:
-        """The type on the wire: ``type``, or ``event_unserializable`` where that is put."""
+        """The type that clients receive: `type`, or ``event_unserializable``."""
         self.to_json()
         return self._wire_type
 
     @property
     def serializable(self) -> bool:
-        """Whether the event itself, not a replacement, goes on a wire."""
+        """Whether clients receive the event itself instead of a placeholder."""
         return self.wire_type != EVENT_UNSERIALIZABLE
 
     @property
     def size(self) -> int:
-        """What the event counts in byte caps: its envelope's bytes; 0 if unserializable."""
+        """The envelope's size as counted against byte limits; 0 if unserializable."""
         return len(self.to_json()) if self.serializable else 0
 
     @property
@@ -127,7 +126,7 @@ class ChannelEvent:
         return 0 if self._json is None else len(self._json)
 
     def claim_report(self) -> bool:
-        """Tell, once, that the event is known to be unserializable. For its channel."""
+        """Return ``True`` once if the event is known to be unserializable. Used by the channel."""
         if self._reported:
             return False
         self._reported = True
@@ -145,8 +144,7 @@ class ChannelEvent:
             except BaseException:  # noqa: BLE001 - cycles, depth, unknown objects, a panic in Rust
                 self._wire_type = EVENT_UNSERIALIZABLE
                 self._reported = False
-        # Nothing of the publisher's but the time goes into the replacement: any
-        # part of the original may be what could not be encoded.
+        # Keep only the timestamp and escaped type: any other field may have caused the failure.
         return dump_json(
             self._envelope(
                 EVENT_UNSERIALIZABLE,
@@ -165,18 +163,15 @@ class ChannelEvent:
 
 
 def stamped_meta(meta: object, now_ms: int) -> dict[str, Any]:
-    """Copy ``meta`` and see that it has a ``serverTimestamp``.
+    """Copy `meta`, setting ``serverTimestamp`` to `now_ms` unless it is already a finite number.
 
-    Args:
-        meta: the publisher's dict; anything else is ignored.
-        now_ms: what to stamp unless ``meta`` has a finite number there, in ms since 1970.
+    A `meta` that is not a dict is ignored.
     """
     if not isinstance(meta, dict) or not meta:
         return {"serverTimestamp": now_ms}
     stamped: dict[str, Any] = dict(meta)
     given = stamped.get("serverTimestamp")
-    # A bool is an int to Python, but nobody means it as a time. And what does not fit a
-    # float is no time in JSON, where it could not even be written.
+    # Reject bools, which are ints in Python, and numbers too large for a JSON float.
     if isinstance(given, bool) or not isinstance(given, int | float) or not abs(given) <= _MAX_TIME:
         stamped["serverTimestamp"] = now_ms
     return stamped

@@ -1,4 +1,4 @@
-"""The control frames: what Tidegate itself says to one subscriber. Pure."""
+"""Builders for control frames. `tidegate.client.control` documents their fields."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ Threshold = Literal["frames", "bytes", "frames_and_bytes"]
 
 
 def control_frame(type: str, data: dict[str, Any], now_ms: int) -> ChannelEvent:  # noqa: A002
-    """Make a control frame: an envelope without an id, stamped with ``now_ms``."""
+    """Build an envelope without an id, timestamped `now_ms`."""
     return ChannelEvent(None, type, data, {"serverTimestamp": now_ms})
 
 
@@ -73,16 +73,9 @@ def slow_client_warning(
     last_event_id: int,
     threshold: Threshold,
 ) -> ChannelEvent:
-    """Warn a subscriber whose backlog is three quarters full, once per episode.
+    """Build the warning for a backlog that is 75% full.
 
-    Args:
-        now_ms: the time to stamp.
-        queue_size: live frames that wait, the one that triggered the warning included.
-        queued_bytes: their bytes.
-        max_queued: the cap in frames.
-        max_queued_bytes: the cap in bytes.
-        last_event_id: the id of the event that triggered it.
-        threshold: which measure passed its threshold.
+    The queue figures count live frames, including `last_event_id`, which triggered the warning.
     """
     data = {
         "queueSize": queue_size,
@@ -106,17 +99,10 @@ def client_evicted(
     first_dropped_id: int,
     event_bytes: int | None = None,
 ) -> ChannelEvent:
-    """Tell a subscriber that it was cut, as the last frame of its stream.
+    """Build the last frame of an evicted subscriber.
 
-    Args:
-        now_ms: the time to stamp.
-        reason: which bound was passed.
-        queue_size: live frames that waited, without the rejected event.
-        queued_bytes: their bytes.
-        max_queued: the cap in frames.
-        max_queued_bytes: the cap in bytes.
-        first_dropped_id: the first event that this subscriber did not get.
-        event_bytes: the rejected event's size, for a byte overflow only.
+    The queue figures exclude the rejected event. `event_bytes` is its size, given only when the
+    byte limit was exceeded.
     """
     data: dict[str, Any] = {
         "reason": reason,
@@ -139,14 +125,10 @@ def state_resync_required(
     earliest_available_id: int,
     detail: str | None = None,
 ) -> ChannelEvent:
-    """Say that events between two ids are gone for this subscriber.
+    """Build the frame that reports unavailable events between two ids.
 
-    Args:
-        now_ms: the time to stamp.
-        reason: why.
-        last_delivered_id: the cursor as given; for the budget the last replayed id.
-        earliest_available_id: the first id that can still be had.
-        detail: a refinement of the reason.
+    `last_delivered_id` is the client's cursor, or the last replayed id if the replay budget was
+    exceeded.
     """
     data: dict[str, Any] = {"reason": reason}
     if detail is not None:
@@ -165,5 +147,5 @@ def replay_complete(now_ms: int, *, replayed: int, last_replayed_id: int | None)
 
 
 def stream_error(now_ms: int, *, kind: StreamErrorKind, error: str) -> ChannelEvent:
-    """Say why a stream ends, or never began: a sentence and its kind."""
+    """Build the frame that explains why a stream was closed or rejected."""
     return control_frame(STREAM_ERROR, {"error": error, "errorKind": kind}, now_ms)

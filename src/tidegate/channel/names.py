@@ -1,4 +1,4 @@
-"""Which event types may travel, and which names are Tidegate's own. Pure."""
+"""Event type validation and reserved names."""
 
 from __future__ import annotations
 
@@ -46,54 +46,58 @@ CONTROL_TYPES = frozenset(
         STREAM_CURSOR,
     }
 )
-"""The types of control frames: made for one subscriber, without an id."""
+"""Types of control frames, which address one subscriber and have no id."""
 
 RESERVED_TYPES = CONTROL_TYPES | {EVENT_UNSERIALIZABLE, SESSION_CLOSED}
-"""The types that only Tidegate itself may use."""
+"""Event types reserved for Tidegate."""
 
-# ``open`` and ``error`` are events of the browser's EventSource itself: a listener
-# could not tell ours from its own.
+# EventSource fires its own ``open`` and ``error`` events, which a listener could confuse with ours.
 _REFUSED = RESERVED_TYPES | {"open", "error"}
 
 _EVENT_TYPE = re.compile(r"[A-Za-z0-9._:-]{1,128}", re.ASCII)
 
-_SHOWN = 128
+_PREVIEW_CHARS = 128
 
 
 def is_event_type(value: object) -> bool:
-    """Tell whether ``value`` is a type that a user's event may bear on a wire.
+    """Return whether applications may use `value` as an event type.
 
-    It is 1 to 128 of ``A-Z a-z 0-9 . _ : -``, not ``open``, ``error`` or a reserved name.
+    A type has 1 to 128 characters from ``A-Z a-z 0-9 . _ : -``, and is not ``open``, ``error`` or a
+    reserved name.
     """
     if not isinstance(value, str):
         return False
-    # By its characters: a subclass may have no hash, or one of its own.
+    # Convert to a plain str, because a subclass may override or disable hashing.
     name = str.__str__(value)
     return _EVENT_TYPE.fullmatch(name) is not None and name not in _REFUSED
 
 
 def event_type_problem(value: str) -> tuple[str, str] | None:
-    """Tell why ``value`` is no event type, as a code and a sentence; ``None`` if it is one."""
+    """Return an error code and message if `value` is not a valid event type."""
     if is_event_type(value):
         return None
     if value in RESERVED_TYPES:
-        return "reserved_event_type", f"{value} is a name of the server's own"
+        return (
+            "reserved_event_type",
+            f"the event type {value} is reserved for Tidegate; choose another type",
+        )
     if value in _REFUSED:
-        sentence = f"{value} is an event of the browser's EventSource itself; choose another type"
+        message = f"{value} is reserved by the browser's EventSource; choose another type"
     else:
         shown = ascii(value[:80]) + ("..." if len(value) > 80 else "")
-        sentence = f"an event type is 1 to 128 of A-Z a-z 0-9 . _ : -, which {shown} is not"
-    return "invalid_event_type", sentence
+        message = f"an event type must be 1 to 128 characters from A-Z a-z 0-9 . _ : -, not {shown}"
+    return "invalid_event_type", message
 
 
 def escape_type(value: object) -> str:
-    """Make whatever was given as a type safe to show: ASCII, at most 128 characters.
-
-    Never raises, not even for an object whose ``repr`` does.
-    """
+    """Format any value as at most 128 ASCII characters. Never raises, even if ``repr`` does."""
     try:
-        # Cut first: escaping a string of megabytes would cost more than the publish.
-        text = str.__str__(value)[:_SHOWN] if isinstance(value, str) else repr(value)[:_SHOWN]
-        return text.encode("unicode_escape").decode("ascii")[:_SHOWN]
-    except Exception:  # noqa: BLE001 - a foreign __repr__ may raise anything
+        # Truncate first: escaping a huge string would cost more than the publish.
+        text = (
+            str.__str__(value)[:_PREVIEW_CHARS]
+            if isinstance(value, str)
+            else repr(value)[:_PREVIEW_CHARS]
+        )
+        return text.encode("unicode_escape").decode("ascii")[:_PREVIEW_CHARS]
+    except Exception:  # noqa: BLE001 - a custom __repr__ may raise anything
         return "<unprintable>"

@@ -1,4 +1,4 @@
-"""Checks of what a channel is made with. Pure."""
+"""Validation of channel options."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import warnings
 __all__ = ["MAX_RING_SIZE", "checked_integer", "checked_ring_size"]
 
 MAX_RING_SIZE = 1_000_000
-"""The most events that a ring may hold; a guard against slips of the keyboard."""
+"""Maximum ring size, as a guard against typos."""
 
 
 def checked_integer(name: str, value: object, low: int) -> int:
     """Return ``value`` if it is an integer of at least ``low``.
 
     Raises:
-        TypeError: it is no integer; a bool is none.
-        ValueError: it is below ``low``.
+        TypeError: the value is a bool or not an integer.
+        ValueError: the value is below `low`.
     """
     if not isinstance(value, int) or isinstance(value, bool):
         raise TypeError(f"{name} must be an integer, not {type(value).__name__}")
@@ -25,12 +25,7 @@ def checked_integer(name: str, value: object, low: int) -> int:
 
 
 def checked_ring_size(value: object, *, stacklevel: int) -> int:
-    """Return the ring size to use: what was given, or the maximum with a warning.
-
-    Raises:
-        TypeError: it is no integer; a bool is none.
-        ValueError: it is negative.
-    """
+    """Validate a non-negative integer, and clamp it to `MAX_RING_SIZE` with a warning."""
     size = checked_integer("ring_size", value, 0)
     if size > MAX_RING_SIZE:
         warnings.warn(

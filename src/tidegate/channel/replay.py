@@ -1,4 +1,4 @@
-"""What a returning subscriber is owed: the decision table of resume. Pure."""
+"""Replay and resync decisions for a resuming subscriber."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["Replay", "plan_replay"]
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """The frames that a returning subscriber gets before anything live.
+    """The frames that a resuming subscriber receives before live events.
 
     Attributes:
         frames: in order; the last is ``replay_complete``.
@@ -37,17 +37,12 @@ def plan_replay(
     budget: int,
     now_ms: int,
 ) -> Replay:
-    """Decide what follows a cursor.
+    """Select the frames to send after `last_event_id`.
 
-    Args:
-        ring: the channel's events.
-        ours: the channel's epoch.
-        theirs: the epoch that came with the cursor, if one did.
-        last_event_id: the cursor.
-        budget: the bytes that a replay may have; the first event always goes.
-        now_ms: the time to stamp on control frames.
+    `ours` is the channel's epoch and `theirs` the cursor's, if known. `budget` limits the replay in
+    bytes, but the first event is always included.
     """
-    after, reason, detail = _judge(ring, ours, theirs, last_event_id)
+    after, reason, detail = _check_cursor(ring, ours, theirs, last_event_id)
     frames: list[ChannelEvent] = []
     if reason is not None:
         frames.append(
@@ -64,7 +59,7 @@ def plan_replay(
     spent = 0
     stopped = False
     for event in ring.after(after):
-        # An event that is past the budget anyway is not even encoded.
+        # Check `spent` first to avoid encoding an event once the budget is exceeded.
         if last_replayed is not None and (spent > budget or spent + event.size > budget):
             frames.append(
                 state_resync_required(
@@ -84,15 +79,15 @@ def plan_replay(
     return Replay(frames, stopped)
 
 
-def _judge(
+def _check_cursor(
     ring: Ring, ours: str, theirs: str | None, last_event_id: int
 ) -> tuple[int, ResyncReason | None, str | None]:
-    """Return after which id to replay, and why the client must resync first."""
+    """Return the id to replay after, and the resync reason and detail, if any."""
     if theirs is not None and theirs != ours:
         return 0, "epoch_reset", "epoch_mismatch"
     if last_event_id > ring.last:
         return 0, "epoch_reset", None
-    # An empty ring has first = last + 1: this covers it as well.
+    # This also covers an empty ring, where first = last + 1.
     if ring.first > last_event_id + 1:
         return last_event_id, "ring_evicted", None
     return last_event_id, None, None

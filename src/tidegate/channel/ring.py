@@ -1,4 +1,4 @@
-"""The replay ring: a channel's newest events, bounded in number and bytes. Pure."""
+"""The replay buffer: a channel's newest events, bounded in count and bytes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ __all__ = ["Ring"]
 
 
 class Ring:
-    """The newest events of one channel, ids without gaps.
+    """A ring buffer of events with consecutive ids.
 
-    Appending, dropping the oldest and finding an id are all O(1). An event of id ``n``
-    has its slot at ``(n - 1) % capacity``: the list grows by appending until it is full
-    and is overwritten in place from then on. (A deque finds the middle in O(n): at a
-    million events a client that returns would block the loop for milliseconds.)
+    Append, drop and lookup are O(1): event ``n`` is at ``(n - 1) % capacity`` in a list that grows
+    until full. A deque has O(n) lookup, so resuming in a million events would block the loop for
+    milliseconds.
 
     Attributes:
         first: the id of the oldest event; ``last + 1`` when empty.
@@ -53,15 +52,15 @@ class Ring:
     def append(self, event: ChannelEvent) -> None:
         """Add the event whose id is ``last + 1`` and drop what no longer fits.
 
-        With ``max_bytes`` the event is serialized, and the oldest are dropped until all
-        fit, the newest itself too if it alone is too big.
+        With ``max_bytes``, the event is serialized to measure it. An event larger than the limit
+        empties the ring and is not retained.
         """
         capacity = self._capacity
         if capacity == 0:
             self.last += 1
             self.first = self.last + 1
             return
-        # First of all: what goes wrong in a foreign serializer must leave the ring as it was.
+        # Serialize first, so a failing custom serializer leaves the ring unchanged.
         size = 0 if self._max_bytes is None else event.size
         if self.last - self.first + 1 == capacity:
             self._drop_oldest()
@@ -70,7 +69,7 @@ class Ring:
             self._slots.append(event)
         else:
             self._slots[slot] = event
-        # Counted only when it is in: an append that fails must leave no hole.
+        # Increment after storing, so a failed append leaves no gap.
         self.last += 1
         if self._max_bytes is not None:
             self.bytes += size

@@ -1,4 +1,4 @@
-"""Snapshots of a channel's and a subscription's counters. Pure."""
+"""Snapshots of channel and subscription counters."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ __all__ = ["ChannelStatistics", "SubscriptionStatistics"]
 
 @dataclass(frozen=True, slots=True)
 class ChannelStatistics:
-    """A channel at one moment."""
+    """A snapshot of a channel's counters."""
 
     subscribers: int
     """Subscribers attached now."""
     ring_events: int
     """Events held for replay."""
     ring_bytes: int
-    """Their bytes, where ``max_ring_bytes`` is set; else 0, since sizes are not known then."""
+    """Bytes held for replay; 0 if there is no byte limit, because events are not measured."""
     last_event_id: int
     """The id of the newest event; 0 before the first."""
     published: int
-    """Events published since the channel was made."""
+    """Events published since the channel was created."""
     evicted: int
-    """Subscribers that were cut because they were too slow."""
+    """Subscribers evicted for being too slow."""
     warned: int
-    """Warnings given to slow subscribers."""
+    """Warnings sent to slow subscribers."""
 
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionStatistics:
-    """One subscription at one moment."""
+    """A snapshot of a subscription's counters."""
 
     queued_frames: int
-    """Live frames that wait: what counts against ``max_queued``."""
+    """Queued live frames, counted against ``max_queued``."""
     queued_bytes: int
-    """Their bytes: what counts against ``max_queued_bytes``."""
+    """Queued live bytes, counted against ``max_queued_bytes``."""
     delivered: int
     """Events taken by the consumer; control frames are not counted."""
     warned: int
-    """Warnings given: one for each time the backlog grew to 75 % of a cap."""
+    """Warnings sent, one each time the backlog reached 75% of a limit."""
     evicted: bool
-    """The subscriber was cut because it was too slow."""
+    """Whether the subscriber was evicted for being too slow."""

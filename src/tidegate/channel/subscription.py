@@ -1,4 +1,4 @@
-"""One subscriber of a channel: the record that it feeds, and the consumer's handle."""
+"""A channel subscription: its internal state and the consumer's handle."""
 
 from __future__ import annotations
 
@@ -40,22 +40,22 @@ class _Host(Protocol):
 
 
 class Subscriber:
-    """What a channel knows of one consumer. Not public: consumers hold the handle.
+    """Internal state of one consumer.
 
-    The channel holds this record and not the handle, so that a handle that nobody holds
-    any more can be collected and its place freed.
+    The channel references this object instead of the public handle, so an abandoned handle can be
+    garbage-collected and its slot freed.
 
     Attributes:
-        backlog: its queue.
-        on_ready: a wire's way of waiting, see `ChannelSubscription.on_ready`.
+        backlog: the queued frames.
+        on_ready: wakes a stream writer; see `ChannelSubscription.on_ready`.
         has_socket: the consumer is an HTTP stream; see `ChannelSubscription.allow_bursts`.
-        waiter: a task's way of waiting.
+        waiter: wakes a waiting task.
         consuming: a task is inside ``anext``.
         delivered: events taken by the consumer.
-        warned: warnings given to it.
-        evicted: it was cut because it was too slow.
-        sharing: streams beyond the first one that are written what this one takes.
-        aborted: its consumer ended it.
+        warned: warnings sent.
+        evicted: removed for being too slow.
+        sharing: additional streams that receive this subscriber's frames.
+        aborted: ended by the consumer.
         budget_exceeded: its replay stopped at the byte budget.
     """
 
@@ -94,12 +94,12 @@ class Subscriber:
         return self.has_socket and not getattr(self.on_ready, "full", False)
 
     def close(self) -> None:
-        """Let the consumer take what waits, then end."""
+        """End the subscription once its queued frames are read."""
         self.backlog.close()
         self.wake()
 
     def abort(self) -> None:
-        """Drop what waits and end."""
+        """Discard queued frames and end the subscription."""
         self.aborted = True
         self.backlog.abort()
         self.wake()
@@ -112,7 +112,7 @@ class Subscriber:
         return event
 
     def wake(self) -> None:
-        """Tell the consumer that it need not wait any more."""
+        """Wake the waiting task or stream writer."""
         waiter = self.waiter
         if waiter is None:
             if self.on_ready is not None:
@@ -120,31 +120,29 @@ class Subscriber:
             return
         self.waiter = None
         if not waiter.done():
-            # contextlib.suppress would cost more than the rest: 0.3 µs a delivery.
+            # contextlib.suppress would add 0.3 µs per delivery, more than the rest costs.
             try:  # noqa: SIM105
                 waiter.set_result(None)
             except RuntimeError:
-                # The loop was closed under its consumer: the backlog fills and evicts it.
+                # The consumer's loop is closed. It is evicted when its backlog fills.
                 pass
 
 
 class ChannelSubscription:
-    """A consumer's hold on a channel: its own async iterator and an async context manager.
+    """An async iterator and context manager over a channel's frames.
 
-    Iterate it with ``async for``; leaving the loop does not end it, so that a consumer can
-    go on later. End it with `abort`, or by leaving ``async with``. A subscription that is
-    garbage-collected while attached is aborted, with a `ResourceWarning`.
+    Leaving an ``async for`` loop keeps the subscription open. End it with `abort` or by leaving
+    ``async with``. If garbage-collected while attached, it is aborted with a `ResourceWarning`.
 
-    Waiting for the next frame may be cancelled at any moment: nothing is lost and nothing
-    counted twice. Only one task may wait at a time. All of it belongs to the event loop
-    in which the channel is used.
+    Cancelling a wait never loses or duplicates a frame. Only one task may wait at a time, in the
+    channel's event loop.
     """
 
     __slots__ = ("__weakref__", "_subscriber")
 
     def __init__(self, subscriber: Subscriber) -> None:
         self._subscriber = subscriber
-        # Exit of the interpreter is no leak.
+        # A subscription that is still open at interpreter exit is not a leak.
         weakref.finalize(self, _collected, subscriber).atexit = False
 
     async def __aenter__(self) -> Self:
@@ -160,9 +158,9 @@ class ChannelSubscription:
         """Return the next frame: an event, or a control frame without an id.
 
         Raises:
-            StopAsyncIteration: the channel closed, the subscriber was evicted or aborted,
-                and what had waited was taken.
-            ConcurrentConsumers: another task waits already.
+            StopAsyncIteration: the subscription was closed, evicted or aborted, and its backlog is
+                empty.
+            ConcurrentConsumers: another task is already waiting.
         """
         subscriber = self._subscriber
         if subscriber.consuming:
@@ -176,7 +174,7 @@ class ChannelSubscription:
             while not backlog.closed:
                 waiter = subscriber.waiter = asyncio.get_running_loop().create_future()
                 backlog.waiting = True
-                # Only now: a signal handler or a finalizer may have published before.
+                # Check after setting the flag: a signal handler or finalizer may have published.
                 if not len(backlog):
                     await waiter
                 event = subscriber.pop()
@@ -184,18 +182,18 @@ class ChannelSubscription:
                     return event
             raise StopAsyncIteration
         finally:
-            # Cancelled or served: neither may leave a trace.
+            # Reset the wait state, including on cancellation.
             backlog.waiting = False
             subscriber.waiter = None
             subscriber.consuming = False
 
     def abort(self) -> None:
-        """Drop what waits and end now. Idempotent; also before the first ``anext``."""
+        """Discard queued frames and unsubscribe. Idempotent, and valid before iteration starts."""
         self._subscriber.channel._detach(self._subscriber)
         self._subscriber.abort()
 
     def statistics(self) -> SubscriptionStatistics:
-        """Return the counters at this moment."""
+        """Return a snapshot of the counters."""
         subscriber = self._subscriber
         return SubscriptionStatistics(
             queued_frames=subscriber.backlog.live_count,
@@ -205,34 +203,34 @@ class ChannelSubscription:
             evicted=subscriber.evicted,
         )
 
-    # -- for wires: the same frames without a suspension point --------------------------
+    # Synchronous interface for stream writers.
 
     @property
     def ended(self) -> bool:
-        """Nothing waits, and nothing more will come."""
+        """Whether the subscription is closed and its backlog is empty."""
         return self._subscriber.backlog.closed and not len(self._subscriber.backlog)
 
     @property
     def evicted(self) -> bool:
-        """The subscriber was cut; its eviction frame is the last of what waits."""
+        """Whether the subscriber was evicted. If so, its last frame is ``client_evicted``."""
         return self._subscriber.evicted
 
     @property
     def aborted(self) -> bool:
-        """The subscription was ended by its own side."""
+        """Whether the consumer ended the subscription."""
         return self._subscriber.aborted
 
     @property
     def budget_exceeded(self) -> bool:
-        """The replay stopped at its byte budget: a wire ends after ``replay_complete``."""
+        """Whether the replay hit its byte budget; the stream ends after ``replay_complete``."""
         return self._subscriber.budget_exceeded
 
     @property
     def on_ready(self) -> Callable[[], None] | None:
-        """Called when an armed wire has something to take, and whenever the end comes.
+        """Called when a frame arrives after `arm`, and when the subscription ends.
 
-        Called inside ``publish``, ``close`` or ``abort``: it must be cheap, and must
-        neither raise nor call the channel back.
+        It runs inside ``publish``, ``close`` or ``abort``, so it must be fast and must not raise or
+        call the channel.
         """
         return self._subscriber.on_ready
 
@@ -248,13 +246,12 @@ class ChannelSubscription:
         self._subscriber.has_socket = True
 
     def arm(self) -> bool:
-        """Say that the wire waits: the next frame is handed over uncounted, with `on_ready`.
+        """Request `on_ready` for the next frame, which is exempt from the backlog limits.
 
-        Returns:
-            Whether it waits now; ``False`` when something is there already or has ended.
+        Returns ``False`` if frames are already queued or the subscription has ended.
         """
         backlog = self._subscriber.backlog
-        # In this order: a signal handler or a finalizer may publish in between.
+        # Set the flag before checking: a signal handler or finalizer may publish in between.
         backlog.waiting = True
         if len(backlog) or backlog.closed:
             backlog.waiting = False
@@ -263,16 +260,14 @@ class ChannelSubscription:
         return backlog.waiting
 
     def disarm(self) -> None:
-        """Say that the wire does not wait any more."""
+        """Cancel `arm`."""
         self._subscriber.backlog.waiting = False
 
     def take(self, max_frames: int = 64, max_bytes: int = 65536) -> list[ChannelEvent]:
-        """Take at once what waits, in order.
+        """Remove and return up to `max_frames` queued frames, in order.
 
-        Args:
-            max_frames: the most frames to take.
-            max_bytes: no further frame is taken once those taken have as many bytes;
-                frames not encoded yet count nothing. The first always comes.
+        Stops once `max_bytes` is reached, so an oversized first frame is still returned. Frames
+        that are not yet encoded count as 0 bytes.
         """
         frames: list[ChannelEvent] = []
         size = 0
@@ -285,71 +280,58 @@ class ChannelSubscription:
         return frames
 
     def encode(self, events: list[ChannelEvent]) -> list[bytes]:
-        """Return the envelopes of what was taken.
+        """Return the JSON envelopes of `events`.
 
-        What cannot be encoded is reported when the caller is done: a callback may end the very
-        stream that it writes to.
+        Diagnostics for unserializable events are deferred, because a callback could close the
+        stream that the caller is writing to.
         """
         return self._subscriber.channel._encode_for_wire(events)
 
     def put_back(self, events: Sequence[ChannelEvent]) -> None:
-        """Let wait again what was taken last and could not be written.
-
-        Args:
-            events: the last ones of what `take` returned last, in their order.
-        """
+        """Requeue unwritten events. They must be a suffix of the latest `take` result."""
         subscriber = self._subscriber
         subscriber.backlog.put_back(events)
         subscriber.delivered -= sum(event.id is not None for event in events)
 
     @property
     def idle(self) -> bool:
-        """It has had all there is, and nothing else is to be told to it."""
+        """Whether the subscription is open, caught up and has no active warning."""
         backlog = self._subscriber.backlog
         return not (len(backlog) or backlog.closed or backlog.warned)
 
     @property
     def channel(self) -> Any:
-        """Whose it is."""
+        """The `Channel` that this subscription belongs to."""
         return self._subscriber.channel
 
     @property
     def caps(self) -> tuple[int, int]:
-        """How many live frames may wait, and how many bytes of them."""
+        """The backlog limits, in live frames and bytes."""
         backlog = self._subscriber.backlog
         return backlog.max_frames, backlog.max_bytes
 
     def set_caps(self, max_frames: int, max_bytes: int) -> None:
-        """Let more wait: for a wire that many streams share."""
+        """Change the backlog limits, for a subscription shared by many streams."""
         self._subscriber.backlog.set_caps(max_frames, max_bytes)
 
     def share(self, streams: int) -> None:
-        """Count streams that come to be written what this one takes, or leave.
-
-        They count as subscribers of the channel.
-        """
+        """Add or subtract streams that share this subscription. Each counts as a subscriber."""
         self._subscriber.channel._share(self._subscriber, streams)
 
     def fork(
         self, unsent: list[ChannelEvent], max_frames: int, max_bytes: int
     ) -> ChannelSubscription:
-        """Return a subscription that goes on from where this one stands, with other caps.
+        """Create a subscription at the same position, with its own backlog limits.
 
-        It is attached whatever ``max_subscribers`` says: it is for a stream that has shared
-        this one.
-
-        Args:
-            unsent: events that this one took last and that the new one has yet to get.
-            max_frames: its live frames that may wait.
-            max_bytes: their bytes.
+        It first receives `unsent`, events already taken from this subscription. ``max_subscribers``
+        is not checked, because the stream was already admitted while sharing this one.
         """
         return self._subscriber.channel._fork(self._subscriber, unsent, max_frames, max_bytes)
 
     def evict(self, reason: EvictionReason) -> None:
-        """Cut the subscriber for a reason that only its wire knows.
+        """Evict the subscriber for a reason detected by its writer, unless it has already ended.
 
-        As with an overflow it is told by a ``client_evicted`` frame behind what waits, and
-        the channel's diagnostics are. Without effect on one that has ended.
+        As with an overflow, this queues ``client_evicted`` and emits a diagnostic.
         """
         self._subscriber.channel._evict_for_wire(self._subscriber, reason)
 

@@ -1,4 +1,4 @@
-"""How full a subscriber's backlog is, when to warn, and when it is full. Pure."""
+"""Warning and eviction thresholds for a subscriber's backlog."""
 
 from __future__ import annotations
 
@@ -11,14 +11,10 @@ __all__ = ["Watermarks"]
 
 
 class Watermarks:
-    """The live frames that wait in a backlog, counted and in bytes, against two caps.
+    """Tracks a backlog's live frames against a count limit and a byte limit.
 
-    Attributes:
-        max_frames: the most live frames that may wait.
-        max_bytes: the most bytes of live frames; one oversized frame may wait alone.
-        live_count: live frames that wait.
-        live_bytes: their bytes.
-        warned: a warning was given, and the backlog has not shrunk enough since.
+    A single oversized frame is allowed if no other live frame is queued. `warned` stays true from a
+    warning until the backlog is `low` again.
     """
 
     __slots__ = (
@@ -36,20 +32,20 @@ class Watermarks:
         self.set_caps(max_frames, max_bytes)
 
     def set_caps(self, max_frames: int, max_bytes: int) -> None:
-        """Allow more, or less, from now on; what waits already is not looked at."""
+        """Change the limits without rechecking the queued frames."""
         self.max_frames = max_frames
         self.max_bytes = max_bytes
 
     @property
     def low(self) -> bool:
-        """Both measures are at most 37.5 %, where a warned backlog counts as recovered."""
-        # In integers, and not kept: there is one of these for each stream.
+        """Whether count and bytes are at most 37.5% of their limits, which resets a warning."""
+        # Computed on demand, because stored thresholds would cost memory per stream.
         return (
             8 * self.live_count <= 3 * self.max_frames and 8 * self.live_bytes <= 3 * self.max_bytes
         )
 
     def overflow(self, size: int) -> EvictionReason | None:
-        """Say which cap forbids one more live frame of ``size`` bytes, if one does."""
+        """Return the limit that another live frame of `size` bytes would exceed, if any."""
         if self.live_count >= self.max_frames:
             return "queue_overflow"
         if self.live_count > 0 and self.live_bytes + size > self.max_bytes:
@@ -57,11 +53,7 @@ class Watermarks:
         return None
 
     def due_warning(self) -> Threshold | None:
-        """Decide after an accepted push whether a warning is due, once per episode.
-
-        Returns:
-            The measure that passed 75 % of its cap, or ``None``.
-        """
+        """After a push, return the measure that reached 75% of its limit, unless already warned."""
         if self.warned:
             self.warned = not self.low
             return None

@@ -1,46 +1,46 @@
-"""The command line: ``tidegate serve``, ``pipe``, ``publish`` and ``tail``."""
+"""The ``tidegate`` command."""
 
 from __future__ import annotations
 
 import sys
 from typing import NoReturn
 
-from tidegate.cli.streams import mend_streams
+from tidegate.cli.streams import prepare_standard_streams
 from tidegate.errors import MissingExtra
 
 __all__ = ["main"]
 
-_OF_THE_EXTRA = {"typer", "rich", "httpx"}
+_EXTRA_PACKAGES = {"typer", "rich", "httpx"}
 
 
 def main() -> None:
-    """Run the command line of ``sys.argv`` and exit with its status.
+    """Run the command in ``sys.argv`` and exit.
 
-    What can go wrong ends as one sentence on stderr: status 2 if the command line or a line of
-    input is wrong, 1 if something else is, 130 after Ctrl-C.
+    Errors are printed as one line on stderr. The status is 2 for invalid arguments or input, 130
+    after Ctrl-C, and 1 for other failures.
     """
     try:
-        mend_streams()
+        prepare_standard_streams()
         status = _run()
-    except KeyboardInterrupt:  # while the packages are imported
+    except KeyboardInterrupt:  # interrupted during imports
         status = 130
     sys.exit(status)
 
 
 def _run() -> int:
     try:
-        from tidegate.cli.app import run  # noqa: PLC0415 - its packages are an extra
+        from tidegate.cli.app import run  # noqa: PLC0415 - optional extra
     except MissingExtra as error:
-        _name_the_extra(error.package)
+        _exit_missing_extra(error.package)
     except ModuleNotFoundError as error:
         package = (error.name or "").partition(".")[0]
-        if package not in _OF_THE_EXTRA:
+        if package not in _EXTRA_PACKAGES:
             raise
-        _name_the_extra(package)
+        _exit_missing_extra(package)
     return run()
 
 
-def _name_the_extra(package: str) -> NoReturn:
+def _exit_missing_extra(package: str) -> NoReturn:
     extras = "cli,server" if sys.argv[1:2] in (["serve"], ["token"]) else "cli"
     sys.stderr.write(f"tidegate: {MissingExtra(package, extras)}\n")
     sys.exit(1)

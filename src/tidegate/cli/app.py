@@ -1,4 +1,4 @@
-"""Puts the commands together and turns what goes wrong into a sentence and an exit status."""
+"""Command registration, and conversion of errors to messages and exit statuses."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tidegate.cli.console import (
     complain,
     flush_streams,
 )
-from tidegate.cli.pipe import CommandWords
+from tidegate.cli.pipe import PassthroughCommand
 from tidegate.errors import TidegateError
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 __all__ = ["app", "run"]
 
-# Typer carries its own copy of click or uses the real one, by its version: this is the one it uses.
+# Some Typer versions vendor click, so look up the exception class that this one uses.
 _ClickException: Any = next(c for c in typer.BadParameter.__mro__ if c.__name__ == "ClickException")
 
 app = typer.Typer(
@@ -60,11 +60,11 @@ _COMMANDS = (
     token.token,
 )
 for _command in _COMMANDS:
-    # The docstring is the help: a paragraph of it is one line there, wrapped to the terminal.
+    # Unwrap each docstring paragraph so that the help can be wrapped to the terminal width.
     _paragraphs = inspect.cleandoc(_command.__doc__ or "").split("\n\n")
     app.command(
         _command.__name__,
-        cls=CommandWords if _command is pipe.pipe else None,
+        cls=PassthroughCommand if _command is pipe.pipe else None,
         help="\n\n".join(" ".join(text.split()) for text in _paragraphs),
     )(_command)
 app.add_typer(events.events, name="events")
@@ -93,10 +93,9 @@ def _top(
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run a command line and return its exit status; never raises what a user can cause.
+    """Run a command and return its exit status. User errors are printed, not raised.
 
-    Args:
-        arguments: without the program's name; by default those of ``sys.argv``.
+    `arguments` defaults to ``sys.argv[1:]``.
     """
     try:
         status = app(args=arguments, prog_name="tidegate", standalone_mode=False)
@@ -116,7 +115,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         complain(f"{' '.join(error.format_message().split())} (see: {where} --help)")
         status = error.exit_code
     except OSError as error:
-        # A full disk, too many open files: nothing that a traceback would explain better.
+        # A traceback adds nothing to errors such as a full disk or too many open files.
         where = "" if error.filename is None else f"{error.filename!a}: "
         complain(f"{where}{error.strerror or error}")
         status = 1

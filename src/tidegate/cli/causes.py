@@ -1,44 +1,35 @@
-"""Why a command could not get at the server, in words that say what to do. Pure."""
+"""Actionable messages for connection and authentication failures."""
 
 from __future__ import annotations
 
-__all__ = ["not_let_in", "why_away"]
+__all__ = ["explain_unauthorized", "explain_unreachable"]
 
 _NO_CONNECTION = ("ConnectError", "ConnectTimeout")
-_WANTS_ITS_OWN = "this server needs its token"
-_OF_TLS = ("SSL", "CERTIFICATE", "TLS")
+_GENERIC_401_PREFIX = "this server needs its token"
+_TLS_MARKERS = ("SSL", "CERTIFICATE", "TLS")
 
 
-def not_let_in(token: str | None, said: str = "") -> str:
-    """Say what a 401 means.
+def explain_unauthorized(token: str | None, message: str = "") -> str:
+    """Explain a 401, given the token that was sent and the server's message.
 
-    Args:
-        token: what was sent, if anything was.
-        said: the server's sentence. One that is closed to everybody names the options that it
-            has to be started with, and no token would help. One whose tokens have rights of their
-            own says what is wrong with this one.
+    The server's message is preferred when it is more specific: the server has no access configured,
+    so no token would help, or it explains why this token is invalid.
     """
-    if "--dev" in said:
-        return f"{said} (401)"
+    if "--dev" in message:
+        return f"{message} (401)"
     if token is None:
-        return "the server wants a token (401); give --token or TIDEGATE_TOKEN"
-    if said and not said.startswith(_WANTS_ITS_OWN):
-        return f"{said} (401)"
-    return "the token is not the server's (401)"
+        return "the server requires a token (401); pass --token or set TIDEGATE_TOKEN"
+    if message and not message.startswith(_GENERIC_401_PREFIX):
+        return f"{message} (401)"
+    return "the server rejected the token (401); check --token or TIDEGATE_TOKEN"
 
 
-def why_away(problem: str, url: str) -> str | None:
-    """Say what a problem of the client's means.
+def explain_unreachable(problem: str, url: str) -> str | None:
+    """Explain a client error such as ``ConnectError: …`` if it means that `url` is unreachable.
 
-    Args:
-        problem: its class and its text, as the client writes them: ``ConnectError: …``.
-        url: the server's base URL.
-
-    Returns:
-        The sentence, or ``None`` where the problem says more itself: it is another one than that
-        nobody answers there.
+    Returns ``None`` for other errors, including TLS errors, whose own message is more useful.
     """
     name, _, text = problem.partition(":")
-    if name not in _NO_CONNECTION or any(word in text.upper() for word in _OF_TLS):
+    if name not in _NO_CONNECTION or any(word in text.upper() for word in _TLS_MARKERS):
         return None
     return f"no server at {url}; is tidegate serve running, and is --url right?"

@@ -1,4 +1,4 @@
-"""A command that runs beside the event loop: its output as it comes, its end, its signals."""
+"""The subprocess of ``tidegate pipe``, and the echo of its output."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ _MAX_WAITING_BYTES = 256 * 1024
 
 
 class Child:
-    """A command in a process group of its own; an async context manager; one event loop.
+    """Async context manager that runs a command in its own process group, without a shell.
 
-    Entering starts it, without a shell. Leaving while it runs ends its group: SIGTERM, and
-    SIGKILL if it has not ended then.
+    If the command is still running on exit, its group receives SIGTERM, then SIGKILL. Use it from
+    one event loop.
 
     Args:
         command: the program and its arguments.
-        on_output: called with 1 or 2 (stdout, stderr) and what was read; must be quick.
-        stdin: what the command reads from: a descriptor, or ``subprocess.DEVNULL``.
-        kill_after: seconds from SIGTERM to SIGKILL, and as long to wait after that.
+        on_output: called with the descriptor (1 or 2) and the bytes read; must not block.
+        stdin: a file descriptor or ``subprocess.DEVNULL``.
+        kill_after: seconds to wait after each signal.
     """
 
     def __init__(
@@ -54,16 +54,12 @@ class Child:
         self._open = {1, 2}
         self._paused = False
         self._read = 0
-        self._owed = {1: 0, 2: 0}
+        self._remaining = {1: 0, 2: 0}
         self._exited = asyncio.Event()
         self._changed = asyncio.Event()
 
     async def __aenter__(self) -> Self:
-        """Start the command.
-
-        Raises:
-            OSError: it cannot be started: not found, not executable, and the like.
-        """
+        """Start the command. Raises `OSError` if it cannot be executed."""
         await asyncio.get_running_loop().subprocess_exec(
             lambda: _Protocol(self),
             *self._command,
@@ -89,16 +85,16 @@ class Child:
                         async with asyncio.timeout(self._kill_after):
                             await self._exited.wait()
         finally:
-            self._started().close()  # kills what is there still
+            self._started().close()  # kills the process if it is still running
 
     @property
     def exited(self) -> bool:
-        """Whether the command itself has ended; what it left behind may go on."""
+        """Whether the command has exited. Its descendants may still be running."""
         return self._exited.is_set()
 
     @property
     def paused(self) -> bool:
-        """Whether the output is not read for now."""
+        """Whether reading the output is paused."""
         return self._paused
 
     def pause(self) -> None:
@@ -106,49 +102,41 @@ class Child:
         self._set_paused(True)
 
     def resume(self) -> None:
-        """Read the output again."""
+        """Resume reading the output."""
         self._set_paused(False)
 
     def send_signal(self, number: int) -> None:
-        """Send a signal to the whole process group; nothing if it is gone."""
+        """Signal the process group, if it still exists."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._started().get_pid(), number)
 
     async def wait(self) -> int:
-        """Wait until the command itself has ended; its pipes may be open still.
-
-        Returns:
-            Its exit status, or the negative number of the signal that ended it.
-        """
+        """Return the exit status, or -N after signal N. The pipes may still be open."""
         await self._exited.wait()
         return cast("int", self._started().get_returncode())
 
     async def drain(self, patience: float, grace: float) -> bool:
-        """After `wait`: go on reading until the output has ended.
+        """Read the remaining output after `wait`, and return whether it reached EOF.
 
-        A process that the command left behind may hold its pipes open. All that the command
-        itself wrote is read, however long the output is held back. The rest is given up when
-        nothing came for ``patience`` seconds in which the output was read, and after ``grace``
-        seconds in any case. May be cancelled and repeated.
-
-        Returns:
-            Whether the output has ended.
+        The command's own output is always read in full, however long reading is paused. Descendants
+        may keep the pipes open; they are abandoned after `patience` seconds of silence while
+        reading, or `grace` seconds in total. Safe to cancel and call again.
         """
         clock = asyncio.get_running_loop().time
         end = clock() + grace
-        # What is in the pipes now holds all that is left of the command's own.
-        self._owed = {number: self._unread(number) for number in (1, 2)}
+        # All of the command's own remaining output is already in the pipes.
+        self._remaining = {number: self._unread(number) for number in (1, 2)}
         while self._open:
             left = end - clock()
-            owing = any(self._owed[number] > 0 for number in self._open)
-            held = owing and self._paused
-            if not owing and left <= 0:
+            pending = any(self._remaining[number] > 0 for number in self._open)
+            held = pending and self._paused
+            if not pending and left <= 0:
                 return False
             before = self._read
             self._changed.clear()
             try:
                 async with asyncio.timeout(
-                    None if held else patience if owing else min(patience, left)
+                    None if held else patience if pending else min(patience, left)
                 ):
                     await self._changed.wait()
             except TimeoutError:
@@ -181,9 +169,9 @@ class Child:
             raise AssertionError("the command was not started")
         return self._transport
 
-    def _took(self, number: int, data: bytes) -> None:
+    def _on_data(self, number: int, data: bytes) -> None:
         self._read += len(data)
-        self._owed[number] -= len(data)
+        self._remaining[number] -= len(data)
         self._on_output(number, data)
 
     def _ended(self, number: int) -> None:
@@ -199,7 +187,7 @@ class _Protocol(asyncio.SubprocessProtocol):
         self._child._transport = cast("asyncio.SubprocessTransport", transport)  # noqa: SLF001
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        self._child._took(fd, data)  # noqa: SLF001 - one object in two parts
+        self._child._on_data(fd, data)  # noqa: SLF001
 
     def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:  # noqa: ARG002
         self._child._ended(fd)  # noqa: SLF001
@@ -209,17 +197,16 @@ class _Protocol(asyncio.SubprocessProtocol):
 
 
 class Echo:
-    """A thread that writes what it is given, in order; made within a running event loop.
+    """Copies output in order from a thread, so a full pipe cannot block the event loop.
 
-    A descriptor that cannot be written is written to no more. That its other end is gone is no
-    error, as with ``tee``; anything else is the ``problem``. Everything but the thread belongs to
-    one event loop. The thread is a daemon: a reader that has stopped for good cannot keep the
-    process alive.
+    A descriptor is dropped after a write error. A broken pipe is ignored; other errors are stored
+    in `problem`. The thread is a daemon, so a stalled reader cannot keep the process alive. Create
+    and use the object in one running event loop.
 
     Args:
         on_room: called when ``full`` may have become false.
-        descriptors: where 1 and 2 go, in this order.
-        max_bytes: bytes waiting to be written from which on the echo is full.
+        descriptors: the destinations for stdout and stderr.
+        max_bytes: pending bytes at which `full` becomes true.
     """
 
     def __init__(
@@ -237,37 +224,37 @@ class Echo:
         self._idle = asyncio.Event()
         self._idle.set()
         self._loop = asyncio.get_running_loop()
-        # Bounded by ``full``, which the caller heeds.
+        # Bounded because the caller pauses while `full` is true.
         self._work: queue.SimpleQueue[tuple[int, bytes] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="tidegate-echo", daemon=True)
         self._thread.start()
 
     @property
     def full(self) -> bool:
-        """Whether the source should be stopped for now."""
+        """Whether the producer should pause."""
         return self._waiting >= self._max_bytes
 
     @property
     def problem(self) -> OSError | None:
-        """Why something could not be written, as on a full disk; known after `drain`."""
+        """The write error, if any. Check it after `drain`."""
         return self._problem
 
     def write(self, number: int, data: bytes) -> None:
-        """Hand over what came from descriptor 1 or 2 of the command; never blocks."""
+        """Queue output for descriptor 1 or 2 without blocking."""
         self._waiting += len(data)
         self._idle.clear()
         self._work.put((number, data))
 
     async def drain(self) -> None:
-        """Wait until everything is written. May be cancelled; the writing goes on."""
+        """Wait until everything is written. Cancelling does not stop the writes."""
         await self._idle.wait()
 
     def close(self) -> None:
-        """Let the thread end when everything is written; does not wait for it."""
+        """Ask the thread to exit after the pending writes, without waiting."""
         self._work.put(None)
 
     def join(self, seconds: float) -> bool:
-        """After `close`: block for the thread's end; return whether it came."""
+        """Block until the thread exits after `close`. Return ``False`` on timeout."""
         self._thread.join(seconds)
         return not self._thread.is_alive()
 
@@ -282,7 +269,7 @@ class Echo:
             try:
                 self._loop.call_soon_threadsafe(self._wrote, len(data))
             except RuntimeError:
-                return  # the loop is closed: nobody waits any more
+                return  # the loop is closed
 
     def _wrote(self, size: int) -> None:
         self._waiting -= size
@@ -297,7 +284,7 @@ def _write_all(descriptor: int, data: bytes) -> OSError | None:
         try:
             view = view[os.write(descriptor, view) :]
         except BlockingIOError:
-            # Somebody who shares the descriptor made it non-blocking, as some terminals' users do.
+            # Another process sharing the descriptor, often a terminal, made it non-blocking.
             select.select([], [descriptor], [])
         except OSError as error:
             return error

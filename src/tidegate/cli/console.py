@@ -1,4 +1,4 @@
-"""How commands speak: results on stdout, everything else on stderr, errors in one sentence."""
+"""Terminal output: results go to stdout; status and one-line errors go to stderr."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ __all__ = [
     "BROKEN_PIPE",
     "CommandFailed",
     "ReaderGone",
-    "aside",
     "bold",
     "complain",
     "dim",
     "flush_streams",
+    "print_status",
     "say",
     "styled",
     "when_stdout_is_gone",
@@ -33,15 +33,11 @@ __all__ = [
 ]
 
 BROKEN_PIPE: Final = 128 + signal.SIGPIPE
-"""The exit status when nobody reads stdout any more: what a shell shows for SIGPIPE."""
+"""Exit status when stdout's reader has gone, matching a shell's status for SIGPIPE."""
 
 
 class CommandFailed(Exception):
-    """A command cannot do what it was asked; its message is the sentence to print.
-
-    Attributes:
-        exit_code: the status to end with: 2 for a wrong command line, else 1.
-    """
+    """An error to print without a traceback. `exit_code` is 2 for a usage error."""
 
     def __init__(self, message: str, exit_code: int = 1) -> None:
         super().__init__(message)
@@ -49,36 +45,35 @@ class CommandFailed(Exception):
 
 
 class ReaderGone(Exception):
-    """Nobody reads stdout any more; that is said by the exit status alone."""
+    """The reader closed stdout. Reported only through the exit status."""
 
 
 def complain(message: str) -> None:
-    """Print a sentence about something that is wrong, as `say` does."""
+    """Print an error on stderr, prefixed with the program name."""
     say(f"tidegate: {message}")
 
 
 def say(message: str, *, dimmed: bool = False) -> None:
-    """Print a line on stderr; one that cannot be written is no error.
+    """Print one line on stderr, ignoring write errors.
 
-    Whatever is in the message, others' words too: it stays one line, and what does not print is
-    escaped, so that nothing in it can command a terminal.
+    Non-printable characters are escaped, so untrusted text cannot control the terminal.
     """
     with contextlib.suppress(OSError):
         sys.stderr.write(dim(printable(message), dimmed) + "\n")
         sys.stderr.flush()
 
 
-def aside(text: str) -> None:
-    """Print a remark about the connection on stderr, as `say` does."""
+def print_status(text: str) -> None:
+    """Print a dimmed connection status on stderr."""
     say(f"     · {text}", dimmed=styled(sys.stderr))
 
 
 def write_line(line: str) -> None:
-    """Print a line of results on stdout, at once.
+    """Print a line on stdout and flush it.
 
     Raises:
-        ReaderGone: nobody reads it any more.
-        CommandFailed: it cannot be written, as on a full disk.
+        ReaderGone: the reader closed stdout.
+        CommandFailed: the write failed, for example on a full disk.
     """
     try:
         sys.stdout.write(line + "\n")
@@ -90,10 +85,7 @@ def write_line(line: str) -> None:
 
 
 def styled(stream: TextIO) -> bool:
-    """Tell whether to style what is written to ``stream``.
-
-    A terminal that can, unless ``NO_COLOR`` is set; ``FORCE_COLOR`` makes anything one.
-    """
+    """Return whether `stream` supports ANSI styles, honouring ``NO_COLOR`` and ``FORCE_COLOR``."""
     console = Console(file=stream)
     return console.is_terminal and not console.is_dumb_terminal and not console.no_color
 
@@ -109,11 +101,10 @@ def bold(text: str, on: bool) -> str:
 
 
 def flush_streams(status: int) -> int:
-    """Flush stdout and stderr at a command's end, and return the status to exit with.
+    """Flush stdout and stderr, and return the final exit status.
 
-    Args:
-        status: what the command ended with. It becomes 1, and a sentence says why, if results
-            cannot be written, and `BROKEN_PIPE` if nobody reads them; stderr changes nothing.
+    A closed stdout pipe gives `BROKEN_PIPE`. Another stdout error is printed and turns status 0
+    into 1. Errors on stderr are ignored.
     """
     problem = _flush(sys.stdout)
     if isinstance(problem, BrokenPipeError):
@@ -129,7 +120,7 @@ def _flush(stream: TextIO) -> OSError | None:
     try:
         stream.flush()
     except OSError as error:
-        # The interpreter flushes once more at its end, and would complain then.
+        # Otherwise the interpreter's final flush would report the error again.
         null = os.open(os.devnull, os.O_WRONLY)
         os.dup2(null, stream.fileno())
         os.close(null)
@@ -143,10 +134,10 @@ def _not_written(error: OSError) -> str:
 
 @contextlib.contextmanager
 def when_stdout_is_gone() -> Iterator[asyncio.Event]:
-    """Cancel the current task when stdout is a pipe whose reader goes away.
+    """Cancel the current task when the reader of a stdout pipe exits.
 
-    Without that ``tidegate tail … | head -1`` would only end at the next event. The event it
-    yields tells this cancellation from others; it may be set while the context lasts.
+    Otherwise ``tidegate tail … | head -1`` would run until the next event. The yielded event is set
+    to distinguish this cancellation from others.
     """
     gone = asyncio.Event()
     task = asyncio.current_task()
@@ -157,7 +148,7 @@ def when_stdout_is_gone() -> Iterator[asyncio.Event]:
         return
 
     def cancel() -> None:
-        # An end that only writes becomes readable by its error alone.
+        # The write end of a pipe polls as readable only on error.
         loop.remove_reader(descriptor)
         gone.set()
         task.cancel()

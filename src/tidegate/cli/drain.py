@@ -1,4 +1,4 @@
-"""``tidegate drain``: tell a server of this machine to end its streams, and then itself."""
+"""``tidegate drain``: shut down a local server gracefully."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def drain(
             max=65535,
             metavar="PORT",
             show_default=False,
-            help="The server's port; needed where several run.",
+            help="The server's port. Required if several servers are running.",
         ),
     ] = None,
     pid_file: Annotated[
@@ -35,51 +35,51 @@ def drain(
         typer.Option(
             metavar="FILE",
             show_default=False,
-            help="The server's PID file, where it was started with --pid-file.",
+            help="The server's PID file, if it was started with --pid-file.",
         ),
     ] = None,
 ) -> None:
-    """Stop a server of this machine in good order, and return when it has ended.
+    """Shut down a local server gracefully and wait for it to exit.
 
-    It takes no new streams from now on, and ends those that it has over the time that it was given
-    for that. A second call, like a second SIGTERM, ends it at once.
+    The server rejects new streams and closes the open ones over its drain period. A second call,
+    like a second SIGTERM, stops it immediately.
     """
-    server = _found(port) if pid_file is None else _read(pid_file, port)
+    server = _find_server(port) if pid_file is None else _read(pid_file, port)
     try:
         os.kill(server.pid, signal.SIGTERM)
     except ProcessLookupError:
-        # Between two lines of this function.
-        write_line(f"{server.url} has ended")
+        # The server exited just after it was found.
+        write_line(f"{server.url} has stopped")
         return
     except PermissionError:
         raise CommandFailed(
             f"{server.url} is another user's process, {server.pid}; stop it as that user or as root"
         ) from None
-    write_line(f"{server.url} ends its streams, in {server.seconds:g} s at most")
+    write_line(f"{server.url} is draining, for {server.seconds:g} s at most")
     end = time.monotonic() + server.seconds
     while server.alive:
         if time.monotonic() > end:
             raise CommandFailed(
-                f"{server.url} still runs after {server.seconds:g} s, as process {server.pid}; "
-                "call this again to end it at once"
+                f"{server.url} is still running after {server.seconds:g} s, as process "
+                f"{server.pid}; repeat this command to stop it immediately"
             )
         time.sleep(_POLL_SECONDS)
-    write_line(f"{server.url} has ended")
+    write_line(f"{server.url} has stopped")
 
 
-def _found(port: int | None) -> RunningServer:
+def _find_server(port: int | None) -> RunningServer:
     servers = [one for one in running_servers() if port in {None, one.port}]
     if not servers:
         where = "" if port is None else f" on port {port}"
         raise CommandFailed(
-            f"no server of yours runs{where} on this machine; one that was started with "
-            "--pid-file, or by another user, is found by --pid-file FILE"
+            f"no running server found{where} for this user; if it was started with --pid-file "
+            "or by another user, pass --pid-file FILE"
         )
     if len(servers) > 1:
         urls = ", ".join(one.url for one in servers)
         same = len({one.port for one in servers}) == 1
         how = f"--pid-file FILE, such as {servers[0].path}" if same else "--port"
-        raise CommandFailed(f"several servers run: {urls}; say which one by {how}", 2)
+        raise CommandFailed(f"several servers are running: {urls}; select one with {how}", 2)
     return servers[0]
 
 
@@ -88,11 +88,11 @@ def _read(path: Path, port: int | None) -> RunningServer:
         server = RunningServer.read(path)
     except OSError as error:
         raise CommandFailed(
-            f"{str(path)!a} cannot be read ({error.strerror}); does the server run, and was it "
-            "started with this --pid-file?"
+            f"{str(path)!a} cannot be read ({error.strerror}); check that the server is "
+            "running and was started with this --pid-file"
         ) from None
     if server is None:
-        raise CommandFailed(f"{str(path)!a} is of no server that runs; nothing is to be stopped")
+        raise CommandFailed(f"{str(path)!a} does not belong to a running server; nothing to stop")
     if port not in {None, server.port}:
-        raise CommandFailed(f"{str(path)!a} is of {server.url}, not of port {port}", 2)
+        raise CommandFailed(f"{str(path)!a} belongs to {server.url}, not to port {port}", 2)
     return server

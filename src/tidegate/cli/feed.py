@@ -1,4 +1,4 @@
-"""Publishes what waits in an `OutputQueue`, and tries again while the server is away."""
+"""Buffering and batched publishing of a command's output, with retries."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from tidegate.cli.publisher import Away, Refused, retry_delay
+from tidegate.cli.publisher import RejectedError, RetryableError, retry_delay
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,13 +22,13 @@ __all__ = ["Batch", "Feed", "OutputQueue"]
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What goes into one request.
+    """The events of one publish request.
 
     Attributes:
         events: ``{"type", "data"?, "meta"?}``, in order.
-        lines: how many of the queue's first lines are among them.
-        announced: how many lost lines the first event tells of; 0 if it is no such event.
-        last: the last event of all is among them.
+        lines: the number of queued lines included.
+        announced: the count in the leading ``output_lost`` event, or 0 if there is none.
+        last: the final event is included.
     """
 
     events: list[dict[str, Any]]
@@ -38,20 +38,18 @@ class Batch:
 
 
 class OutputQueue:
-    """Lines as events, first in, first out, and one event that comes after all of them.
+    """FIFO queue of output lines, followed by one final event.
 
-    It never refuses one: whoever fills it looks at ``full`` and stops its source, so that the
-    queue holds at most its bounds and what one read of the source brings. After `start_dropping`
-    it takes no lines, until a batch was published again; what it did not take is announced by an
-    event ``output_lost`` with ``{"lines": N}`` in the place where those lines would be. An event
-    that was in a batch is in the next one as the same object until it is published: who tries
-    again does not make another event of it.
+    `put` never rejects a line. The producer pauses while `full`, so the limits are exceeded by at
+    most one read. After `start_dropping`, lines are discarded until a batch succeeds, and an
+    ``output_lost`` event with ``{"lines": N}`` replaces them. Retried batches reuse the same event
+    objects, which preserves their idempotency keys.
 
     Args:
-        max_events: lines from which on the queue is full.
-        max_bytes: bytes from which on it is full.
-        batch_events: the most lines of a batch.
-        batch_bytes: the most bytes of a batch, but a single line may be larger.
+        max_events: lines at which the queue is full.
+        max_bytes: bytes at which the queue is full.
+        batch_events: maximum lines per batch.
+        batch_bytes: maximum bytes per batch, unless a single line is larger.
     """
 
     def __init__(
@@ -76,17 +74,17 @@ class OutputQueue:
 
     @property
     def full(self) -> bool:
-        """Whether the source should be stopped for now."""
+        """Whether the producer should pause."""
         return len(self._lines) >= self._max_events or self._bytes >= self._max_bytes
 
     @property
     def dropping(self) -> bool:
-        """Whether lines are counted instead of taken."""
+        """Whether new lines are being discarded."""
         return self._dropping
 
     @property
     def lost(self) -> int:
-        """How many lines were dropped so far, announced or not."""
+        """The total number of dropped lines, reported or not."""
         return self._lost
 
     def put(self, event: dict[str, Any], size: int) -> None:
@@ -99,11 +97,11 @@ class OutputQueue:
             self._bytes += size
 
     def put_last(self, event: dict[str, Any]) -> None:
-        """Set the event that comes after all lines. It is no line and never dropped."""
+        """Set the final event, which follows all lines and is never dropped."""
         self._last = event
 
     def batch(self) -> Batch | None:
-        """Return what to publish next, without removing it; ``None`` if nothing waits."""
+        """Return the next batch without removing it, or ``None`` if the queue is empty."""
         events: list[dict[str, Any]] = []
         announced = 0
         if self._unannounced:
@@ -126,7 +124,7 @@ class OutputQueue:
         return Batch(events, lines, announced, last is not None) if events else None
 
     def published(self, batch: Batch) -> None:
-        """Remove the batch that `batch` returned last; lines are taken again."""
+        """Remove the latest batch and stop dropping lines."""
         self._unannounced -= batch.announced
         if batch.announced:
             self._announcement = None
@@ -138,7 +136,7 @@ class OutputQueue:
         self._dropping = False
 
     def start_dropping(self) -> None:
-        """Drop and count the lines that wait, and those that come."""
+        """Drop and count both queued and future lines."""
         self._dropping = True
         self._unannounced += len(self._lines)
         self._lost += len(self._lines)
@@ -147,21 +145,20 @@ class OutputQueue:
 
 
 class Feed:
-    """Empties a queue in batches; belongs to one event loop.
+    """Publishes a queue in batches. Use it from one event loop.
 
-    When the server has been away for ``patience`` seconds, the source is held back no longer:
-    the queue drops lines until the server is back, which `run` goes on to look for.
+    After an outage of `patience` seconds, backpressure ends: the queue drops lines while `run`
+    keeps retrying.
 
     Args:
-        queue: what to publish.
+        queue: the pending output.
         send: publishes a batch.
-        patience: seconds that the source may be held back.
+        patience: maximum seconds to block the producer during an outage.
         on_room: called when ``full`` has become false.
-        on_wait: called when the source may be held back: how many attempts in a row have failed,
-            the seconds until the next one, and why.
-        on_lost: called with a sentence when lines begin to be dropped.
-        clock: a monotonic time in seconds.
-        rng: uniform in [0, 1), for the spread of the delays.
+        on_wait: called during that time with the failure count, retry delay and reason.
+        on_lost: called with the reason when dropping starts.
+        clock: returns monotonic seconds.
+        rng: returns a number in [0, 1), for jitter.
     """
 
     def __init__(
@@ -185,15 +182,15 @@ class Feed:
         self._clock = clock
         self._rng = rng
         self._more = asyncio.Event()
-        self._hurry = asyncio.Event()
+        self._retry_now = asyncio.Event()
         self._finished = False
         self._abandoned = False
         self._refused = False
-        self._away_since: float | None = None
+        self._outage_start: float | None = None
 
     @property
     def full(self) -> bool:
-        """Whether the source should be held back."""
+        """Whether the producer should pause."""
         return self._queue.full
 
     def put(self, event: dict[str, Any], size: int) -> None:
@@ -202,24 +199,21 @@ class Feed:
         self._more.set()
 
     def finish(self, last: dict[str, Any]) -> None:
-        """Append the last event: `run` returns when all is published, or lost."""
+        """Queue the final event. `run` returns once everything is published or dropped."""
         self._queue.put_last(last)
         self._finished = True
         self._more.set()
-        self._hurry.set()
+        self._retry_now.set()
 
     def abandon(self) -> None:
-        """Try no more, should the server be away: what waits, and what comes, counts as lost."""
+        """Stop retrying. If the server is unavailable, pending and later lines count as lost."""
         self._abandoned = True
-        self._hurry.set()
+        self._retry_now.set()
 
     async def run(self) -> bool:
-        """Publish until the last event is out.
+        """Publish until the queue is finished, and return whether the final event was published.
 
-        Cancelling it leaves the queue as it is; the batch under way may have been published.
-
-        Returns:
-            Whether the last event was published.
+        Cancellation leaves the queue intact; the batch in flight may have been published.
         """
         attempt = 0
         while True:
@@ -232,47 +226,47 @@ class Feed:
                 continue
             try:
                 await self._send(batch.events)
-            except Refused as refusal:
+            except RejectedError as refusal:
                 self._refused = True
-                self._lose(str(refusal))
-            except Away as away:
+                self._start_dropping(str(refusal))
+            except RetryableError as error:
                 attempt += 1
-                if not await self._hold(away, attempt):
+                if not await self._back_off(error, attempt):
                     self._queue.start_dropping()
                     self._on_room()
                     return False
             else:
                 attempt = 0
-                self._away_since = None
+                self._outage_start = None
                 self._queue.published(batch)
                 self._on_room()
         return not self._refused
 
-    async def _hold(self, away: Away, attempt: int) -> bool:
-        """Wait before the next attempt; return false if there is to be none."""
+    async def _back_off(self, error: RetryableError, attempt: int) -> bool:
+        """Wait before the next attempt. Return ``False`` to give up."""
         if self._abandoned:
             return False
         now = self._clock()
-        if self._away_since is None:
-            self._away_since = now
-        left = self._away_since + self._patience - now
-        delay = retry_delay(attempt, away.retry_after, self._rng)
+        if self._outage_start is None:
+            self._outage_start = now
+        left = self._outage_start + self._patience - now
+        delay = retry_delay(attempt, error.retry_after, self._rng)
         if left > 0:
             delay = min(delay, left)
-            self._on_wait(attempt, delay, str(away))
+            self._on_wait(attempt, delay, str(error))
         else:
             if not self._queue.dropping:
-                self._lose(str(away))
+                self._start_dropping(str(error))
             if self._finished:
                 return False
-        # The end of the source is worth an attempt at once.
-        self._hurry.clear()
+        # Retry immediately when the producer finishes.
+        self._retry_now.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(delay):
-                await self._hurry.wait()
+                await self._retry_now.wait()
         return not self._abandoned
 
-    def _lose(self, why: str) -> None:
+    def _start_dropping(self, why: str) -> None:
         self._queue.start_dropping()
         self._on_lost(why)
         self._on_room()

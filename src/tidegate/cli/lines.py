@@ -1,4 +1,4 @@
-"""Bytes of a command's output -> lines of text, each of bounded size. Pure."""
+"""Splitting of command output into lines of bounded size."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from tidegate.cli.encoding import Transcoder
 __all__ = ["MAX_LINE_BYTES", "Line", "LineSplitter"]
 
 MAX_LINE_BYTES = 64 * 1024
-"""The most bytes that one event takes of a line."""
+"""Maximum bytes of a line per event."""
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One line of output, or a piece of one that is too long.
+    """A line of output, or part of an oversized line.
 
     Attributes:
-        text: the line without its end; undecodable bytes became U+FFFD.
-        partial: the line goes on in the next ``Line``.
+        text: the line without its ending. Undecodable bytes are replaced with U+FFFD.
+        partial: the line continues in the next `Line`.
     """
 
     text: str
@@ -26,14 +26,13 @@ class Line:
 
 
 class LineSplitter:
-    """Cuts a stream of bytes at LF or CRLF, whatever the chunks it comes in.
+    """Splits bytes at LF or CRLF, regardless of chunk boundaries.
 
-    A line of more than ``limit`` bytes comes as several pieces of at most that, all but the
-    last of them ``partial``; no piece ends within a character. At most ``limit`` bytes are held.
+    Oversized lines are split between characters, and all parts but the last are ``partial``.
 
     Args:
-        limit: the most bytes of a piece, at least 4 (the longest character).
-        encoding: of output without a byte order mark; UTF-8 by default.
+        limit: maximum bytes per part and in the buffer; at least 4, the longest character.
+        encoding: used when there is no byte order mark; UTF-8 by default.
 
     Attributes:
         first_invalid: the number of the first line with undecodable bytes, if any.
@@ -49,7 +48,7 @@ class LineSplitter:
         self._rest = b""
 
     def feed(self, chunk: bytes) -> list[Line]:
-        """Take the next bytes and return the lines that are now known."""
+        """Return the lines that `chunk` completes."""
         *whole, rest = (self._rest + self._transcode(chunk)).split(b"\n")
         lines: list[Line] = []
         for raw in whole:
@@ -59,7 +58,7 @@ class LineSplitter:
         return lines
 
     def close(self) -> list[Line]:
-        """Return what came after the last line's end, if anything; then begin anew."""
+        """Return any unterminated last line and clear the buffer."""
         lines: list[Line] = []
         rest = self._cut(self._rest + self._transcode(b"", final=True), lines)
         self._rest = b""
@@ -75,7 +74,7 @@ class LineSplitter:
         return data
 
     def _cut(self, raw: bytes, lines: list[Line]) -> bytes:
-        """Append the pieces that are over the limit, and return what is left."""
+        """Append parts of an oversized line to `lines`, and return the remainder."""
         start, limit = 0, self._limit
         while len(raw) - start > limit:
             end = _boundary(raw, start + limit)

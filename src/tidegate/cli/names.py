@@ -1,4 +1,4 @@
-"""How the command line names things: ``session/ID``, ``CHANNEL``, and the server's URL. Pure."""
+"""Parsing of command-line targets (``session/ID`` or a channel) and server URLs."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ __all__ = [
 _SESSION_PREFIX = "session/"
 _SESSION_ID = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
 _CHANNEL = re.compile(r"[A-Za-z0-9._~:@|+=-]{1,200}", re.ASCII)
-_SHOWN = 80
+_PREVIEW_CHARS = 80
 
-# What people write for session/ID: with the URL, with a slash before it, in the plural.
+# Common mistakes for session/ID: a full URL, a leading slash or the plural.
 _AS_URL = re.compile(
     r"(https?://[A-Za-z0-9._~:/\[\]-]+?)/session/([^/?#]+)(?:/events)?/?", re.ASCII
 )
@@ -28,7 +28,7 @@ _ALMOST = re.compile(r"/?sessions?/([^/]+)/?", re.ASCII)
 
 
 class BadName(ValueError):
-    """What stands on the command line names nothing; the message says how to write it."""
+    """An invalid target or URL. The message shows the correct form."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,32 +46,26 @@ class ChannelTarget:
 
 
 Target = SessionTarget | ChannelTarget
-"""What a command can be pointed at."""
+"""The session or channel on which a command operates."""
 
 
 def parse_target(text: str) -> Target:
-    """Read a target as it stands on the command line.
-
-    Raises:
-        BadName: it is neither ``session/ID`` nor the name of a channel.
-    """
+    """Parse ``session/ID`` or a channel name; raise `BadName` for anything else."""
     if text.startswith(_SESSION_PREFIX):
         session_id = text.removeprefix(_SESSION_PREFIX)
         if not _is_session_id(session_id):
             raise BadName(
-                f"{_shown(text)} names no session: after 'session/' come 1 to 128 of "
-                "A-Z a-z 0-9 . _ ~ -, but not . or .. alone"
+                f"{_quote(text)} is not a valid session: the id must be 1 to 128 characters "
+                "from A-Z a-z 0-9 . _ ~ -, other than . or .."
             )
         return SessionTarget(session_id)
     if _CHANNEL.fullmatch(text) is None or text in {".", ".."}:
-        raise BadName(f"{_shown(text)} {_advice(text)}")
+        raise BadName(f"{_quote(text)} {_advice(text)}")
     return ChannelTarget(text)
 
 
 def parse_base_url(text: str) -> str:
-    """Check the URL of a server and return it without a slash at its end.
-
-    It may carry a path, for sessions that are mounted below one.
+    """Validate a server URL, which may include a mount path, and strip trailing slashes.
 
     Raises:
         BadName: it is not ``http://`` or ``https://`` with a host, or has a query or a fragment.
@@ -80,14 +74,16 @@ def parse_base_url(text: str) -> str:
         parts = urlsplit(text)
         port_ok = parts.port is None or parts.port > 0
     except ValueError:
-        raise BadName(f"{_shown(text)} is no URL") from None
+        raise BadName(f"{_quote(text)} is not a valid URL") from None
     if not text.isprintable() or " " in text:
-        # `urlsplit` passes over most of them, such as the end of a line that Windows wrote.
-        raise BadName(f"{_shown(text)} has characters that stand in no URL")
+        # `urlsplit` silently ignores most of these, such as a trailing CR from Windows.
+        raise BadName(
+            f"{_quote(text)} contains spaces or non-printable characters; remove them from the URL"
+        )
     if parts.scheme not in {"http", "https"} or not parts.hostname or not port_ok:
-        raise BadName(f"{_shown(text)} is not the URL of a server; write http://HOST:PORT")
+        raise BadName(f"{_quote(text)} is not the URL of a server; write http://HOST:PORT")
     if parts.query or parts.fragment:
-        raise BadName(f"{_shown(text)} has a query or a fragment; the URL of a server has none")
+        raise BadName(f"{_quote(text)} has a query or a fragment; pass only the server's base URL")
     return text.rstrip("/")
 
 
@@ -96,22 +92,22 @@ def _is_session_id(text: str) -> bool:
 
 
 def _advice(text: str) -> str:
-    """Say what is wrong with a target, and how it may have been meant."""
+    """Explain why a target is invalid and suggest a correction."""
     if re.match(r"https?://", text):
         found = _AS_URL.fullmatch(text)
-        if found and _is_session_id(found[2]) and len(found[0]) <= _SHOWN:
+        if found and _is_session_id(found[2]) and len(found[0]) <= _PREVIEW_CHARS:
             return f"is a URL; write: --url {found[1]} session/{found[2]}"
         return "is a URL; write: --url http://HOST:PORT CHANNEL, or session/ID for a session"
     found = _ALMOST.fullmatch(text)
     if found and _is_session_id(found[1]):
-        return f"is no name; did you mean session/{found[1]}?"
+        return f"is not a valid target; did you mean session/{found[1]}?"
     return (
-        "is no name; a channel's is 1 to 200 of A-Z a-z 0-9 . _ ~ : @ | + = -, "
-        "and a session is written session/ID"
+        "is not a valid target; use session/ID, or a channel name of 1 to 200 characters "
+        "from A-Z a-z 0-9 . _ ~ : @ | + = -"
     )
 
 
-def _shown(text: str) -> str:
-    """Quote what the user wrote so that nothing in it can disturb a terminal."""
+def _quote(text: str) -> str:
+    """Quote, escape and truncate user input for an error message."""
     quoted = ascii(text)
-    return quoted if len(quoted) <= _SHOWN else quoted[: _SHOWN - 3] + "..."
+    return quoted if len(quoted) <= _PREVIEW_CHARS else quoted[: _PREVIEW_CHARS - 3] + "..."

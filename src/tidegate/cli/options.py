@@ -19,8 +19,8 @@ __all__ = [
     "Token",
     "Url",
     "base_url",
-    "tags_of",
-    "target_of",
+    "parse_tags",
+    "parse_target_argument",
 ]
 
 
@@ -54,14 +54,14 @@ TargetName = Annotated[
     str,
     typer.Argument(
         metavar="TARGET",
-        help="A channel by its name, or a session as session/ID.",
+        help="A channel name, or session/ID.",
         show_default=False,
     ),
 ]
 
 Url = Annotated[
     str,
-    typer.Option("--url", envvar="TIDEGATE_URL", metavar="URL", help="Where the server is."),
+    typer.Option("--url", envvar="TIDEGATE_URL", metavar="URL", help="The server's base URL."),
 ]
 
 Token = Annotated[
@@ -72,47 +72,35 @@ Token = Annotated[
         metavar="TOKEN",
         callback=_clean_token,
         show_default=False,
-        help="The server's token. Better in the environment: others can see a command line.",
+        help="Bearer token. Prefer the environment variable: other users can see command lines.",
     ),
 ]
 
 DEFAULT_URL = "http://127.0.0.1:8765"
 
 
-def target_of(name: str) -> Target:
-    """Read the argument that names a channel or a session.
-
-    Raises:
-        CommandFailed: it names neither; exit status 2.
-    """
+def parse_target_argument(name: str) -> Target:
+    """Parse a target argument, failing with exit status 2 if it is invalid."""
     try:
         return parse_target(name)
     except BadName as error:
         raise CommandFailed(str(error), 2) from None
 
 
-def tags_of(texts: Sequence[str]) -> dict[str, str]:
-    """Read the values of ``--tags``, each ``KEY:VALUE``.
-
-    Raises:
-        CommandFailed: one is none, or a key stands there twice; exit status 2.
-    """
+def parse_tags(texts: Sequence[str]) -> dict[str, str]:
+    """Parse ``--tags KEY:VALUE``, failing with exit status 2 on a malformed or repeated tag."""
     tags: dict[str, str] = {}
     for text in texts:
         key, colon, value = text.partition(":")
         if not colon or not key or key in tags:
-            why = "names a key for the second time" if key in tags else "is no KEY:VALUE"
+            why = ("repeats a key") if key in tags else "must have the form KEY:VALUE"
             raise CommandFailed(f"--tags {text[:80]!a} {why}", 2)
         tags[key] = value
     return tags
 
 
 def base_url(url: str) -> str:
-    """Check the value of ``--url``.
-
-    Raises:
-        CommandFailed: it is not the URL of a server; exit status 2.
-    """
+    """Validate ``--url``, failing with exit status 2 if it is invalid."""
     try:
         return parse_base_url(url)
     except BadName as error:

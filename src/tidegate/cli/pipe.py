@@ -21,18 +21,26 @@ from tidegate.cli.console import CommandFailed, complain
 from tidegate.cli.feed import Feed, OutputQueue
 from tidegate.cli.lines import Line, LineSplitter
 from tidegate.cli.names import ChannelTarget
-from tidegate.cli.options import DEFAULT_URL, Encoding, TargetName, Token, Url, base_url, target_of
-from tidegate.cli.publisher import Away, Refused, door_to
-from tidegate.cli.waits import say_wait
+from tidegate.cli.options import (
+    DEFAULT_URL,
+    Encoding,
+    TargetName,
+    Token,
+    Url,
+    base_url,
+    parse_target_argument,
+)
+from tidegate.cli.publisher import RejectedError, RetryableError, build_publisher
+from tidegate.cli.waits import print_retry
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Coroutine, Iterator, Sequence
 
     from tidegate.cli.names import Target
-    from tidegate.cli.publisher import Door
+    from tidegate.cli.publisher import TargetPublisher
 
 __all__ = [
-    "CommandWords",
+    "PassthroughCommand",
     "PipeSettings",
     "exit_data",
     "exit_status",
@@ -44,24 +52,14 @@ __all__ = [
 _STREAMS = {1: "stdout", 2: "stderr"}
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
-# How long a process that the command left behind may hold its output open: in silence, and at all.
+# Idle and total time limits for descendants that keep the output open after the command exits.
 _SILENT_SECONDS = 2.0
 _GRACE_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class PipeSettings:
-    """What ``tidegate pipe`` was asked to do.
-
-    Attributes:
-        url: the server's base URL.
-        target: the channel or the session; a session is made if there is none.
-        command: the program and its arguments.
-        token: the server's token, if it wants one.
-        patience: seconds that the command may be held back while the server is away.
-        quiet: do not echo the output.
-        encoding: of the command's output.
-    """
+    """The parsed options of ``tidegate pipe``; see `pipe` for their meaning."""
 
     url: str
     target: Target
@@ -79,7 +77,7 @@ def pipe(
         list[str],
         typer.Argument(
             metavar="COMMAND",
-            help="The program and its arguments, all that follows; no shell is involved.",
+            help="The program and its arguments. It runs without a shell.",
             show_default=False,
         ),
     ],
@@ -90,7 +88,7 @@ def pipe(
         typer.Option(
             min=0.0,
             metavar="SECONDS",
-            help="How long the command is held back while the server is away.",
+            help="How long to block the command while the server is unavailable.",
         ),
     ] = 60.0,
     quiet: Annotated[
@@ -98,82 +96,84 @@ def pipe(
     ] = False,
     encoding: Encoding = None,
 ) -> None:
-    """Run a command and publish the lines of its output as events while it runs.
+    """Run a command and publish its output lines as events.
 
-    Each line is an event "output" with {"stream": "stdout" or "stderr", "line": TEXT}; a line of
-    more than 64 KiB comes in pieces, all but the last with "partial": true. The last event is
-    "exit" with {"code": N} or {"signal": "SIGTERM"}. The order is kept within stdout and within
-    stderr. Undecodable bytes become U+FFFD. "meta.seq" numbers the lines. In a channel each
-    line is there once, and "meta.run" names the run; in a session a line whose publish had to be
-    tried again may come twice, with the same number.
+    Each line becomes an "output" event with {"stream": "stdout" or "stderr", "line": TEXT}. Lines
+    over 64 KiB are split; all parts but the last have "partial": true. The final event is "exit"
+    with {"code": N} or {"signal": "SIGTERM"}. Order is preserved within stdout and within stderr.
+    Undecodable bytes become U+FFFD. "meta.seq" numbers the lines. A channel receives each line
+    once, and "meta.run" identifies the run. In a session, a retry can duplicate a line, with the
+    same number.
 
-    While the server is away the command is held back, as by any full pipe. When --patience is
-    over it runs on, its lines are dropped and counted, and as soon as the server is back an event
-    "output_lost" with {"lines": N} says so. The command is never killed because of the server; if
-    the server is not there at the start, it is not run.
+    While the server is unavailable, the command blocks as on a full pipe. After --patience it
+    continues and its lines are dropped; an "output_lost" event with {"lines": N} reports them when
+    the server recovers. An outage never kills the command, but the command is not started until the
+    server is reachable.
 
-    The command runs in a process group of its own, without a terminal to read from; SIGINT,
-    SIGTERM, SIGHUP and SIGQUIT go on to that group. What it leaves behind may write for 5 seconds
-    more, or until it was silent for 2, or until one of these signals.
+    The command runs in its own process group and cannot read from the terminal. SIGINT, SIGTERM,
+    SIGHUP and SIGQUIT are forwarded to the group. After it exits, output from its descendants is
+    read for up to 5 seconds, or until 2 seconds of silence or one of those signals.
 
-    The exit status is the command's, 128 + N after signal N, 127 if it is not found, 126 if it
-    cannot be executed, and 1 instead of 0 if lines could not be published, or not echoed for
-    another reason than that nobody reads them.
+    The exit status is the command's, 128 + N after signal N, 127 if it is not found, or 126 if it
+    cannot be executed. Status 0 becomes 1 if lines could not be published or echoed, except for a
+    broken pipe.
     """
     settings = PipeSettings(
-        base_url(url), target_of(target), command, token, patience, quiet, encoding
+        base_url(url), parse_target_argument(target), command, token, patience, quiet, encoding
     )
     raise typer.Exit(asyncio.run(run_pipe(settings)))
 
 
 async def run_pipe(settings: PipeSettings) -> int:
-    """Run the command to its end and publish all of its output; return the exit status.
+    """Run the command, publish its output and return the exit status.
 
-    Cancelling it ends the command's process group.
+    Cancellation terminates the command's process group.
 
     Raises:
-        CommandFailed: the target could not be had, so the command was not run.
+        CommandFailed: the target is unavailable, so the command was not run.
     """
     run = f"pipe-{secrets.token_hex(4)}"
-    door = door_to(settings.target, settings.url, token=settings.token, client_id=run)
-    # A session's events say themselves who sent them.
+    publisher = build_publisher(settings.target, settings.url, token=settings.token, client_id=run)
+    # Session events already identify the run through `originatorClientId`.
     meta = {"run": run} if isinstance(settings.target, ChannelTarget) else {}
-    async with door:
+    async with publisher:
         try:
-            await door.attach(settings.patience)
-        except (Away, Refused) as error:
+            await publisher.attach(settings.patience)
+        except (RetryableError, RejectedError) as error:
             raise CommandFailed(f"{error}; the command was not run") from None
-        return await _Run(settings, door, meta).to_the_end()
+        return await _Run(settings, publisher, meta).run()
 
 
 class _Run:
-    """One run of a command: what comes out of it goes to the echo and to the feed."""
+    """One execution of a command, whose output is echoed and published."""
 
-    def __init__(self, settings: PipeSettings, door: Door, meta: dict[str, Any]) -> None:
+    def __init__(
+        self, settings: PipeSettings, publisher: TargetPublisher, meta: dict[str, Any]
+    ) -> None:
         self._settings = settings
         self._meta = meta
         self._queue = OutputQueue()
         self._feed = Feed(
             self._queue,
-            door.publish,
+            publisher.publish,
             patience=settings.patience,
-            on_room=self._regulate,
-            on_wait=self._waiting,
-            on_lost=self._losing,
+            on_room=self._apply_backpressure,
+            on_wait=self._on_wait,
+            on_lost=self._on_lost,
         )
-        self._echo = None if settings.quiet else Echo(self._regulate)
+        self._echo = None if settings.quiet else Echo(self._apply_backpressure)
         self._splitters = {number: LineSplitter(encoding=settings.encoding) for number in _STREAMS}
         self._seq = 0
         self._child = Child(settings.command, self._output, stdin=_stdin())
         self._running = False
-        # Signals that come before the command can have them, each once; None from its start on.
+        # Signals received before the command started; None afterwards.
         self._early: set[int] | None = set()
         self._interrupted = asyncio.Event()
 
-    async def to_the_end(self) -> int:
+    async def run(self) -> int:
         try:
             with self._forwarded_signals():
-                # A group, so that a feed that fails ends the command instead of blocking it.
+                # With a task group, a failed feed terminates the command instead of blocking it.
                 async with asyncio.TaskGroup() as group:
                     feeding = group.create_task(self._feed.run(), name="tidegate-pipe-feed")
                     status, last = await self._command()
@@ -193,19 +193,19 @@ class _Run:
         try:
             async with self._child as child:
                 self._running = True
-                self._pass_on_early()
-                self._regulate()
+                self._forward_early_signals()
+                self._apply_backpressure()
                 code = await child.wait()
                 await self._unless_interrupted(child.drain(_SILENT_SECONDS, _GRACE_SECONDS))
                 self._running = False
         except FileNotFoundError:
-            return self._not_started(127, f"there is no command {name}")
+            return self._not_started(127, f"command not found: {name}")
         except OSError as error:
             return self._not_started(126, f"{name} cannot be executed: {error.strerror}")
         return exit_status(code), self._exit(exit_data(code))
 
     def _not_started(self, code: int, problem: str) -> tuple[int, dict[str, Any]]:
-        self._pass_on_early()
+        self._forward_early_signals()
         complain(problem)
         return code, self._exit({"code": code, "error": problem})
 
@@ -217,7 +217,7 @@ class _Run:
         if self._echo is not None:
             self._echo.write(number, data)
         self._publish(number, self._splitters[number].feed(data))
-        self._regulate()
+        self._apply_backpressure()
 
     def _publish(self, number: int, lines: list[Line]) -> None:
         for line in lines:
@@ -228,8 +228,8 @@ class _Run:
             event = {"type": "output", "data": data, "meta": {"seq": self._seq, **self._meta}}
             self._feed.put(event, len(msgspec.json.encode(event)))
 
-    def _regulate(self) -> None:
-        """Read the command's output only while there is room for it."""
+    def _apply_backpressure(self) -> None:
+        """Pause reading while the publish queue or the echo is full."""
         if not self._running:
             return
         if self._feed.full or (self._echo is not None and self._echo.full):
@@ -237,10 +237,10 @@ class _Run:
         else:
             self._child.resume()
 
-    def _waiting(self, attempt: int, delay: float, why: str) -> None:
-        say_wait(attempt, delay, self._settings.patience, why)
+    def _on_wait(self, attempt: int, delay: float, why: str) -> None:
+        print_retry(attempt, delay, self._settings.patience, why)
 
-    def _losing(self, why: str) -> None:
+    def _on_lost(self, why: str) -> None:
         complain(f"the output is no longer published: {why}")
 
     @contextlib.contextmanager
@@ -261,18 +261,18 @@ class _Run:
         if self._running:
             self._child.send_signal(number)
         if not self._running or self._child.exited:
-            # The command is over; what is left to stop is our waiting for others.
+            # The command has exited, so stop waiting for the server and remaining output.
             self._interrupted.set()
             self._feed.abandon()
 
-    def _pass_on_early(self) -> None:
-        """Treat the signals that came during the start as if they came now."""
+    def _forward_early_signals(self) -> None:
+        """Handle the signals received during startup."""
         early, self._early = self._early, None
         for number in early or ():
             self._signalled(number)
 
     async def _unless_interrupted(self, work: Coroutine[Any, Any, object]) -> None:
-        """Wait for the end of ``work``, or for a signal that says that nobody waits for it."""
+        """Wait for `work`, cancelling it if a signal arrives first."""
         working = asyncio.create_task(work)
         interrupted = asyncio.create_task(self._interrupted.wait())
         try:
@@ -303,13 +303,13 @@ class _Run:
 
 
 def exit_data(code: int) -> dict[str, Any]:
-    """Return the data of the ``exit`` event for a return code as ``subprocess`` gives it."""
+    """Build the ``exit`` event's data from a ``subprocess`` return code."""
     if code >= 0:
         return {"code": code}
     try:
         return {"signal": signal.Signals(-code).name}
     except ValueError:
-        return {"signal": f"SIG{-code}"}  # a real-time signal has no name of its own
+        return {"signal": f"SIG{-code}"}  # real-time signals have no name
 
 
 def exit_status(code: int) -> int:
@@ -318,7 +318,7 @@ def exit_status(code: int) -> int:
 
 
 def _stdin() -> int:
-    """Give the command our input, but no terminal: from a group of its own it may not read one."""
+    """Pass on stdin unless it is a terminal, which a background process group cannot read."""
     try:
         descriptor = sys.stdin.fileno()
     except (AttributeError, OSError, ValueError):
@@ -326,15 +326,15 @@ def _stdin() -> int:
     return subprocess.DEVNULL if os.isatty(descriptor) else descriptor
 
 
-class CommandWords(TyperCommand):
-    """A command whose second word begins another program's command line.
+class PassthroughCommand(TyperCommand):
+    """A command whose second positional argument starts another program's command line.
 
-    Its own options stand before the target or right after it. From the first word of the other
-    command on, or from ``--``, everything belongs to that one: ``pipe session/a ls -l``.
+    Its own options go before or directly after the target. Everything from the program name or
+    ``--`` onwards is passed through, as in ``pipe session/a ls -l``.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Read the arguments, as the base class does, after `options_first`."""
+        """Reorder the arguments with `options_first`, then parse them."""
         valued = {
             name
             for parameter in self.params
@@ -345,11 +345,9 @@ class CommandWords(TyperCommand):
 
 
 def options_first(arguments: Sequence[str], valued: Collection[str]) -> list[str]:
-    """Put the options in front, then ``--``, then the target and the other command as it stands.
+    """Reorder arguments as: options, ``--``, target, command.
 
-    Args:
-        arguments: as they were written.
-        valued: the options whose value is the next argument.
+    `valued` lists the options that consume the next argument.
     """
     options: list[str] = []
     target: list[str] = []

@@ -1,13 +1,13 @@
-"""Prints a stream: its events on stdout, what concerns the connection on stderr."""
+"""Output of ``tidegate tail``."""
 
 from __future__ import annotations
 
 import sys
 from typing import TYPE_CHECKING
 
-from tidegate.cli.causes import why_away
-from tidegate.cli.console import aside, bold, dim, styled, write_line
-from tidegate.cli.render import clock_of, compact, printable
+from tidegate.cli.causes import explain_unreachable
+from tidegate.cli.console import bold, dim, print_status, styled, write_line
+from tidegate.cli.render import compact, format_timestamp, printable
 
 if TYPE_CHECKING:
     from tidegate.client import StreamEvent, StreamState
@@ -16,12 +16,7 @@ __all__ = ["Printer"]
 
 
 class Printer:
-    """Writes what comes: events to stdout, all else dimmed to stderr.
-
-    Args:
-        as_json: write each event's envelope as a line of JSON.
-        url: the server's base URL.
-    """
+    """Prints events on stdout, as text or JSON envelopes, and connection status on stderr."""
 
     def __init__(self, as_json: bool, url: str) -> None:
         self._url = url
@@ -29,16 +24,11 @@ class Printer:
         self._styled = styled(sys.stdout)
 
     def event(self, event: StreamEvent) -> None:
-        """Write an event of a session or a channel.
-
-        Raises:
-            ReaderGone: nobody reads stdout any more.
-            CommandFailed: it cannot be written.
-        """
+        """Print an event. Raises the errors of `write_line`."""
         if self._as_json:
             line = compact(event.envelope)
         else:
-            place = f"{event.id!s:>6} {clock_of(event.meta)}"
+            place = f"{event.id!s:>6} {format_timestamp(event.meta)}"
             if event.channel is not None:
                 place += f" {event.channel}"
             kind = bold(printable(event.type), self._styled)
@@ -46,23 +36,23 @@ class Printer:
         write_line(line)
 
     def control(self, event: StreamEvent) -> None:
-        """Write a control frame; the first one of a stream of channels in words."""
+        """Print a control frame, summarizing ``stream_open``."""
         match event.type, event.data:
             case "stream_cursor", _:
-                pass  # it moves the cursor, and says nothing
+                pass  # only advances the cursor
             case "stream_open", {"channels": dict(channels), "denied": dict(denied)}:
-                self.aside(f"open: {', '.join(map(str, channels))}")
+                self.print_status(f"open: {', '.join(map(str, channels))}")
                 for name, code in denied.items():
-                    self.aside(f"not followed: {name}, {code}")
+                    self.print_status(f"subscription denied: {name}, {code}")
             case type_, data:
-                self.aside(f"{type_} {compact(data)}")
+                self.print_status(f"{type_} {compact(data)}")
 
     def state(self, state: StreamState) -> None:
-        """Write that the stream waits, and why."""
+        """Print the delay and reason of a reconnect."""
         if state.phase == "waiting":
-            cause = why_away(state.cause, self._url) or state.cause
-            self.aside(f"back in {state.delay:.1f} s: {cause}")
+            cause = explain_unreachable(state.cause, self._url) or state.cause
+            self.print_status(f"retrying in {state.delay:.1f} s: {cause}")
 
-    def aside(self, text: str) -> None:
-        """Write a remark."""
-        aside(text)
+    def print_status(self, text: str) -> None:
+        """Print a status line."""
+        print_status(text)

@@ -18,10 +18,10 @@ from tidegate.cli.options import (
     Token,
     Url,
     base_url,
-    tags_of,
-    target_of,
+    parse_tags,
+    parse_target_argument,
 )
-from tidegate.cli.publisher import Away, Refused, door_to
+from tidegate.cli.publisher import RejectedError, RetryableError, build_publisher
 from tidegate.cli.records import (
     CHANNEL_FIELDS,
     SESSION_FIELDS,
@@ -35,7 +35,7 @@ from tidegate.cli.render import compact
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tidegate.cli.publisher import Door
+    from tidegate.cli.publisher import TargetPublisher
     from tidegate.cli.records import BadRecord, Record
 
 __all__ = ["publish", "publish_input", "publish_one"]
@@ -56,20 +56,20 @@ def publish(
     data: Annotated[
         str | None,
         typer.Argument(
-            metavar="DATA", help="Its data, in JSON; null if left out.", show_default=False
+            metavar="DATA", help="The event's data as JSON. Defaults to null.", show_default=False
         ),
     ] = None,
     url: Url = DEFAULT_URL,
     token: Token = None,
     text: Annotated[
-        bool, typer.Option("--text", help="DATA is a string as it stands, not JSON.")
+        bool, typer.Option("--text", help="Treat DATA as a literal string, not JSON.")
     ] = False,
     stdin: Annotated[
-        bool, typer.Option("--stdin", help="Publish every line of standard input as it comes.")
+        bool, typer.Option("--stdin", help="Publish each line of standard input as it arrives.")
     ] = False,
     ndjson: Annotated[
         bool,
-        typer.Option("--ndjson", help="As --stdin, and a line that is no event is an error."),
+        typer.Option("--ndjson", help="Like --stdin, but every line must be a JSON event."),
     ] = False,
     encoding: Encoding = None,
     tags: Annotated[
@@ -77,7 +77,7 @@ def publish(
         typer.Option(
             metavar="KEY:VALUE",
             show_default=False,
-            help="A tag of an event of a channel; repeatable.",
+            help="Tag the event (channels only); repeatable.",
         ),
     ] = None,
     version: Annotated[
@@ -85,7 +85,7 @@ def publish(
         typer.Option(
             metavar="N",
             show_default=False,
-            help="Publish to a channel only if N is above the version of its last such event.",
+            help="Publish only if N exceeds the channel's last version.",
         ),
     ] = None,
     idempotency_key: Annotated[
@@ -93,44 +93,43 @@ def publish(
         typer.Option(
             metavar="KEY",
             show_default=False,
-            help="Publish to a channel only if it does not remember the same key.",
+            help="Skip the event if the channel recently received the same key.",
         ),
     ] = None,
-    create: Annotated[bool, typer.Option(help="Make the session if there is none.")] = True,
+    create: Annotated[bool, typer.Option(help="Create the session if it does not exist.")] = True,
     patience: Annotated[
         float,
         typer.Option(
             min=0.0,
             metavar="SECONDS",
-            help="How long to try again where that cannot publish twice.",
+            help="How long to retry failures that are safe to retry.",
         ),
     ] = 10.0,
     as_json: Annotated[
-        bool, typer.Option("--json", help="Print what the server says of the last event.")
+        bool, typer.Option("--json", help="Print the result for the last event as JSON.")
     ] = False,
 ) -> None:
-    """Publish one event, or every line of standard input; print the id of the last one.
+    """Publish one event, or each line of standard input, and print the last event's id.
 
-    With --stdin, a line that is a JSON object with a string "type" and beside it "data" and "meta"
-    only is that event; for a channel it may have "tags", "version" and "idempotencyKey" too. Any
-    other line becomes an event of type "message" with the line's text as its data; how many did is
-    said at the end, on stderr. With --ndjson such a line is an error instead, with status 2, empty
-    lines aside: what stands before it is published, nothing after it.
+    With --stdin, a line is an event if it is a JSON object with a string "type" and optional "data"
+    and "meta". Channels also accept "tags", "version" and "idempotencyKey". Any other line is
+    published as the text of a "message" event, and their count is printed on stderr. With --ndjson,
+    empty lines are skipped and any other such line stops the command with status 2; only the lines
+    before it are published.
 
-    Lines are published as they come, those that have come together in one request. What goes to a
-    channel is tried again until --patience is over, and is there once all the same, as long as the
-    channel remembers its key.
+    Lines that arrive together are sent in one request. Publishing to a channel is retried for up to
+    --patience seconds, without duplicates while the channel retains the idempotency key.
 
-    The exit status is 3 if nothing was published because --version is not above the channel's.
+    The exit status is 3 if nothing was published because --version does not exceed the channel's.
     """
-    where = target_of(target)
+    where = parse_target_argument(target)
     to_channel = isinstance(where, ChannelTarget)
-    single = _options_of_one(tags or [], version, idempotency_key)
+    single = _channel_fields(tags or [], version, idempotency_key)
     if not to_channel and single:
         raise CommandFailed("--tags, --version and --idempotency-key are for channels", 2)
     if to_channel and not create:
-        raise CommandFailed("--no-create is for sessions; a channel is there when it is used", 2)
-    door = door_to(
+        raise CommandFailed("--no-create is for sessions; channels are created on first use", 2)
+    publisher = build_publisher(
         where,
         base_url(url),
         token=token,
@@ -140,16 +139,16 @@ def publish(
     )
     if stdin or ndjson:
         if type_ is not None:
-            raise CommandFailed("with --stdin or --ndjson there is no TYPE and no DATA", 2)
+            raise CommandFailed("TYPE and DATA cannot be combined with --stdin or --ndjson", 2)
         if single:
             raise CommandFailed(
-                "with --stdin or --ndjson, tags, version and idempotencyKey stand in the lines", 2
+                "with --stdin or --ndjson, set tags, version and idempotencyKey in each line", 2
             )
         fields = CHANNEL_FIELDS if to_channel else SESSION_FIELDS
         reader = RecordReader(ndjson=ndjson, fields=fields, encoding=encoding)
-        last = asyncio.run(publish_input(door, Readable(_stdin()), reader))
+        last = asyncio.run(publish_input(publisher, Readable(_stdin()), reader))
     elif type_ is None:
-        raise CommandFailed("name the event's TYPE, or give --stdin", 2)
+        raise CommandFailed("pass the event's TYPE, or --stdin", 2)
     else:
         _check_arguments(type_, data or "", *(tags or []))
         event: dict[str, Any] = {"type": type_, **single}
@@ -158,13 +157,13 @@ def publish(
         problem = unsendable(event)
         if problem is not None:
             raise CommandFailed(f"the event {problem}", 2)
-        last = asyncio.run(publish_one(door, event))
+        last = asyncio.run(publish_one(publisher, event))
         if last is None:
             if as_json:
-                write_line(compact(door.receipt()))
+                write_line(compact(publisher.receipt()))
             raise typer.Exit(_NOT_NEWER)
     if last is not None:
-        write_line(compact(door.receipt()) if as_json else str(last))
+        write_line(compact(publisher.receipt()) if as_json else str(last))
 
 
 def _check_arguments(*arguments: str) -> None:
@@ -178,56 +177,52 @@ def _check_arguments(*arguments: str) -> None:
         ) from None
 
 
-def _options_of_one(tags: list[str], version: int | None, key: str | None) -> dict[str, Any]:
-    """Return the fields of an event that only a channel's has, as far as they were given."""
-    given = {"tags": tags_of(tags) or None, "version": version, "idempotencyKey": key}
+def _channel_fields(tags: list[str], version: int | None, key: str | None) -> dict[str, Any]:
+    """Return the channel-only event fields that were given."""
+    given = {"tags": parse_tags(tags) or None, "version": version, "idempotencyKey": key}
     return {name: value for name, value in given.items() if value is not None}
 
 
-async def publish_one(door: Door, event: dict[str, Any]) -> int | str | None:
-    """Publish an event.
-
-    Returns:
-        Its id; ``None`` if its version is not above the channel's, so that it was not published.
+async def publish_one(publisher: TargetPublisher, event: dict[str, Any]) -> int | str | None:
+    """Publish an event and return its id, or ``None`` if its version was suppressed.
 
     Raises:
-        CommandFailed: the server did not take it, or gave no answer.
+        CommandFailed: the server rejected the event or did not respond.
     """
-    async with door:
+    async with publisher:
         try:
             given_key = "idempotencyKey" in event
-            last = await door.publish([event])
-        except (Away, Refused) as error:
+            last = await publisher.publish([event])
+        except (RetryableError, RejectedError) as error:
             raise CommandFailed(str(error)) from None
-    receipt = door.receipt()
+    receipt = publisher.receipt()
     if receipt.get("suppressed"):
         say(f"not published: version {event['version']} is not above the channel's")
         return None
     if receipt.get("duplicate") and given_key:
-        say("not published again: the channel remembers the key")
+        say("not published again: the idempotency key was already used")
     return last
 
 
-async def publish_input(door: Door, source: Readable, reader: RecordReader) -> int | str | None:
-    """Publish the lines that ``source`` brings, until it ends.
+async def publish_input(
+    publisher: TargetPublisher, source: Readable, reader: RecordReader
+) -> int | str | None:
+    """Publish lines until EOF and return the last event's id, if any.
 
-    Cancelling it says on stderr how many were published, and which may have been.
-
-    Returns:
-        The id of the last event; ``None`` if there was none.
+    On cancellation, prints how many were published and which have an unknown outcome.
 
     Raises:
-        CommandFailed: a line is no event, or the server did not take one, or the input cannot be
-            read. The message names the line, and says how many were published before it.
+        CommandFailed: a line is invalid or rejected, or the input is unreadable. The message gives
+            the line number and how many events were published before it.
     """
-    sent = _Sent()
+    sent = _Progress()
     try:
-        async with door:
+        async with publisher:
             while chunk := await _read(source, sent):
-                await _publish_records(door, *reader.feed(chunk), sent)
-            await _publish_records(door, *reader.close(), sent)
+                await _publish_records(publisher, *reader.feed(chunk), sent)
+            await _publish_records(publisher, *reader.close(), sent)
     except asyncio.CancelledError:
-        complain(f"interrupted; {sent.until_now()}")
+        complain(f"interrupted; {sent.describe_interruption()}")
         raise
     if sent.plain:
         say(f"{sent.count} published, {sent.plain} of them plain lines, as type 'message'")
@@ -235,75 +230,75 @@ async def publish_input(door: Door, source: Readable, reader: RecordReader) -> i
 
 
 @dataclass(slots=True)
-class _Sent:
-    """What was published so far."""
+class _Progress:
+    """Publishing progress, for status and error messages."""
 
     count: int = 0
     plain: int = 0
     last: int | str | None = None
-    under_way: str | None = None
+    in_flight: str | None = None
 
-    def so_far(self) -> str:
-        """Say it where an error ends the rest."""
-        told = self._told()
-        return told if self.last is None else f"before it {told}; nothing after it"
+    def describe_failure(self) -> str:
+        """Describe the progress before an error."""
+        summary = self._summary()
+        return summary if self.last is None else f"before it {summary}; nothing after it"
 
-    def until_now(self) -> str:
-        """Say it where the end may have come between a request and its answer."""
-        if self.under_way is None:
-            return self._told()
+    def describe_interruption(self) -> str:
+        """Describe the progress at an interruption, including any request in flight."""
+        if self.in_flight is None:
+            return self._summary()
         if self.last is None:
-            return f"{self.under_way} may have been published"
-        return f"{self._told()}, and {self.under_way} may have been"
+            return f"{self.in_flight} may have been published"
+        return f"{self._summary()}, and {self.in_flight} may have been"
 
-    def _told(self) -> str:
+    def _summary(self) -> str:
         if self.last is None:
             return "nothing was published"
         events = "1 event was" if self.count == 1 else f"{self.count} events were"
         return f"{events} published, up to id {self.last}"
 
 
-async def _read(source: Readable, sent: _Sent) -> bytes:
+async def _read(source: Readable, sent: _Progress) -> bytes:
     try:
         return await source.read()
     except OSError as error:
         problem = f"standard input cannot be read: {error.strerror}"
-        raise CommandFailed(f"{problem}; {sent.so_far()}") from None
+        raise CommandFailed(f"{problem}; {sent.describe_failure()}") from None
 
 
 async def _publish_records(
-    door: Door, records: list[Record], problem: BadRecord | None, sent: _Sent
+    publisher: TargetPublisher, records: list[Record], problem: BadRecord | None, sent: _Progress
 ) -> None:
     for batch in _batches(records):
         try:
-            await _send(door, batch, sent)
-        except Refused as refusal:
-            if not refusal.about_events:
-                raise CommandFailed(f"{refusal}; {sent.so_far()}") from None
-            # A batch is refused as a whole, so one by one shows which line it was.
-            await _send_singly(door, batch, sent)
+            await _send(publisher, batch, sent)
+        except RejectedError as refusal:
+            if not refusal.invalid_events:
+                raise CommandFailed(f"{refusal}; {sent.describe_failure()}") from None
+            # A batch is rejected as a whole. Send each line separately to find the invalid one.
+            await _send_singly(publisher, batch, sent)
     if problem is not None:
-        raise CommandFailed(f"{problem}; {sent.so_far()}", 2)
+        raise CommandFailed(f"{problem}; {sent.describe_failure()}", 2)
 
 
-async def _send_singly(door: Door, batch: list[Record], sent: _Sent) -> None:
+async def _send_singly(publisher: TargetPublisher, batch: list[Record], sent: _Progress) -> None:
     for record in batch:
         try:
-            await _send(door, [record], sent)
-        except Refused as refusal:
-            message = f"line {record.number}: {refusal}; {sent.so_far()}"
+            await _send(publisher, [record], sent)
+        except RejectedError as refusal:
+            message = f"line {record.number}: {refusal}; {sent.describe_failure()}"
             raise CommandFailed(message) from None
 
 
-async def _send(door: Door, batch: list[Record], sent: _Sent) -> None:
-    sent.under_way = f"line {batch[0].number}"
+async def _send(publisher: TargetPublisher, batch: list[Record], sent: _Progress) -> None:
+    sent.in_flight = f"line {batch[0].number}"
     if len(batch) > 1:
-        sent.under_way = f"lines {batch[0].number} to {batch[-1].number}"
+        sent.in_flight = f"lines {batch[0].number} to {batch[-1].number}"
     try:
-        sent.last = await door.publish([record.event for record in batch])
-    except Away as away:
-        raise CommandFailed(f"{sent.under_way}: {away}; {sent.so_far()}") from None
-    sent.under_way = None
+        sent.last = await publisher.publish([record.event for record in batch])
+    except RetryableError as error:
+        raise CommandFailed(f"{sent.in_flight}: {error}; {sent.describe_failure()}") from None
+    sent.in_flight = None
     sent.count += len(batch)
     sent.plain += sum(record.plain for record in batch)
 
@@ -332,7 +327,6 @@ def _json(text: str) -> Any:
         return parse_json(text.removeprefix("\ufeff"))
     except ValueError as error:
         raise CommandFailed(
-            f"DATA is not JSON ({error}); a string is written '\"like this\"', "
-            "or as it stands after --text",
+            f"DATA is not JSON ({error}); quote a string '\"like this\"', or pass --text",
             2,
         ) from None

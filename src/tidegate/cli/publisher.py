@@ -1,4 +1,4 @@
-"""When a publish is tried again, and after how long. Pure."""
+"""A common interface for commands that publish to a session or a channel."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
-from tidegate.cli.causes import not_let_in, why_away
+from tidegate.cli.causes import explain_unauthorized, explain_unreachable
 from tidegate.cli.console import CommandFailed
 from tidegate.cli.names import ChannelTarget, SessionTarget
-from tidegate.cli.waits import publisher_waits, say_wait
+from tidegate.cli.waits import build_retry_callback, print_retry
 from tidegate.client import Publisher, SessionPublisher
-from tidegate.client.http import httpx, problem_of, read_body, timeouts, unusable
+from tidegate.client.http import describe_error, httpx, permanent_error, read_body, timeouts
 from tidegate.client.refusal import refusal
 from tidegate.client.target import bearer, gateway_url
 from tidegate.errors import ClientError, ItemRefused, PublishRefused
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from tidegate.client import Published
 
 __all__ = [
-    "Away",
-    "ChannelDoor",
-    "Door",
-    "Refused",
+    "ChannelTargetPublisher",
+    "RejectedError",
+    "RetryableError",
     "Send",
-    "SessionDoor",
-    "door_to",
+    "SessionTargetPublisher",
+    "TargetPublisher",
+    "build_publisher",
     "retry_delay",
 ]
 
@@ -42,53 +42,49 @@ _FIRST_DELAY = 0.25
 _LONGEST_DELAY = 5.0
 
 _CHANNEL_RETRY_STATUSES: Final = {408, 429, 502, 503, 504}
-_ABOUT_EVENTS: Final = {400, 413, 422}
+_INVALID_EVENT_STATUSES: Final = {400, 413, 422}
 _FIELDS: Final = {"idempotencyKey": "idempotency_key"}
 
-# What is said of one event among others that were taken.
-_ITEM_NOT_NOW: Final = {"broker_unavailable", "rate_limited"}
-_ITEM_ABOUT_EVENT: Final = {"broker_error"}
+# Error codes of individual items in an otherwise successful response.
+_RETRY_CODES: Final = {"broker_unavailable", "rate_limited"}
+_INVALID_EVENT_CODES: Final = {"broker_error"}
 
 _NOT_FOUND: Final = "session_not_found"
 _SESSION_RETRY_STATUSES: Final = {408, 429, 503}
 
 
-class Away(Exception):
-    """The server cannot be reached, or not now; another try may succeed.
-
-    Attributes:
-        retry_after: seconds that the server asked to wait, or ``None``.
-    """
+class RetryableError(Exception):
+    """The server is temporarily unavailable. `retry_after` is its requested delay in seconds."""
 
     def __init__(self, problem: str, retry_after: float | None = None) -> None:
         super().__init__(problem)
         self.retry_after = retry_after
 
 
-class Refused(Exception):
-    """The server said no in a way that another try would not change.
+class RejectedError(Exception):
+    """The server rejected a request permanently.
 
     Attributes:
-        about_events: it was the events that it did not like; others it might take.
+        invalid_events: the events were invalid, so other events may still be accepted.
     """
 
-    def __init__(self, problem: str, *, about_events: bool = False) -> None:
+    def __init__(self, problem: str, *, invalid_events: bool = False) -> None:
         super().__init__(problem)
-        self.about_events = about_events
+        self.invalid_events = invalid_events
 
 
 Send = Callable[[list[dict[str, Any]]], Awaitable[int | str]]
-"""Publishes events and returns the last one's id; raises ``Away`` or ``Refused``."""
+"""The signature of `TargetPublisher.publish`."""
 
 
-class Door(ABC):
-    """The way into a session or a channel: an async context manager."""
+class TargetPublisher(ABC):
+    """Async context manager that publishes to one session or channel."""
 
     _url: str
 
     @abstractmethod
     async def __aenter__(self) -> Self:
-        """Make ready; nothing is asked of the server."""
+        """Prepare the publisher without sending a request."""
 
     @abstractmethod
     async def __aexit__(
@@ -101,16 +97,16 @@ class Door(ABC):
 
     @abstractmethod
     async def publish(self, events: list[dict[str, Any]]) -> int | str:
-        """Publish at least one event, in order; return the last one's id.
+        """Publish a non-empty batch in order and return the last event's id.
 
         Raises:
-            Away: the server cannot do it now, or nobody knows whether it did.
-            Refused: it will not.
+            RetryableError: the server is unavailable, or the outcome is unknown.
+            RejectedError: the server rejected the request permanently.
         """
 
     @abstractmethod
     def receipt(self) -> dict[str, Any]:
-        """Return what the server said of the last event that was published, for programs."""
+        """Return the server's result for the last published event, for ``--json``."""
 
     async def attach(
         self,
@@ -119,65 +115,53 @@ class Door(ABC):
         clock: Callable[[], float] = time.monotonic,
         rng: Callable[[], float] = random.random,
     ) -> None:
-        """Find that the server is there and has such a channel.
-
-        Args:
-            patience: seconds in which to try again while the server is away.
-            clock: a monotonic time in seconds.
-            rng: uniform in [0, 1), for the spread of the delays.
+        """Wait up to `patience` seconds for the target to be ready, creating a missing session.
 
         Raises:
-            Away: the server cannot do it now, and the patience is over.
-            Refused: it will not.
+            RetryableError: the server is still unavailable.
+            RejectedError: the server rejected the request permanently.
         """
         end = clock() + patience
         for attempt in itertools.count(1):
-            problem = await self._ask()
+            problem = await self._probe()
             if problem is None:
                 return
             left = end - clock()
-            if isinstance(problem, Refused) or left <= 0:
+            if isinstance(problem, RejectedError) or left <= 0:
                 raise problem
             delay = min(left, retry_delay(attempt, None, rng))
-            say_wait(attempt, delay, patience, str(problem))
+            print_retry(attempt, delay, patience, str(problem))
             await asyncio.sleep(delay)
 
     @abstractmethod
-    async def _ask(self) -> Away | Refused | None:
+    async def _probe(self) -> RetryableError | RejectedError | None:
         """Try once to reach the target. Return the error, if any."""
 
-    def _away(self, cause: object, problem: str) -> Away:
-        known = why_away(problem_of(cause), self._url) if isinstance(cause, Exception) else None
-        return Away(known or problem)
+    def _unavailable(self, cause: object, problem: str) -> RetryableError:
+        known = (
+            explain_unreachable(describe_error(cause), self._url)
+            if isinstance(cause, Exception)
+            else None
+        )
+        return RetryableError(known or problem)
 
 
 def retry_delay(attempt: int, retry_after: float | None, rng: Callable[[], float]) -> float:
-    """Return the seconds to wait after the ``attempt``-th failure in a row, from 1.
+    """Return the delay in seconds after `attempt` consecutive failures, at least `retry_after`.
 
-    Doubled from 0.25 s to 5 s, of which a random part of up to one half is taken off, so that
-    many publishers do not come back at the same moment. What the server asked for is the least.
+    The delay doubles from 0.25 s to 5 s. Jitter subtracts up to half, so publishers do not all
+    retry at once.
     """
     longest = min(_LONGEST_DELAY, _FIRST_DELAY * 2.0 ** min(attempt - 1, 16))
     delay = longest * (1.0 - rng() / 2.0)
     return max(delay, retry_after) if retry_after is not None else delay
 
 
-class ChannelDoor(Door):
-    """The way into one channel; an async context manager.
+class ChannelTargetPublisher(TargetPublisher):
+    """Publishes to one channel. See `build_publisher` for the arguments.
 
-    An event that has no idempotency key is given one, in the dict itself: the same dict published
-    again, alone or among others, is the same event, and the channel has it once.
-
-    Args:
-        url: the server's base URL.
-        channel: the channel's name.
-        token: the server's token, if it wants one.
-        retries: repeat a publish within ``deadline``; it publishes once all the same.
-        deadline: seconds in which one publish has come to its end.
-        new_key: makes an idempotency key.
-
-    Raises:
-        CommandFailed: the URL or the token is none.
+    A missing idempotency key is added to the event dict itself, so publishing the same dict again,
+    in any batch, creates no duplicate.
     """
 
     def __init__(
@@ -205,7 +189,7 @@ class ChannelDoor(Door):
                 client=self._client,
                 deadline=deadline,
                 retries=retries,
-                on_state=publisher_waits(url, deadline),
+                on_state=build_retry_callback(url, deadline),
             )
         except ValueError as error:
             raise CommandFailed(str(error), 2) from None
@@ -223,13 +207,7 @@ class ChannelDoor(Door):
         await self._client.aclose()
 
     async def publish(self, events: list[dict[str, Any]]) -> str:
-        """Publish at least one event; return the last one's position.
-
-        Raises:
-            Away: the server cannot do it now, or nobody knows whether it did. The same events,
-                the same dicts, may be published again.
-            Refused: it will not.
-        """
+        """Publish a batch and return the last position. Safe to retry with the same dicts."""
         for event in events:
             event.setdefault("idempotencyKey", self._new_key())
         items = [
@@ -240,19 +218,19 @@ class ChannelDoor(Door):
         try:
             results = await self._publisher.publish_many(items)
         except PublishRefused as refused:
-            raise self._meaning(refused) from None
+            raise self._classify(refused) from None
         except ClientError as error:
-            raise self._away(error.__cause__, str(error)) from None
+            raise self._unavailable(error.__cause__, str(error)) from None
         for result in results:
             if isinstance(result, ItemRefused):
-                if result.code in _ITEM_NOT_NOW:
-                    raise Away(str(result))
-                raise Refused(str(result), about_events=result.code in _ITEM_ABOUT_EVENT)
+                if result.code in _RETRY_CODES:
+                    raise RetryableError(str(result))
+                raise RejectedError(str(result), invalid_events=result.code in _INVALID_EVENT_CODES)
             self._last = result
         return "" if self._last is None else self._last.id
 
     def receipt(self) -> dict[str, Any]:
-        """Return what the server said of the last event, as it does."""
+        """Return the server's result for the last published event, for ``--json``."""
         last = self._last
         if last is None:
             return {}
@@ -265,8 +243,8 @@ class ChannelDoor(Door):
             **suppressed,
         }
 
-    async def _ask(self) -> Away | Refused | None:
-        """Ask for the channel; return what stands in the way of publishing, if anything does."""
+    async def _probe(self) -> RetryableError | RejectedError | None:
+        """Look up the channel."""
         url = gateway_url(self._url, "channels", self._channel)
         headers = {**self._headers, "Accept": "application/json", "Accept-Encoding": "identity"}
         try:
@@ -278,40 +256,31 @@ class ChannelDoor(Door):
             ) as response:
                 body = await read_body(response)
         except httpx.RequestError as error:
-            final = unusable(error)
-            return self._away(error, problem_of(error)) if final is None else Refused(str(final))
-        # 403: whoever may publish need not be allowed to look.
+            final = permanent_error(error)
+            return (
+                self._unavailable(error, describe_error(error))
+                if final is None
+                else RejectedError(str(final))
+            )
+        # A 403 is acceptable: a publisher may lack permission to read the channel.
         if response.is_success or response.status_code == 403:
             return None
-        said = PublishRefused(response.status_code, *refusal(response.reason_phrase, body))
-        return self._meaning(said)
+        rejection = PublishRefused(response.status_code, *refusal(response.reason_phrase, body))
+        return self._classify(rejection)
 
-    def _meaning(self, refused: PublishRefused) -> Away | Refused:
-        """Tell a server that cannot now from one that will not."""
+    def _classify(self, refused: PublishRefused) -> RetryableError | RejectedError:
+        """Classify a rejection as temporary or permanent."""
         if refused.status in _CHANNEL_RETRY_STATUSES:
-            return Away(str(refused))
+            return RetryableError(str(refused))
         if refused.status == 401:
-            return Refused(not_let_in(self._token, refused.message))
-        return Refused(str(refused), about_events=refused.status in _ABOUT_EVENTS)
+            return RejectedError(explain_unauthorized(self._token, refused.message))
+        return RejectedError(str(refused), invalid_events=refused.status in _INVALID_EVENT_STATUSES)
 
 
-class SessionDoor(Door):
-    """The way into one session; an async context manager.
+class SessionTargetPublisher(TargetPublisher):
+    """Publishes to one session. See `build_publisher` for the arguments.
 
-    Publishing makes the session if there is none, so that a restart of the server, whose sessions
-    live in its memory, does not stop a publisher.
-
-    Args:
-        url: the server's base URL.
-        session_id: the session.
-        token: the server's token, if it wants one.
-        client_id: who publishes: ``originatorClientId`` of the events.
-        create: make the session if there is none.
-        retries: repeat a publish, within ``deadline``, where that cannot publish twice.
-        deadline: seconds in which one publish has come to its end.
-
-    Raises:
-        CommandFailed: the URL or the token is none.
+    A server restart loses all sessions, so publishing recreates a missing one if `create` is set.
     """
 
     def __init__(
@@ -331,7 +300,7 @@ class SessionDoor(Door):
                 token=token,
                 client_id=client_id,
                 retries=retries,
-                on_state=publisher_waits(url, deadline),
+                on_state=build_retry_callback(url, deadline),
             )
         except ValueError as error:
             raise CommandFailed(str(error), 2) from None
@@ -355,58 +324,52 @@ class SessionDoor(Door):
         await self._publisher.__aexit__(exc_type, exc, traceback)
 
     async def publish(self, events: list[dict[str, Any]]) -> int:
-        """Publish at least one event, all or none; return the last one's id.
-
-        Raises:
-            Away: the server cannot do it now, or nobody knows whether it did: trying again may
-                publish twice.
-            Refused: it will not; nothing was published.
-        """
+        """Publish a non-empty batch atomically and return the last id. A retry may duplicate it."""
         try:
             return await self._publish(events)
         except PublishRefused as refused:
             if refused.code != _NOT_FOUND:
-                raise self._meaning(refused) from None
+                raise self._classify(refused) from None
             if not self._create:
-                raise Refused(str(refused)) from None
+                raise RejectedError(str(refused)) from None
         await self.attach()
         try:
             return await self._publish(events)
         except PublishRefused as refused:
-            raise self._meaning(refused) from None
+            raise self._classify(refused) from None
 
     def receipt(self) -> dict[str, Any]:
-        """Return what the server said of the last publish."""
+        """Return the server's result for the last published event, for ``--json``."""
         return {"lastEventId": self._last}
 
-    async def _ask(self) -> Away | Refused | None:
+    async def _probe(self) -> RetryableError | RejectedError | None:
         """Create the session unless it exists."""
         try:
             await self._publisher.create(self._session_id, deadline=self._deadline)
         except PublishRefused as refused:
-            return self._meaning(refused)
+            return self._classify(refused)
         except ClientError as error:
-            return self._away(error.__cause__, str(error))
+            return self._unavailable(error.__cause__, str(error))
         return None
 
     async def _publish(self, events: list[dict[str, Any]]) -> int:
         try:
             last = await self._publisher.publish(self._session_id, events, deadline=self._deadline)
         except ClientError as error:
-            raise self._away(error.__cause__, str(error)) from None
-        self._last = cast("int", last)  # None is for no events at all
+            raise self._unavailable(error.__cause__, str(error)) from None
+        self._last = cast("int", last)  # None only for an empty batch
         return self._last
 
-    def _meaning(self, refused: PublishRefused) -> Away | Refused:
-        """Tell a server that cannot now from one that will not."""
+    def _classify(self, refused: PublishRefused) -> RetryableError | RejectedError:
+        """Classify a rejection as temporary or permanent."""
         if refused.status in _SESSION_RETRY_STATUSES or refused.code == _NOT_FOUND:
-            return Away(str(refused))
+            return RetryableError(str(refused))
         if refused.status == 401:
-            return Refused(not_let_in(self._token, refused.message))
-        return Refused(str(refused), about_events=refused.status in _ABOUT_EVENTS)
+            return RejectedError(explain_unauthorized(self._token, refused.message))
+        return RejectedError(str(refused), invalid_events=refused.status in _INVALID_EVENT_STATUSES)
 
 
-def door_to(
+def build_publisher(
     target: Target,
     url: str,
     *,
@@ -415,26 +378,28 @@ def door_to(
     create: bool = True,
     retries: bool = False,
     deadline: float = 15.0,
-) -> Door:
-    """Return the way into a session or a channel.
+) -> TargetPublisher:
+    """Create the publisher for a session or channel.
 
     Args:
-        target: what the command line names.
+        target: the session or channel.
         url: the server's base URL.
-        token: the server's token, if it wants one.
-        client_id: who publishes; events of a session bear it.
-        create: make the session if there is none. A channel is there when it is used.
-        retries: repeat a publish, within ``deadline``, where that cannot publish twice.
-        deadline: seconds in which one publish has come to its end.
+        token: the bearer token, if required.
+        client_id: the ``originatorClientId`` of session events.
+        create: create a missing session. Channels are created on first use.
+        retries: retry a publish when that cannot create duplicates.
+        deadline: time limit per publish, in seconds, including retries.
 
     Raises:
-        CommandFailed: the URL or the token is none.
+        CommandFailed: the URL or token is invalid.
     """
     match target:
         case ChannelTarget(channel):
-            return ChannelDoor(url, channel, token=token, retries=retries, deadline=deadline)
+            return ChannelTargetPublisher(
+                url, channel, token=token, retries=retries, deadline=deadline
+            )
         case SessionTarget(session_id):
-            return SessionDoor(
+            return SessionTargetPublisher(
                 url,
                 session_id,
                 token=token,

@@ -1,4 +1,4 @@
-"""Lines of standard input -> events to publish. Pure."""
+"""Reading of standard input and parsing of its lines into events."""
 
 from __future__ import annotations
 
@@ -23,30 +23,25 @@ __all__ = [
     "Readable",
     "Record",
     "RecordReader",
-    "event_of",
+    "parse_event",
     "parse_json",
     "unsendable",
 ]
 
 MAX_RECORD_BYTES = 512 * 1024
-"""The longest line of input. A server takes at most 1 MiB in a request."""
+"""Maximum line length. By default, a server accepts 1 MiB per request."""
 
 SESSION_FIELDS = ("type", "data", "meta")
-"""What an event for a session may have."""
+"""The allowed fields of a session event."""
 
 CHANNEL_FIELDS = (*SESSION_FIELDS, "tags", "version", "idempotencyKey")
-"""What an event for a channel may have."""
+"""The allowed fields of a channel event."""
 
 _CHUNK = 64 * 1024
 
 
 class BadRecord(ValueError):
-    """A line of input is no event.
-
-    Attributes:
-        number: the line's number, from 1.
-        problem: what is wrong with it.
-    """
+    """An input line is not a valid event. `number` counts lines from 1."""
 
     def __init__(self, number: int, problem: str) -> None:
         super().__init__(number, problem)
@@ -59,13 +54,13 @@ class BadRecord(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One event to publish, and where it comes from.
+    """An event parsed from an input line.
 
     Attributes:
         number: the line's number, from 1.
-        event: ``{"type", "data"?, "meta"?}``, for a channel also ``tags`` and the like.
-        plain: the line was no event in JSON and became a ``message``.
-        size: the bytes of the line; what the event takes in a request is close to it.
+        event: the fields to publish.
+        plain: the line was not a JSON event and became a ``message``.
+        size: the line's length in bytes, which approximates its size in a request.
     """
 
     number: int
@@ -75,14 +70,14 @@ class Record:
 
 
 class RecordReader:
-    """Cuts a stream of bytes into lines and makes an event of each.
+    """Splits bytes into lines and converts each to an event.
 
     Args:
-        ndjson: every line must be an event in JSON, empty lines aside. Otherwise a line that
-            is none becomes an event of type ``message`` with the line's text as its data.
-        fields: what an event may have.
-        limit: the most bytes of a line.
-        encoding: of input without a byte order mark; UTF-8 by default.
+        ndjson: require every non-empty line to be a JSON event. Otherwise other lines become the
+            text of ``message`` events.
+        fields: the allowed event fields.
+        limit: maximum bytes per line.
+        encoding: used when there is no byte order mark; UTF-8 by default.
     """
 
     __slots__ = ("_allow_nul", "_fields", "_limit", "_ndjson", "_number", "_rest", "_transcoder")
@@ -104,11 +99,7 @@ class RecordReader:
         self._number = 0
 
     def feed(self, chunk: bytes) -> tuple[list[Record], BadRecord | None]:
-        """Take the next bytes; return the events that they complete.
-
-        The second value is the error of the first bad line, if there is one: the events before
-        it are in the first value, and nothing after it is looked at.
-        """
+        """Return the events that `chunk` completes, and the error that stopped parsing, if any."""
         *whole, self._rest = (self._rest + self._transcoder.feed(chunk)).split(b"\n")
         records, problem = self._read(whole)
         if problem is None and len(self._rest) > self._limit:
@@ -116,7 +107,7 @@ class RecordReader:
         return records, problem
 
     def close(self) -> tuple[list[Record], BadRecord | None]:
-        """Return the last line if it has no end; as ``feed``."""
+        """Parse any unterminated last line; the result is as for `feed`."""
         rest, self._rest = self._rest + self._transcoder.feed(b"", final=True), b""
         return self._read([rest] if rest else [])
 
@@ -142,7 +133,7 @@ class RecordReader:
                 return None
             event = _strict_event(number, text, self._fields)
             return Record(number, event, plain=False, size=len(raw))
-        found = event_of(text, self._fields)
+        found = parse_event(text, self._fields)
         if found is None:
             return Record(number, {"type": "message", "data": text}, plain=True, size=len(raw))
         return Record(number, found, plain=False, size=len(raw))
@@ -168,25 +159,22 @@ class RecordReader:
         return BadRecord(number, f"is longer than {self._limit} bytes")
 
 
-def event_of(text: str, fields: Sequence[str] = SESSION_FIELDS) -> dict[str, Any] | None:
-    """Return the event that ``text`` is in JSON, or ``None`` if it is anything else.
-
-    An event is an object with a string ``type`` and, beside it, only what ``fields`` names.
-    """
+def parse_event(text: str, fields: Sequence[str] = SESSION_FIELDS) -> dict[str, Any] | None:
+    """Parse a JSON object with a string ``type`` and only `fields`; otherwise return ``None``."""
     if not text.lstrip().startswith("{"):
         return None
     try:
         value = parse_json(text)
     except ValueError:
         return None
-    return value if _problem_of(value, fields) is None else None
+    return value if _validate_event(value, fields) is None else None
 
 
 def parse_json(text: str) -> Any:
-    """Read JSON as a server would: without Python's NaN and Infinity, and within its bounds.
+    """Parse JSON as strictly as the server, rejecting NaN and Infinity.
 
     Raises:
-        ValueError: it is none, or too deep, or a number in it is out of range.
+        ValueError: the JSON is invalid, nested too deeply or has an out-of-range number.
     """
     try:
         return json.loads(
@@ -197,11 +185,7 @@ def parse_json(text: str) -> Any:
 
 
 def unsendable(event: object) -> str | None:
-    """Tell why a value of `parse_json`, or one with a user's words in it, cannot be sent.
-
-    Returns:
-        What is wrong with it, to be said after its name; ``None`` if nothing is.
-    """
+    """Return why `event` cannot be serialized, as a predicate ("is too deep"), or ``None``."""
     try:
         dump_json(event)
     except RecursionError:
@@ -214,21 +198,24 @@ def _strict_event(number: int, text: str, fields: Sequence[str]) -> dict[str, An
         value = parse_json(text)
     except ValueError as error:
         raise BadRecord(number, f"is not JSON: {error}") from None
-    problem = _problem_of(value, fields)
+    problem = _validate_event(value, fields)
     if problem is not None:
         raise BadRecord(number, problem)
     event: dict[str, Any] = value
     return event
 
 
-def _problem_of(value: object, fields: Sequence[str]) -> str | None:
+def _validate_event(value: object, fields: Sequence[str]) -> str | None:
     if not isinstance(value, dict):
         return "is not a JSON object"
     if not isinstance(value.get("type"), str):
         return "has no 'type', or one that is not a string"
     unknown = sorted(value.keys() - set(fields))
     if unknown:
-        return f"has a field {unknown[0]!a}; an event has {', '.join(fields[:-1])} and {fields[-1]}"
+        return (
+            f"has an unknown field {unknown[0]!a}; the allowed fields are "
+            f"{', '.join(fields[:-1])} and {fields[-1]}"
+        )
     return unsendable(value)
 
 
@@ -251,19 +238,16 @@ def _bounded(text: str) -> int:
 
 
 class Readable:
-    """A descriptor to read from, one read at a time; it is neither changed nor closed.
+    """Reads a pipe, terminal or file asynchronously, without a thread.
 
-    Args:
-        descriptor: open for reading, blocking or not.
+    The descriptor may be blocking and is neither modified nor closed. Only one read may be pending.
     """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     async def read(self) -> bytes:
-        """Return the next bytes as soon as there are some, at most 64 KiB; ``b""`` at the end.
-
-        Cancelling it loses nothing.
+        """Return up to 64 KiB as soon as available, or ``b""`` at EOF. Safe to cancel.
 
         Raises:
             OSError: reading failed.
@@ -273,7 +257,7 @@ class Readable:
         try:
             loop.add_reader(self._descriptor, _set, ready)
         except PermissionError:
-            pass  # a file, which epoll does not take: reading one does not wait for anybody
+            pass  # epoll rejects regular files, which are always ready
         else:
             try:
                 await ready

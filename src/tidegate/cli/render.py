@@ -1,4 +1,4 @@
-"""What ``tidegate tail`` prints for a frame. Pure."""
+"""Terminal-safe formatting of event fields."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import json
 from datetime import UTC, datetime
 from typing import Any
 
-__all__ = ["clock_of", "compact", "printable"]
+__all__ = ["compact", "format_timestamp", "printable"]
 
 
 def printable(text: str) -> str:
-    r"""Make ``text`` harmless for a terminal: what does not print becomes ``\uXXXX``.
+    r"""Escape non-printable characters as ``\uXXXX``; tabs and line endings become spaces.
 
-    Within a JSON string that changes nothing, since ``\uXXXX`` is how JSON may write it;
-    between the tokens of JSON only white space can be meant, which becomes a space.
+    JSON keeps its meaning: the escapes are valid in strings, and raw tabs and line endings occur
+    only between tokens.
     """
     if text.isprintable():
         return text
@@ -21,11 +21,11 @@ def printable(text: str) -> str:
 
 
 def compact(data: Any) -> str:
-    """Write a value as JSON in one line that a terminal can show."""
+    """Format a value as one line of terminal-safe JSON."""
     return printable(json.dumps(data, ensure_ascii=False, separators=(",", ":")))
 
 
-def clock_of(meta: Any) -> str:
+def format_timestamp(meta: Any) -> str:
     """Return the time of day of an event, ``HH:MM:SS.mmmZ``, or ``""`` if it has none."""
     stamp = meta.get("serverTimestamp") if isinstance(meta, dict) else None
     if not isinstance(stamp, int | float) or isinstance(stamp, bool):

@@ -15,7 +15,7 @@ from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra, ServeE
 __all__ = ["serve"]
 
 _NOT_STARTED = 3
-_OF_THE_EXTRA = {"uvicorn", "uvloop", "httptools", "starlette"}
+_EXTRA_PACKAGES = {"uvicorn", "uvloop", "httptools", "starlette"}
 
 
 def serve(
@@ -25,13 +25,17 @@ def serve(
         typer.Option(
             metavar="HOST",
             show_default="127.0.0.1",
-            help="Where to listen; without a token only on loopback.",
+            help="Address to listen on. Must be loopback without authentication.",
         ),
     ] = None,
     port: Annotated[
         int | None,
         typer.Option(
-            min=0, max=65535, metavar="PORT", show_default="8765", help="0 takes a free one."
+            min=0,
+            max=65535,
+            metavar="PORT",
+            show_default="8765",
+            help="Port to listen on; 0 picks a free one.",
         ),
     ] = None,
     config: Annotated[
@@ -39,8 +43,8 @@ def serve(
         typer.Option(
             metavar="FILE",
             show_default=False,
-            help="A tidegate.toml. The environment (TIDEGATE__SECTION__KEY) goes before it, and "
-            "flags go before both.",
+            help="Path of a tidegate.toml. Environment variables (TIDEGATE__SECTION__KEY) "
+            "override it, and flags override both.",
         ),
     ] = None,
     broker: Annotated[
@@ -56,7 +60,7 @@ def serve(
         typer.Option(
             metavar="DIR",
             show_default=False,
-            help="A folder for the histories of channels: they survive a restart.",
+            help="Directory in which channel history persists across restarts.",
         ),
     ] = None,
     workers: Annotated[
@@ -73,7 +77,7 @@ def serve(
             min=0,
             metavar="N",
             show_default="8000",
-            help="Events of a session kept for replay; at most 1,000,000.",
+            help="Events retained per session for replay; at most 1,000,000.",
         ),
     ] = None,
     token: Annotated[
@@ -82,23 +86,22 @@ def serve(
             envvar="TIDEGATE_TOKEN",
             metavar="TOKEN",
             show_default=False,
-            help="Who does not give it is refused. Better in the environment.",
+            help="Require this bearer token. Prefer the environment variable.",
         ),
     ] = None,
     pid_file: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            show_default="one that tidegate drain finds",
-            help="Where to say which process this is.",
+            show_default="where tidegate drain looks",
+            help="Where to write the process id.",
         ),
     ] = None,
     dev: Annotated[
         bool,
         typer.Option(
             "--dev",
-            help="Let everybody on this machine, and pages of any origin on it, use sessions and "
-            "channels; loopback only.",
+            help="Allow local clients and local origins without authentication; loopback only.",
         ),
     ] = False,
     tls_cert: Annotated[
@@ -106,49 +109,50 @@ def serve(
         typer.Option(
             metavar="FILE",
             show_default=False,
-            help="A certificate with its chain, in PEM: serve https, not http.",
+            help="PEM certificate chain. Enables HTTPS.",
         ),
     ] = None,
     tls_key: Annotated[
-        str | None, typer.Option(metavar="FILE", show_default=False, help="Its key, in PEM.")
+        str | None,
+        typer.Option(metavar="FILE", show_default=False, help="PEM private key for --tls-cert."),
     ] = None,
     http2: Annotated[
         bool,
-        typer.Option("--http2", help="Speak HTTP/2 too. Experimental; needs TLS."),
+        typer.Option("--http2", help="Enable HTTP/2. Experimental; requires TLS."),
     ] = False,
     allow_origin: Annotated[
         list[str] | None,
         typer.Option(
             metavar="ORIGIN",
             show_default=False,
-            help="An origin whose pages may use this server, as https://example.org; repeatable.",
+            help="Allowed CORS origin, such as https://example.org; repeatable.",
         ),
     ] = None,
     log_format: Annotated[
         Literal["text", "json"],
-        typer.Option(envvar="TIDEGATE_LOG_FORMAT", help="Lines for people, or a JSON object each."),
+        typer.Option(envvar="TIDEGATE_LOG_FORMAT", help="Plain text, or one JSON object per line."),
     ] = "text",
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"],
-        typer.Option(envvar="TIDEGATE_LOG_LEVEL", help="From which level on something is logged."),
+        typer.Option(envvar="TIDEGATE_LOG_LEVEL", help="Minimum level to log."),
     ] = "info",
 ) -> None:
-    """Run a server of sessions and channels until SIGINT or SIGTERM.
+    """Serve sessions and channels until SIGINT or SIGTERM, then shut down gracefully.
 
-    They end its streams in good order. It says its URL on stdout when it can be reached, and what
-    it notices on stderr. Sessions live in its memory, and so do channels, unless --data or --broker
-    says where. Without a token it listens on loopback only, and channels need --token or --dev.
+    Prints the URL on stdout when ready, and logs to stderr. Sessions are kept in memory, as are
+    channels unless --data or --broker is set. Without authentication, the server listens on
+    loopback only and channels require --dev.
     """
     try:
-        from tidegate import server  # noqa: PLC0415 - its packages are an extra
-        from tidegate.server.logs import SparingHandler, log_to  # noqa: PLC0415
+        from tidegate import server  # noqa: PLC0415 - optional extra
+        from tidegate.server.logs import RateLimitedHandler, log_to  # noqa: PLC0415
     except ModuleNotFoundError as error:
         name = (error.name or "").partition(".")[0]
-        if name not in _OF_THE_EXTRA:
+        if name not in _EXTRA_PACKAGES:
             raise
         raise MissingExtra(name, "server") from None
-    # Before the settings, which may have something to say as well.
-    log_to(SparingHandler(), log_format, log_level)
+    # Set up logging first, because loading the settings can log warnings.
+    log_to(RateLimitedHandler(), log_format, log_level)
     flags = {
         "host": host,
         "port": port,
@@ -164,7 +168,9 @@ def serve(
     }
     given = {name: value for name, value in flags.items() if value is not None}
     if broker is not None and data is not None:
-        raise CommandFailed("--broker and --data exclude each other; --data is a broker too", 2)
+        raise CommandFailed(
+            "--broker and --data are mutually exclusive; --data selects the SQLite broker", 2
+        )
     try:
         configured = load_config(config, overrides={"gateway": {"broker": broker, "data": data}})
         settings = server.ServerSettings.from_config(configured, **given)

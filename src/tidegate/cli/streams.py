@@ -1,4 +1,4 @@
-"""Standard streams that are closed, as by ``>&-``, or lack characters. Imports no extra."""
+"""Handling of closed or non-Unicode standard streams. Imports no optional packages."""
 
 from __future__ import annotations
 
@@ -9,22 +9,21 @@ import os
 import sys
 from typing import Final
 
-__all__ = ["mend_streams"]
+__all__ = ["prepare_standard_streams"]
 
 _ESCAPING: Final = "tidegate.escaping"
 
 
-def mend_streams() -> None:
-    r"""Put the null device in the place of each of the descriptors 0, 1 and 2 that is closed.
+def prepare_standard_streams() -> None:
+    r"""Open the null device on any closed descriptor from 0 to 2. Call before opening files.
 
-    Otherwise the next socket would get its number, and output would be written into that.
-    ``sys.stdout`` and ``sys.stderr`` are never ``None`` after it; ``sys.stdin`` still is where it
-    was closed, so that a command can tell that from an empty one. To be called before anything
-    else is opened.
+    Otherwise a socket could get that number and receive the output. ``sys.stdout`` and
+    ``sys.stderr`` are never ``None`` afterwards. A closed ``sys.stdin`` stays ``None``, so commands
+    can distinguish it from empty input.
 
-    What the encoding of ``sys.stdout`` lacks is written as ``\uXXXX`` from then on.
+    Also makes stdout write unencodable characters as ``\uXXXX``.
     """
-    # The lowest free number is what one gets.
+    # open() returns the lowest free descriptor.
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass
     os.close(descriptor)
@@ -38,7 +37,7 @@ def mend_streams() -> None:
 
 
 def _escaped(error: UnicodeError) -> tuple[str, int]:
-    """Escape as JSON does: in a line of JSON, unlike Python's own escapes, it means the same."""
+    """Use JSON escapes, because Python's would corrupt JSON output."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
     return json.dumps(error.object[error.start : error.end])[1:-1], error.end

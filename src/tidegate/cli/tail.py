@@ -12,12 +12,24 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidegate.cli.causes import not_let_in
+from tidegate.cli.causes import explain_unauthorized
 from tidegate.cli.console import BROKEN_PIPE, CommandFailed, when_stdout_is_gone
 from tidegate.cli.names import ChannelTarget, SessionTarget
-from tidegate.cli.options import DEFAULT_URL, Token, Url, base_url, tags_of, target_of
+from tidegate.cli.options import (
+    DEFAULT_URL,
+    Token,
+    Url,
+    base_url,
+    parse_tags,
+    parse_target_argument,
+)
 from tidegate.cli.printer import Printer
-from tidegate.cli.publisher import Away, Refused, SessionDoor, retry_delay
+from tidegate.cli.publisher import (
+    RejectedError,
+    RetryableError,
+    SessionTargetPublisher,
+    retry_delay,
+)
 from tidegate.cli.render import printable
 from tidegate.client import connect
 from tidegate.client.cursor import Cursor
@@ -31,11 +43,11 @@ if TYPE_CHECKING:
 
 __all__ = [
     "TailSettings",
+    "follow_across_restarts",
     "follow_channels",
     "follow_session",
     "run_tail",
     "tail",
-    "through_restarts",
 ]
 
 _MAX_CHANNELS = 100
@@ -50,7 +62,7 @@ def tail(
         list[str],
         typer.Argument(
             metavar="TARGET...",
-            help="One or several channels by their names, or one session as session/ID.",
+            help="One or more channel names, or one session/ID.",
             show_default=False,
         ),
     ],
@@ -63,7 +75,7 @@ def tail(
             min=1,
             metavar="N",
             show_default=False,
-            help="Begin with the newest N events of each channel.",
+            help="Start with the newest N events of each channel.",
         ),
     ] = None,
     from_start: Annotated[
@@ -71,7 +83,7 @@ def tail(
         typer.Option(
             "--from-start",
             "--from-beginning",
-            help="Begin with the oldest event that is still there.",
+            help="Start with the oldest retained event.",
         ),
     ] = False,
     last_event_id: Annotated[
@@ -79,8 +91,8 @@ def tail(
         typer.Option(
             metavar="ID",
             show_default=False,
-            help="Begin after this event of a session: a number, or EPOCH-NUMBER; for channels: "
-            "the cursor that an earlier tail named at its end.",
+            help="Resume after this event: NUMBER or EPOCH-NUMBER for a session, or the "
+            "cursor printed by an earlier tail for channels.",
         ),
     ] = None,
     tags: Annotated[
@@ -88,13 +100,13 @@ def tail(
         typer.Option(
             metavar="KEY:VALUE",
             show_default=False,
-            help="Only events of channels that have this tag; repeatable: all of them.",
+            help="Show only channel events with this tag. If repeated, all must match.",
         ),
     ] = None,
     count: Annotated[
         int | None,
         typer.Option(
-            "--count", "-n", min=1, metavar="N", show_default=False, help="End after N events."
+            "--count", "-n", min=1, metavar="N", show_default=False, help="Exit after N events."
         ),
     ] = None,
     as_json: Annotated[
@@ -103,7 +115,8 @@ def tail(
     create: Annotated[
         bool,
         typer.Option(
-            "--create", help="Make the session if there is none, also after a server's restart."
+            "--create",
+            help="Create the session if it is missing, including after a server restart.",
         ),
     ] = False,
     patience: Annotated[
@@ -111,7 +124,7 @@ def tail(
         typer.Option(
             min=0.0,
             metavar="SECONDS",
-            help="How long a session that a server's restart took is waited for.",
+            help="How long to wait for a session lost in a server restart.",
         ),
     ] = 60.0,
     max_event_bytes: Annotated[
@@ -119,26 +132,28 @@ def tail(
         typer.Option(min=1, metavar="N", help="The largest event to accept, with its envelope."),
     ] = DEFAULT_MAX_BYTES,
 ) -> None:
-    """Print the events of a session or of channels as they come, and go on after a cut.
+    """Print the events of a session or channels, resuming after disconnects.
 
-    Events go to stdout, one a line: id, time, the channel if it is one's, type, data. What only
-    concerns this connection (control frames, waits) goes to stderr. Without --from-start, --tail or
-    --last-event-id it begins with what is published from now on. A session that was there and is
-    not when the server is back after a restart is waited for, --patience seconds long, or made
-    again with --create. It ends with status 0 when the session is closed or --count is reached, and
-    with 130 after Ctrl-C. With channels it says on stderr where another tail can go on.
+    Each event is one line on stdout: id, time, channel (if any), type and data. Control frames and
+    retries go to stderr. Without --from-start, --tail or --last-event-id, only new events are
+    shown.
+
+    If a server restart loses the session, tail waits --patience seconds for it, or recreates it
+    with --create. For channels, the cursor to resume from is printed on stderr at exit.
+
+    The exit status is 0 when the session closes or --count is reached, and 130 after Ctrl-C.
     """
-    target = _one_target([target_of(name) for name in targets])
+    target = _one_target([parse_target_argument(name) for name in targets])
     if sum((newest is not None, from_start, last_event_id is not None)) > 1:
-        raise CommandFailed("--from-start, --last-event-id and --tail exclude each other", 2)
+        raise CommandFailed("--from-start, --last-event-id and --tail are mutually exclusive", 2)
     if isinstance(target, SessionTarget):
         if newest is not None or tags:
             raise CommandFailed("--tail and --tags are for channels", 2)
-        if last_event_id is not None and not _is_place(last_event_id):
+        if last_event_id is not None and not _is_session_cursor(last_event_id):
             shown = printable(last_event_id[:80])
-            raise CommandFailed(f"--last-event-id is NUMBER or EPOCH-NUMBER, not '{shown}'", 2)
+            raise CommandFailed(f"--last-event-id must be NUMBER or EPOCH-NUMBER, not '{shown}'", 2)
     elif create:
-        raise CommandFailed("--create is for a session; a channel is there when it is used", 2)
+        raise CommandFailed("--create is for a session; channels are created on first use", 2)
     settings = TailSettings(
         url=base_url(url),
         target=target,
@@ -146,7 +161,7 @@ def tail(
         last_event_id=last_event_id,
         newest=newest,
         from_start=from_start,
-        tags=tags_of(tags or []),
+        tags=parse_tags(tags or []),
         count=count,
         as_json=as_json,
         create=create,
@@ -157,16 +172,16 @@ def tail(
 
 
 async def run_tail(settings: TailSettings) -> int:
-    """Print events until the session or the count ends; return the exit status.
+    """Print events until the session closes or ``--count`` is reached; return the exit status.
 
     Raises:
-        CommandFailed: the token or the cursor is none, the session could not be made, or stdout
-            cannot be written.
-        ClientError: the server refused the stream, or it is none.
-        ReaderGone: an event was to be printed, and nobody reads stdout any more.
+        CommandFailed: the token or cursor is invalid, the session could not be created, or writing
+            to stdout failed.
+        ClientError: the request was rejected, or the response is not an event stream.
+        ReaderGone: the reader closed stdout.
     """
     printer = Printer(settings.as_json, settings.url)
-    with when_stdout_is_gone() as gone, _waits_said_once():
+    with when_stdout_is_gone() as gone, _suppress_retry_logs():
         try:
             if isinstance(settings.target, SessionTarget):
                 await _tail_session(settings, settings.target.session_id, printer)
@@ -176,7 +191,7 @@ async def run_tail(settings: TailSettings) -> int:
         except StreamRefused as refusal:
             if refusal.status != 401:
                 raise
-            raise CommandFailed(not_let_in(settings.token, refusal.message)) from None
+            raise CommandFailed(explain_unauthorized(settings.token, refusal.message)) from None
         except asyncio.CancelledError:
             if not gone.is_set():
                 raise
@@ -185,19 +200,19 @@ async def run_tail(settings: TailSettings) -> int:
 
 
 async def _tail_session(settings: TailSettings, session_id: str, printer: Printer) -> None:
-    async with SessionDoor(settings.url, session_id, token=settings.token) as door:
+    async with SessionTargetPublisher(settings.url, session_id, token=settings.token) as publisher:
         if settings.create:
             try:
-                await door.attach()
-            except (Away, Refused) as error:
+                await publisher.attach()
+            except (RetryableError, RejectedError) as error:
                 raise CommandFailed(str(error)) from None
-        await follow_session(settings, session_id, printer, door)
+        await follow_session(settings, session_id, printer, publisher)
 
 
 def _one_target(
     targets: Sequence[SessionTarget | ChannelTarget],
 ) -> SessionTarget | tuple[ChannelTarget, ...]:
-    """Return the one session, or the channels, each once."""
+    """Return the single session, or the distinct channels."""
     channels = tuple(dict.fromkeys(one for one in targets if isinstance(one, ChannelTarget)))
     sessions = [one for one in targets if isinstance(one, SessionTarget)]
     if sessions and len(targets) > 1:
@@ -207,45 +222,29 @@ def _one_target(
     return sessions[0] if sessions else channels
 
 
-def _is_place(text: str) -> bool:
+def _is_session_cursor(text: str) -> bool:
     cursor = Cursor.read(text)
     return cursor is not None and cursor.number is not None
 
 
 @contextlib.contextmanager
-def _waits_said_once() -> Iterator[None]:
-    """Keep the client's log of its waits from stderr, where the printer shows them already."""
+def _suppress_retry_logs() -> Iterator[None]:
+    """Suppress the client's retry logs, which would duplicate the printer's status lines."""
 
-    def shown_already(record: logging.LogRecord) -> bool:
+    def should_log(record: logging.LogRecord) -> bool:
         return getattr(record, "stream_phase", None) != "waiting"
 
     log = logging.getLogger("tidegate.client")
-    log.addFilter(shown_already)
+    log.addFilter(should_log)
     try:
         yield
     finally:
-        log.removeFilter(shown_already)
+        log.removeFilter(should_log)
 
 
 @dataclass(frozen=True, slots=True)
 class TailSettings:
-    """What ``tidegate tail`` was asked to do.
-
-    Attributes:
-        url: the server's base URL.
-        target: the session, or the channels.
-        token: the server's token, if it wants one.
-        last_event_id: where to begin; for a session a number or ``<epoch>-<number>``, for
-            channels a cursor; ``None``: what comes now, or as the next two say.
-        newest: begin with as many of each channel's events.
-        from_start: begin with the oldest event that is still there.
-        tags: print only a channel's events that have all of these.
-        count: events to print; ``None`` for no end.
-        as_json: print whole envelopes.
-        create: make the session first if there is none, and again if a restart took it.
-        patience: seconds to wait for a session that was there and is gone.
-        max_event_bytes: the largest frame to accept.
-    """
+    """The parsed options of ``tidegate tail``; see `tail` for their meaning."""
 
     url: str
     target: SessionTarget | tuple[ChannelTarget, ...]
@@ -262,14 +261,11 @@ class TailSettings:
 
 
 async def follow_session(
-    settings: TailSettings, session_id: str, printer: Printer, door: SessionDoor
+    settings: TailSettings, session_id: str, printer: Printer, publisher: SessionTargetPublisher
 ) -> None:
-    """Print a session's events until it or the count ends.
+    """Print a session's events until it closes or ``--count`` is reached.
 
-    Raises:
-        CommandFailed: the token or the cursor is none, or the session could not be made again.
-        ClientError: the server refused the stream, or it is none.
-        ReaderGone: nobody reads what is printed.
+    See `run_tail` for the errors.
     """
     stream = _connect(
         f"{settings.url}/session/{session_id}",
@@ -279,11 +275,11 @@ async def follow_session(
     )
     left = settings.count
     async with stream:
-        events = through_restarts(
+        events = follow_across_restarts(
             stream,
             patience=settings.patience,
-            make=partial(_make, door) if settings.create else None,
-            say=printer.aside,
+            make=partial(_recreate_session, publisher) if settings.create else None,
+            say=printer.print_status,
         )
         async for event in events:
             if event.id is None:
@@ -299,12 +295,9 @@ async def follow_session(
 async def follow_channels(
     settings: TailSettings, channels: tuple[str, ...], printer: Printer
 ) -> None:
-    """Print the events of channels until the count ends, and then where to go on.
+    """Print channel events until ``--count`` is reached, then the cursor to resume from.
 
-    Raises:
-        CommandFailed: the token or the cursor is none.
-        ClientError: the server refused the stream, or it is none.
-        ReaderGone: nobody reads what is printed.
+    See `run_tail` for the errors.
     """
     stream = _connect(
         settings.url,
@@ -331,7 +324,7 @@ async def follow_channels(
                     return
     finally:
         if done is not None:
-            printer.aside(f"to go on behind this: --last-event-id {done}")
+            printer.print_status(f"to resume: --last-event-id {done}")
 
 
 def _connect(url: str, settings: TailSettings, printer: Printer, **options: Any) -> ClientStream:
@@ -347,16 +340,16 @@ def _connect(url: str, settings: TailSettings, printer: Printer, **options: Any)
         raise CommandFailed(str(error), 2) from None
 
 
-async def _make(door: SessionDoor) -> None:
+async def _recreate_session(publisher: SessionTargetPublisher) -> None:
     try:
-        await door.attach()
-    except Away:
-        pass  # opening the stream waits for the server
-    except Refused as refused:
+        await publisher.attach()
+    except RetryableError:
+        pass  # the stream retries until the server is available
+    except RejectedError as refused:
         raise CommandFailed(str(refused)) from None
 
 
-async def through_restarts(
+async def follow_across_restarts(
     stream: ClientStream,
     *,
     patience: float,
@@ -364,22 +357,21 @@ async def through_restarts(
     say: Callable[[str], None],
     rng: Callable[[], float] = random.random,
 ) -> AsyncIterator[StreamEvent]:
-    """Hand out the events of an entered stream, and go on when its session comes back.
+    """Yield an open stream's events, waiting for its session after a server restart.
 
-    A session that ends says so in its stream. One that is unknown without that has died with its
-    server, and whoever publishes may make it again. The stream is then opened at the place it had;
-    the server tells that the history is another one.
+    A session that disappears without ``session_closed`` was lost in a restart, and its publisher
+    may recreate it. The stream reopens at its old cursor, and the server reports the new epoch.
 
     Args:
-        stream: once open.
-        patience: seconds to wait in one outage, all waits together.
-        make: makes the session, before each new attempt; without it, it is only waited for.
-        say: told once in each outage.
-        rng: uniform in [0, 1), for the spread of the delays.
+        stream: a stream that has connected at least once.
+        patience: total seconds to wait per outage.
+        make: recreates the session before each attempt, if given.
+        say: receives one status message per outage.
+        rng: returns a number in [0, 1), for jitter.
 
     Raises:
-        StreamRefused: the patience is over, or it was refused for another reason.
-        ClientError: as the stream does.
+        StreamRefused: the wait timed out, or the stream was rejected for another reason.
+        ClientError: the stream failed.
     """
     connects = attempt = 0
     left = patience
@@ -393,21 +385,21 @@ async def through_restarts(
                 raise
             if stream.statistics().connects != connects:
                 connects, attempt, left = stream.statistics().connects, 0, patience
-                say("session is gone; " + ("making it again" if make else "waiting for it"))
+                say("session is gone; " + ("recreating it" if make else "waiting for it"))
             if left <= 0:
                 raise
-            # What makes the session itself has nobody to wait for, the first time.
+            # The first attempt needs no delay if we recreate the session ourselves.
             delay = 0.0 if make and not attempt else min(left, retry_delay(attempt or 1, None, rng))
             attempt += 1
             left -= delay
             await asyncio.sleep(delay)
             if make is not None:
                 await make()
-            await stream.reopen(stream.cursor, _epoch_beside(stream))
+            await stream.reopen(stream.cursor, _separate_epoch(stream))
         else:
             yield event
 
 
-def _epoch_beside(stream: ClientStream) -> str | None:
-    """Return the epoch that a plain number needs; a cursor with its own goes alone."""
+def _separate_epoch(stream: ClientStream) -> str | None:
+    """Return the epoch only if the cursor is a bare number."""
     return stream.epoch if (stream.cursor or "").isdigit() else None

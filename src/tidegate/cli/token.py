@@ -1,4 +1,4 @@
-"""``tidegate token``: make a signed token."""
+"""``tidegate token``: create a signed JWT."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import typer
 
 from tidegate.cli.console import CommandFailed, write_line
 from tidegate.config import load_config
-from tidegate.config.kinds import duration
+from tidegate.config.field_types import duration
 from tidegate.errors import ConfigError, MissingExtra
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 __all__ = ["token"]
 
-_OF_THE_EXTRA: Final = {"jwt", "cryptography", "starlette"}
+_EXTRA_PACKAGES: Final = {"jwt", "cryptography", "starlette"}
 _TTL: Final = duration()
 
 
@@ -62,8 +62,8 @@ def token(
             envvar="TIDEGATE__ACCESS__JWT_KEY",
             metavar="KEY",
             show_default=False,
-            help="A shared secret or a private key in PEM. Better in the environment or the "
-            "configuration: others can see a command line.",
+            help="A shared secret or PEM private key. Prefer the environment or "
+            "configuration file: other users can see command lines.",
         ),
     ] = None,
     config: Annotated[
@@ -86,7 +86,7 @@ def token(
         access = load_config(config, overrides={"access": {"jwt_key": key}}).access
     except ConfigError as error:
         raise CommandFailed(str(error), 2) from None
-    rights: dict[str, Sequence[str] | bool | None] = {
+    permissions: dict[str, Sequence[str] | bool | None] = {
         "subscribe": subscribe,
         "publish": publish,
         "presence": presence,
@@ -99,7 +99,7 @@ def token(
         "iat": int(time.time()),
         "exp": int(time.time() + seconds),
         "jti": secrets.token_hex(8),
-        "tidegate": {name: value for name, value in rights.items() if value},
+        "tidegate": {name: value for name, value in permissions.items() if value},
     }
     given = {name: value for name, value in claims.items() if value is not None}
     write_line(_signed(given, access))
@@ -108,7 +108,7 @@ def token(
 def _signed(claims: dict[str, Any], access: AccessConfig) -> str:
     if access.jwt_key is None and access.jwt_key_file is None:
         raise CommandFailed(
-            "give the --key to sign with, or a --config that has [access] jwt_key", 2
+            "no signing key; pass --key, or a --config that has [access] jwt_key", 2
         )
     try:
         from tidegate.gateway.access.configured import read_jwt_key  # noqa: PLC0415
@@ -116,7 +116,7 @@ def _signed(claims: dict[str, Any], access: AccessConfig) -> str:
         from tidegate.gateway.access.tokens import sign  # noqa: PLC0415
     except ModuleNotFoundError as error:
         name = (error.name or "").partition(".")[0]
-        if name not in _OF_THE_EXTRA:
+        if name not in _EXTRA_PACKAGES:
             raise
         raise MissingExtra(name, "server") from None
     try:
@@ -124,5 +124,5 @@ def _signed(claims: dict[str, Any], access: AccessConfig) -> str:
     except ConfigError as error:
         raise CommandFailed(str(error), 2) from None
     if key.signing is None:
-        raise CommandFailed("the key is a public one; signing needs the private one", 2)
+        raise CommandFailed("cannot sign with a public key; pass the private key", 2)
     return sign(claims, key)

@@ -1,4 +1,4 @@
-"""Follow, view and feed sessions and channels. Needs httpx: ``pip install 'tidegate[client]'``."""
+"""Python client for sessions and channels. Requires ``pip install 'tidegate[client]'``."""
 
 from tidegate.client.channel_publisher import Publisher
 from tidegate.client.channel_view import ChannelView

@@ -1,6 +1,6 @@
-"""A publisher's way straight to a broker, past the nodes.
+"""Publishing directly to a broker, bypassing the nodes.
 
-What it needs of the gateway is imported when it is used: who publishes over HTTP pays nothing.
+Gateway modules are imported lazily, so HTTP publishers do not load them.
 """
 
 from __future__ import annotations
@@ -21,43 +21,37 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, Head, Publication, PublishError, PublishResult
     from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["BrokerDoor", "NullSink", "names_broker"]
+__all__ = ["BrokerPublisher", "NullSink", "is_broker_url"]
 
 MAX_EVENT_BYTES: Final = 1024 * 1024
 
 
-def names_broker(url: str) -> bool:
-    """Tell whether a URL is meant for a broker, known here or not, rather than for a server."""
+def is_broker_url(url: str) -> bool:
+    """Return whether `url` addresses a broker (supported or not) instead of an HTTP server."""
     scheme, slashes, _ = url.strip().lower().partition("://")
     return scheme == "memory:" or (bool(slashes) and scheme not in {"http", "https"})
 
 
 class NullSink:
-    """Wants to know nothing: whoever only publishes subscribes to nothing."""
+    """Broker sink for a publisher, which has no subscriptions."""
 
     def on_publication(self, channel: str, publication: Publication) -> None:
-        """Never comes."""
+        """Never called without a subscription."""
 
     def on_reset(self, channel: str, head: Head) -> None:
-        """Never comes."""
+        """Never called without a subscription."""
 
     def on_disconnected(self) -> None:
-        """The next publish will say so."""
+        """Do nothing; the next publish reports the outage."""
 
     def on_reconnected(self) -> None:
-        """Likewise."""
+        """Do nothing; there are no subscriptions to restore."""
 
 
-class BrokerDoor:
-    """One broker, started and stopped.
+class BrokerPublisher:
+    """Owns a broker connection for `Publisher`, which documents the arguments.
 
-    Args:
-        broker: its URL, or an object that was not started.
-        namespaces: what to keep of which channel.
-        retries: whether a publish of which nothing was stored is repeated.
-        on_state: told of each wait before that.
-        random: gives a number from 0 up to 1.
-        now: the time in seconds since 1970.
+    A publish is retried only if none of its events was stored.
 
     Raises:
         ValueError: two namespaces have the same name.
@@ -73,7 +67,7 @@ class BrokerDoor:
         random: Callable[[], float],
         now: Callable[[], float],
     ) -> None:
-        from tidegate.gateway.namespaces import Namespaces  # noqa: PLC0415 - see above
+        from tidegate.gateway.namespaces import Namespaces  # noqa: PLC0415 - lazy
 
         self._namespaces = Namespaces(namespaces)
         self._given = broker
@@ -84,17 +78,17 @@ class BrokerDoor:
         self._now = now
 
     async def start(self) -> None:
-        """Connect.
+        """Connect to the broker.
 
         Raises:
-            BrokerUnavailable: it does not answer.
-            ConfigError: the URL is none of a broker that this version has.
-            RuntimeError: it was started before.
+            BrokerUnavailable: the broker does not respond.
+            ConfigError: the broker URL is not supported.
+            RuntimeError: the publisher was already started.
         """
-        from tidegate.gateway.brokers.urls import broker_from_url  # noqa: PLC0415 - see above
+        from tidegate.gateway.brokers.urls import broker_from_url  # noqa: PLC0415 - lazy
 
         if self._broker is not None:
-            raise RuntimeError("a publisher is entered once; make another one")
+            raise RuntimeError("a publisher can only be entered once; create a new one")
         broker = broker_from_url(self._given) if isinstance(self._given, str) else self._given
         self._broker = broker
         try:
@@ -104,33 +98,31 @@ class BrokerDoor:
             raise
 
     async def stop(self) -> None:
-        """Let go of everything. Idempotent."""
+        """Close the broker connection. Idempotent."""
         if self._broker is not None:
             await self._broker.stop()
 
     async def publish(
         self, batch: Sequence[PublishItem], deadline: float
     ) -> list[Published | ItemRefused]:
-        """Publish events that have idempotency keys.
-
-        Args:
-            batch: the events.
-            deadline: seconds in which the call has come to its end.
+        """Publish events that have idempotency keys, within `deadline` seconds.
 
         Raises:
-            ClientError: the broker did not answer in time; they may have been published.
-            InvalidEvent: one is none that channels take; nothing was published.
-            RuntimeError: it was not started.
-            UnknownNamespace: likewise, of a namespace that is not configured.
+            ClientError: the broker timed out; the events may have been published.
+            InvalidEvent: an event is invalid; nothing was published.
+            RuntimeError: the publisher is not started.
+            UnknownNamespace: a namespace is not configured; nothing was published.
         """
-        from tidegate.gateway.publishing import (  # noqa: PLC0415 - see above
+        from tidegate.gateway.publishing import (  # noqa: PLC0415 - lazy
             Publishable,
             encode_event,
             publish_all,
         )
 
         if self._broker is None:
-            raise RuntimeError("write: async with Publisher(broker=…) as publisher: …")
+            raise RuntimeError(
+                "the publisher is not started; use: async with Publisher(broker=…) as publisher: …"
+            )
         now_ms = int(self._now() * 1000)
         requests = [
             request
@@ -156,24 +148,27 @@ class BrokerDoor:
         while True:
             try:
                 async with asyncio.timeout_at(end):
-                    told = [_told(result) for result in await publish_all(self._broker, requests)]
+                    results = [
+                        _convert_result(result)
+                        for result in await publish_all(self._broker, requests)
+                    ]
             except TimeoutError:
-                raise ClientError(f"the broker did not answer within {deadline} s") from None
+                raise ClientError(f"the broker did not respond within {deadline} s") from None
             wait = backoff(attempt, self._random)
-            # Where some are stored, the rest is for the caller: it would come behind them.
-            if not self._retries or not all(map(_is_away, told)) or clock() + wait >= end:
-                return told
+            # Leave a partial failure to the caller: a retry would reorder the events.
+            if not self._retries or not all(map(_is_unavailable, results)) or clock() + wait >= end:
+                return results
             attempt += 1
-            report(self._on_state, StreamState("waiting", attempt, wait, str(told[0])))
+            report(self._on_state, StreamState("waiting", attempt, wait, str(results[0])))
             await asyncio.sleep(wait)
 
 
-def _is_away(result: Published | ItemRefused) -> bool:
+def _is_unavailable(result: Published | ItemRefused) -> bool:
     return isinstance(result, ItemRefused) and result.code == "broker_unavailable"
 
 
-def _told(result: PublishResult | PublishError) -> Published | ItemRefused:
-    from tidegate.gateway.brokers.base import PublishError  # noqa: PLC0415 - see above
+def _convert_result(result: PublishResult | PublishError) -> Published | ItemRefused:
+    from tidegate.gateway.brokers.base import PublishError  # noqa: PLC0415 - lazy
 
     if isinstance(result, PublishError):
         return ItemRefused(0, result.code, result.error, result.channel)

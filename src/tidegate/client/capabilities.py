@@ -1,4 +1,4 @@
-"""What a server says it can do, before something is asked of it. Pure."""
+"""Feature negotiation through ``GET /capabilities``."""
 
 from __future__ import annotations
 
@@ -10,38 +10,33 @@ import msgspec
 __all__ = ["FEATURE", "negotiated_max_queued"]
 
 FEATURE = "slow_client_warning"
-"""The feature of servers that know ``?maxQueued``; others ignore it without a word."""
+"""Advertised by servers that support ``?maxQueued``. Others silently ignore the parameter."""
 
 _log = logging.getLogger("tidegate.client")
 
 
 def negotiated_max_queued(max_queued: int, status: int, body: bytes) -> int | None:
-    """Decide from the answer to ``GET /capabilities`` whether ``?maxQueued`` is sent.
+    """Return `max_queued` if the server supports it; otherwise log a warning and return ``None``.
 
-    Args:
-        max_queued: what the caller wants.
-        status: of the answer.
-        body: of the answer, which should be ``{"features": […], "limits": {"maxQueued": [low,
-            high]}}``.
-
-    Returns:
-        ``max_queued``, or ``None`` with a line in the log where the server does not know it.
+    The expected body is ``{"features": […], "limits": {"maxQueued": [low, high]}}``.
 
     Raises:
-        ValueError: the server knows it, and allows another range.
+        ValueError: `max_queued` is outside the server's range.
     """
-    answer = _json(body) if status == 200 else None
-    features, limits = _get(answer, "features"), _get(answer, "limits")
+    payload = _json(body) if status == 200 else None
+    features, limits = _get(payload, "features"), _get(payload, "limits")
     if not isinstance(features, list) or FEATURE not in features:
-        why = f"the server does not name {FEATURE} among its capabilities (status {status})"
+        why = f"the server does not list {FEATURE} among its capabilities (status {status})"
     else:
         match _get(limits, "maxQueued"):
             case [int(low), int(high)]:
                 if not low <= max_queued <= high:
-                    raise ValueError(f"max_queued is {low} to {high} here, not {max_queued}")
+                    raise ValueError(
+                        f"max_queued must be {low} to {high} on this server, not {max_queued}"
+                    )
                 return max_queued
             case _:
-                why = "the server names no limits for it"
+                why = "the server advertises no limits for it"
     _log.warning("max_queued=%d is not sent: %s", max_queued, why)
     return None
 

@@ -1,8 +1,7 @@
-"""The chain rule at the client's end: every event of a channel names its predecessor. Pure.
+"""Client-side continuity check.
 
-Where the server says that it never skips an event on purpose (``linked``), the next event's
-``prev`` has to be the position that the client holds, in the same epoch. What does not link is an
-error and not an event.
+In a ``linked`` channel the server never skips events on purpose. Each event's ``prev`` must then
+equal the client's position in the same epoch; anything else is a gap.
 """
 
 from __future__ import annotations
@@ -20,19 +19,18 @@ __all__ = ["Chains", "ChannelPosition", "parse_position"]
 
 
 class ChannelPosition(NamedTuple):
-    """The place that the client has reached in a channel."""
+    """A position within one epoch of a channel."""
 
     epoch: str
     position: str
 
 
 class Chains:
-    """The places that a stream has reached in its channels, over all of its connections.
+    """Tracks a stream's position in each channel across reconnects.
 
-    It begins where ``stream_open`` says that a channel starts. From then on the client's own place
-    counts, also when a later connection says that it starts elsewhere: unless something puts the
-    chain down anew (``state_resync_required``, ``channel_snapshot``, another epoch), the next event
-    shows the gap.
+    The first ``stream_open`` sets the positions. A later one does not move them, so the next event
+    exposes any gap. Only ``state_resync_required``, ``channel_snapshot`` or a new epoch resets a
+    position.
     """
 
     def __init__(self) -> None:
@@ -40,24 +38,21 @@ class Chains:
         self._held: dict[str, ChannelPosition] = {}
 
     def held(self, channel: str) -> str | None:
-        """Return the position that is held in a channel; ``None`` if there is none."""
+        """Return the current position in `channel`, if known."""
         held = self._held.get(channel)
         return None if held is None else held.position
 
     def forget(self) -> None:
-        """The stream is to go on elsewhere: its next ``stream_open`` says where."""
+        """Discard all positions; the next ``stream_open`` sets them again."""
         self._linked.clear()
         self._held.clear()
 
     def take(self, event: StreamEvent) -> bool:
-        """Take the next frame of the stream.
-
-        Returns:
-            Whether it is new; an event that comes again is not.
+        """Process a frame. Return ``False`` for a duplicate event.
 
         Raises:
-            ChainBroken: an event does not follow what is held. The channel's place is then
-                forgotten, so that the same gap is told once by one connection.
+            ChainBroken: the event does not follow the current position. The position is then
+                discarded, so a connection reports each gap once.
         """
         match event.type:
             case _ if event.position is not None:
@@ -95,7 +90,7 @@ class Chains:
             self._put(event)
 
     def _put(self, event: StreamEvent) -> None:
-        """Begin the chain anew where a control frame says, or with whatever comes next."""
+        """Reset to the control frame's position, or to the next event if it has none."""
         if event.channel is None:
             return
         at = parse_position(event.data)
@@ -110,11 +105,11 @@ class Chains:
             return True
         held = self._held.get(channel)
         if held is None and channel not in self._linked:
-            return True  # the server has not spoken of it
+            return True  # the server has not announced this channel
         if held is not None and held == ChannelPosition(epoch, position):
             return False
         if channel in self._linked and held is not None:
-            # An epoch's first event follows whatever was the last of another one.
+            # The first event of a new epoch has an empty `prev`.
             expected = held.position if held.epoch == epoch else _FIRST
             if event.prev != expected:
                 del self._held[channel]

@@ -1,4 +1,4 @@
-"""Publish to channels, over HTTP or straight to their broker: `Publisher`."""
+"""Publishing to channels, over HTTP or directly to a broker."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from tidegate.client.broker_publisher import BrokerDoor, names_broker
+from tidegate.client.broker_publisher import BrokerPublisher, is_broker_url
 from tidegate.client.http import DEADLINE, Poster, checked_url
 from tidegate.client.items import Published, PublishItem
-from tidegate.client.refusal import shown
+from tidegate.client.refusal import escape_text
 from tidegate.client.target import checked_channel, gateway_url
 from tidegate.errors import ClientError, ItemRefused
 
@@ -44,38 +44,39 @@ class _Results(msgspec.Struct):
 
 
 class Publisher:
-    """Publishes to channels; it holds no stream. An async context manager.
+    """Publishes events to channels. Use it as an async context manager.
 
     ::
 
         async with Publisher("http://127.0.0.1:8765", token="…") as publisher:
             await publisher.publish("room:1", "message", {"text": "hello"})
 
-    Each event has an idempotency key, made here if none is given. So a call is repeated where that
-    may help (no connection, no answer, 5xx, 408, 429, after what ``Retry-After`` says or a random
-    time up to 1 s, 2 s, 4 s, … 30 s) and publishes once all the same, for as long as the server
-    remembers keys. Tasks may share a publisher; only what one task awaits in turn keeps its order.
-    A cancelled call may have published.
+    Every event has an idempotency key, generated if necessary, so retries create no duplicates
+    while the server retains the key. Connection errors, timeouts, 5xx, 408 and 429 are retried
+    after ``Retry-After`` plus a random delay of up to 1 s, 2 s, 4 s, … 30 s.
+
+    Tasks may share a publisher, but only sequentially awaited calls are ordered. A cancelled call
+    may have published.
 
     Args:
-        url: the server, ``http://HOST:PORT``, with the path that a gateway is mounted below; or
-            the URL of a broker, such as ``redis://HOST:PORT``.
-        broker: in place of it, the broker: its URL, or an object that was not started; it is
-            started at entering and stopped at leaving.
-        namespaces: with a broker: the same that the nodes have. They say how much is kept.
+        url: the server's base URL, including any mount path, or a broker URL such as
+            ``redis://HOST:PORT``.
+        broker: instead of `url`, a broker URL or an unstarted broker. It is started on entry and
+            stopped on exit.
+        namespaces: history settings for direct publishing; must match those of the nodes.
         token: sent as ``Authorization: Bearer``.
-        headers: more headers.
-        client: whose connections to use; it is not closed.
-        deadline: seconds in which a call has come to its end, unless it says otherwise.
-        retries: whether calls are repeated at all; without, every failure raises at once.
-        on_state: called with a `StreamState` before each wait for the next attempt, for a display.
-        make_key: makes an idempotency key.
-        random: gives a number from 0 up to 1.
-        now: the time in seconds since 1970.
+        headers: extra request headers.
+        client: an httpx client to reuse; the caller closes it.
+        deadline: default time limit per call, in seconds, including retries.
+        retries: if false, every failure raises immediately.
+        on_state: called with a `StreamState` before each retry delay.
+        make_key: generates idempotency keys.
+        random: returns a number in [0, 1), for jitter.
+        now: returns the Unix time in seconds.
 
     Raises:
-        TypeError: not exactly one of ``url`` and ``broker`` is given.
-        ValueError: ``url`` is no URL, or the token is none.
+        TypeError: both or neither of `url` and `broker` were given.
+        ValueError: the URL or token is invalid.
     """
 
     def __init__(
@@ -95,12 +96,12 @@ class Publisher:
         now: Callable[[], float] = time.time,
     ) -> None:
         if (url is None) == (broker is None):
-            raise TypeError("a publisher has a url or a broker, one of them")
-        if isinstance(url, str) and names_broker(url):
+            raise TypeError("pass exactly one of url and broker")
+        if isinstance(url, str) and is_broker_url(url):
             url, broker = None, url
         self._deadline = deadline
         self._make_key = make_key
-        self._door: BrokerDoor | None = None
+        self._direct: BrokerPublisher | None = None
         self._poster: Poster | None = None
         self._url = ""
         if url is not None:
@@ -115,19 +116,19 @@ class Publisher:
                 now=now,
             )
         elif broker is not None:
-            self._door = BrokerDoor(
+            self._direct = BrokerPublisher(
                 broker, namespaces, retries=retries, on_state=on_state, random=random, now=now
             )
 
     async def __aenter__(self) -> Self:
-        """Start the broker, if it is one.
+        """Start the broker when publishing directly.
 
         Raises:
-            BrokerUnavailable: it does not answer.
-            ConfigError: its URL is none of a broker that this version has.
+            BrokerUnavailable: the broker does not respond.
+            ConfigError: the broker URL is not supported.
         """
-        if self._door is not None:
-            await self._door.start()
+        if self._direct is not None:
+            await self._direct.start()
         return self
 
     async def __aexit__(
@@ -139,11 +140,11 @@ class Publisher:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Close the connections, if they are its own, or stop the broker. Idempotent."""
+        """Stop the broker, or close the HTTP client unless the caller supplied it. Idempotent."""
         if self._poster is not None:
             await self._poster.aclose()
-        if self._door is not None:
-            await self._door.stop()
+        if self._direct is not None:
+            await self._direct.stop()
 
     async def publish(
         self,
@@ -160,23 +161,22 @@ class Publisher:
         """Publish an event.
 
         Args:
-            channel: where.
-            type: what happened.
-            data: anything that JSON can express.
-            idempotency_key: a second publish of the same key in the same channel returns the first
-                one's result.
-            version: the event is suppressed unless it is above the channel's last version.
-            tags: what streams may filter by.
-            meta: the publisher's own metadata.
-            deadline: seconds in which the call has come to its end.
+            channel: the channel name.
+            type: the event type.
+            data: any JSON-serializable value.
+            idempotency_key: repeating a key in the same channel returns the first result.
+            version: the event is suppressed unless this exceeds the channel's last version.
+            tags: values that subscribers can filter by.
+            meta: application metadata.
+            deadline: time limit in seconds, including retries.
 
         Raises:
-            InvalidChannelName: the channel's name is none; a ``ValueError``.
-            TypeError: the event cannot be written as JSON.
-            PublishRefused: the server said no; nothing was published.
-            InvalidEvent: straight to a broker: the event is none that channels take.
-            UnknownNamespace: straight to a broker: the channel's namespace is not configured.
-            ClientError: no answer came, or not in time, or 5xx: it may have been published.
+            InvalidChannelName: the channel name is invalid.
+            TypeError: the event is not JSON-serializable.
+            PublishRefused: the server rejected the event; nothing was published.
+            InvalidEvent: the event is invalid (direct publishing only).
+            UnknownNamespace: the namespace is not configured (direct publishing only).
+            ClientError: connection error, timeout or 5xx; the event may have been published.
         """
         item = PublishItem(channel, type, data, idempotency_key, version, tags, meta)
         (result,) = await self.publish_many([item], deadline=deadline)
@@ -190,22 +190,18 @@ class Publisher:
         *,
         deadline: float | None = None,
     ) -> list[Published | ItemRefused]:
-        """Publish events in their order, in one request.
+        """Publish events in order, in one request. An empty batch sends no request.
 
-        If one of them is none that channels take, nothing is published. Otherwise each has its own
-        result, since access, limits and the broker may differ from channel to channel.
-
-        Args:
-            items: each a `PublishItem`, or its arguments as a mapping. None at all is no request.
-            deadline: seconds in which the call has come to its end.
+        If any event is invalid, nothing is published. Otherwise each has its own result, because
+        permissions, limits and the broker can differ between channels.
 
         Returns:
-            For each item, in order, what became of it: an `ItemRefused` is returned, not raised.
+            One result per item, in order. An `ItemRefused` is returned, not raised.
 
         Raises:
-            TypeError: an item has other arguments, or cannot be written as JSON.
-            PublishRefused: the server said no to all of them; nothing was published.
-            Exception: what else `publish` raises.
+            TypeError: a mapping does not match `PublishItem`, or is not JSON-serializable.
+            PublishRefused: the server rejected the whole request; nothing was published.
+            Exception: the other errors of `publish`.
         """
         batch = [self._checked(item) for item in items]
         if not batch:
@@ -213,29 +209,32 @@ class Publisher:
         seconds = self._deadline if deadline is None else deadline
         if self._poster is not None:
             return await self._post(self._poster, batch, seconds)
-        assert self._door is not None  # noqa: S101 - one of the two
-        return await self._door.publish(batch, seconds)
+        assert self._direct is not None  # noqa: S101 - set whenever there is no poster
+        return await self._direct.publish(batch, seconds)
 
     def _checked(self, item: PublishItem | Mapping[str, Any]) -> PublishItem:
-        made = item if isinstance(item, PublishItem) else PublishItem(**item)
-        checked_channel(made.channel)
-        if made.idempotency_key is not None:
-            return made
-        return msgspec.structs.replace(made, idempotency_key=self._make_key())
+        parsed = item if isinstance(item, PublishItem) else PublishItem(**item)
+        checked_channel(parsed.channel)
+        if parsed.idempotency_key is not None:
+            return parsed
+        return msgspec.structs.replace(parsed, idempotency_key=self._make_key())
 
     async def _post(
         self, poster: Poster, batch: list[PublishItem], seconds: float
     ) -> list[Published | ItemRefused]:
-        body = [_on_wire(item) for item in batch]
-        answer = await poster.post(self._url, body, _Results, seconds, harmless=True)
-        if len(answer.results) != len(batch):
+        body = [_to_wire(item) for item in batch]
+        response = await poster.post(self._url, body, _Results, seconds, idempotent=True)
+        if len(response.results) != len(batch):
             raise ClientError(
-                f"the server answered with {len(answer.results)} results to {len(batch)} events"
+                f"the server returned {len(response.results)} results for {len(batch)} events"
             )
-        return [_told(item, result) for item, result in zip(batch, answer.results, strict=True)]
+        return [
+            _convert_result(item, result)
+            for item, result in zip(batch, response.results, strict=True)
+        ]
 
 
-def _on_wire(item: PublishItem) -> dict[str, Any]:
+def _to_wire(item: PublishItem) -> dict[str, Any]:
     fields = {
         "channel": item.channel,
         "type": item.type,
@@ -248,8 +247,8 @@ def _on_wire(item: PublishItem) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _told(item: PublishItem, result: _Result) -> Published | ItemRefused:
+def _convert_result(item: PublishItem, result: _Result) -> Published | ItemRefused:
     if result.id is None:
-        code = None if result.code is None else shown(result.code)
-        return ItemRefused(200, code, shown(result.error) or "no reason given", item.channel)
+        code = None if result.code is None else escape_text(result.code)
+        return ItemRefused(200, code, escape_text(result.error) or "no reason given", item.channel)
     return Published(item.channel, result.id, result.epoch, result.duplicate, result.suppressed)

@@ -1,4 +1,4 @@
-"""The frames that Tidegate itself makes, as typed structs. Pure."""
+"""Typed payloads of Tidegate's control frames."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ __all__ = [
 ]
 
 SESSION_TERMINAL: Final = frozenset({"session_closed"})
-"""Types after which a session has no further event."""
+"""Event types that end a session."""
 
 STREAM_TERMINAL: Final = frozenset({"client_evicted", "stream_error"})
-"""Types after which a stream ends, and another one may follow."""
+"""Frame types that end a connection; the client may reconnect."""
 
 REFUSING_KINDS: Final = frozenset(
     {
@@ -42,23 +42,23 @@ REFUSING_KINDS: Final = frozenset(
         "access_unavailable",
     }
 )
-"""Kinds of ``stream_error`` that, as a stream's first frame, stand for a 429 or 503."""
+"""``stream_error`` kinds that are equivalent to 429 or 503 when sent as the first frame."""
 
 _TYPE = re.compile(r"[A-Za-z0-9._:-]{1,128}", re.ASCII)
 
 
 class _Payload(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """What the structs below have in common: camelCase on the wire."""
+    """Base class for payloads with camelCase wire fields."""
 
 
 class ChannelStart(_Payload, frozen=True):
-    """Where one channel of a stream begins.
+    """A channel's starting point in a stream.
 
     Attributes:
-        epoch: the life of its history.
-        position: the event that the stream begins after; ``""`` for the epoch's beginning.
-        recovered: what follows links to the client's cursor.
-        linked: no event will be left out on purpose, so each names the one before it.
+        epoch: identifies the history; it changes when the history is reset.
+        position: the stream starts after this event; ``""`` is the start of the epoch.
+        recovered: the stream continues from the client's cursor without a gap.
+        linked: no events are skipped on purpose, so the client can check each ``prev``.
     """
 
     epoch: str
@@ -68,13 +68,13 @@ class ChannelStart(_Payload, frozen=True):
 
 
 class StreamOpen(_Payload, frozen=True):
-    """A stream of channels begins: its first frame.
+    """The first frame of a channel stream.
 
     Attributes:
-        stream_id: names this stream on the server.
-        node: the server's process.
-        channels: where each channel begins, by name.
-        denied: why a channel is not in the stream: a code, by name.
+        stream_id: the server's identifier for this stream.
+        node: the name of the server process.
+        channels: the starting point of each channel.
+        denied: an error code for each rejected channel.
     """
 
     stream_id: str
@@ -88,13 +88,9 @@ class StreamCursor(_Payload, frozen=True):
 
 
 class ChannelSnapshot(_Payload, frozen=True):
-    """The full state of a channel; what follows is to be applied to it.
+    """A channel's full state, to which later events apply.
 
-    Attributes:
-        channel: its name.
-        state: whatever its producer keeps.
-        position: the last event that the state takes account of; ``""`` for none.
-        epoch: the life of the history that the position belongs to.
+    `position` is the last event of `epoch` that the state includes, or ``""`` for none.
     """
 
     channel: str
@@ -104,12 +100,12 @@ class ChannelSnapshot(_Payload, frozen=True):
 
 
 class ReplayComplete(_Payload, frozen=True):
-    """What was missed has been sent; live events follow.
+    """Marks the end of a replay; live events follow.
 
     Attributes:
-        replayed_count: how many events were replayed, 0 included.
-        last_replayed_event_id: the last of them, if there was one.
-        channel: whose, in a stream of channels.
+        replayed_count: the number of replayed events, possibly 0.
+        last_replayed_event_id: the last replayed event, if any.
+        channel: set in channel streams only.
     """
 
     replayed_count: int
@@ -118,18 +114,18 @@ class ReplayComplete(_Payload, frozen=True):
 
 
 class StateResyncRequired(_Payload, frozen=True):
-    """Events between two places are gone; the state has to be loaded anew.
+    """Events are no longer available, so the client must reload its state.
 
     Attributes:
-        reason: ``ring_evicted``, ``epoch_reset``, ``replay_budget_exceeded`` (nothing is lost, the
-            client only has to come back); of channels ``history_rewound``, ``cursor_invalid``,
-            ``frames_dropped``; or one that a later server knows.
-        detail: a refinement of it.
-        last_delivered_id: the cursor as the client gave it; for the budget, the last replayed id.
-        earliest_available_id: the first id that can still be had.
-        channel: whose, in a stream of channels.
-        epoch: the life of its history in which the stream goes on.
-        position: the event of the channel that the stream goes on after.
+        reason: ``ring_evicted``, ``epoch_reset`` or ``replay_budget_exceeded`` (nothing is lost;
+            just reconnect). Channels add ``history_rewound``, ``cursor_invalid`` and
+            ``frames_dropped``. Newer servers may add more.
+        detail: a more specific reason.
+        last_delivered_id: the client's cursor, or the last replayed id if the budget was exceeded.
+        earliest_available_id: the oldest retained id.
+        channel: set in channel streams only.
+        epoch: the epoch in which the stream continues.
+        position: the stream continues after this event.
     """
 
     reason: str
@@ -142,16 +138,16 @@ class StateResyncRequired(_Payload, frozen=True):
 
 
 class SlowClientWarning(_Payload, frozen=True):
-    """This client reads too slowly; it is cut if its backlog fills up.
+    """The client is reading too slowly and will be evicted if its backlog fills.
 
     Attributes:
-        queue_size: events that wait for it.
-        queued_bytes: their bytes.
-        max_queued: how many may wait.
-        max_queued_bytes: how many bytes may wait.
-        last_event_id: the event that filled the backlog to the threshold.
+        queue_size: events in the backlog.
+        queued_bytes: bytes in the backlog.
+        max_queued: the backlog limit in events.
+        max_queued_bytes: the backlog limit in bytes.
+        last_event_id: the event that triggered the warning.
         threshold: ``frames``, ``bytes`` or ``frames_and_bytes``.
-        channel: that event's, in a stream of channels.
+        channel: that event's channel, in channel streams.
     """
 
     queue_size: int
@@ -164,17 +160,18 @@ class SlowClientWarning(_Payload, frozen=True):
 
 
 class ClientEvicted(_Payload, frozen=True):
-    """This client was too slow and is cut; it comes back at its cursor.
+    """The client was disconnected for reading too slowly. It can resume from its cursor.
 
     Attributes:
-        reason: ``queue_overflow``, ``queue_bytes_overflow``, ``write_timeout`` or another bound.
-        queue_size: events that waited for it, without the rejected one.
-        queued_bytes: their bytes.
-        max_queued: how many might wait.
-        max_queued_bytes: how many bytes might wait.
-        event_bytes: the size of the rejected event, where bytes were the reason.
-        first_dropped_id: the first event that this stream did not get.
-        channel: that event's, in a stream of channels.
+        reason: the limit, such as ``queue_overflow``, ``queue_bytes_overflow`` or
+            ``write_timeout``.
+        queue_size: events in the backlog, excluding the rejected one.
+        queued_bytes: bytes in the backlog.
+        max_queued: the backlog limit in events.
+        max_queued_bytes: the backlog limit in bytes.
+        event_bytes: the rejected event's size, if the byte limit was exceeded.
+        first_dropped_id: the first event that was not delivered.
+        channel: that event's channel, in channel streams.
     """
 
     reason: str
@@ -188,11 +185,11 @@ class ClientEvicted(_Payload, frozen=True):
 
 
 class StreamError(_Payload, frozen=True):
-    """The server ends this stream.
+    """The server is closing the stream.
 
     Attributes:
-        error: a sentence.
-        error_kind: ``draining``, ``subscriber_limit``, ``revoked`` and the like.
+        error: a human-readable message.
+        error_kind: a code such as ``draining``, ``subscriber_limit`` or ``revoked``.
     """
 
     error: str
@@ -200,11 +197,7 @@ class StreamError(_Payload, frozen=True):
 
 
 class EventUnserializable(_Payload, frozen=True):
-    """An event has its place here, but could not be put on a wire.
-
-    Attributes:
-        type: the type it had, escaped.
-    """
+    """Placeholder for an event that could not be serialized. `type` is its escaped type."""
 
     type: str
 
@@ -220,16 +213,17 @@ CONTROL_PAYLOADS: Final[dict[str, type[msgspec.Struct]]] = {
     "stream_cursor": StreamCursor,
     "channel_snapshot": ChannelSnapshot,
 }
-"""The struct of each frame's data."""
+"""The payload class of each control frame type."""
 
 RESERVED_TYPES: Final = frozenset({*CONTROL_PAYLOADS, *SESSION_TERMINAL})
-"""The types that only Tidegate itself may use."""
+"""Event types reserved for Tidegate."""
 
 
 def is_event_type(value: object) -> bool:
-    """Tell whether ``value`` is a type that a user's event may bear.
+    """Return whether applications may use `value` as an event type.
 
-    It is 1 to 128 of ``A-Z a-z 0-9 . _ : -``, not ``open``, ``error`` or a reserved name.
+    A type has 1 to 128 characters from ``A-Z a-z 0-9 . _ : -``, and is not ``open``, ``error`` or a
+    reserved name.
     """
     return (
         isinstance(value, str)

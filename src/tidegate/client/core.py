@@ -1,7 +1,6 @@
-"""One logical stream over any number of connections, without the I/O. Pure.
+"""The I/O-free state machine shared by the async and sync clients.
 
-`StreamCore` says what is to be done next (`Step`) and is told what came of it. The two layers
-above it, for asyncio and for threads, only carry the steps out, so that no rule stands twice.
+`StreamCore` chooses the next `Step`. The I/O layer performs it and reports the outcome.
 """
 
 from __future__ import annotations
@@ -16,19 +15,19 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate.client.capabilities import negotiated_max_queued
 from tidegate.client.chain import Chains
-from tidegate.client.cursor import Cursor, epoch_of
+from tidegate.client.cursor import Cursor, parse_epoch
 from tidegate.client.events import MalformedFrame, StreamEvent, parse_frame, plain_frame
 from tidegate.client.reconnect import (
     DEFAULT_RETRY,
     Reconnect,
     Verdict,
-    judge,
+    classify_response,
     retry_after,
     retry_seconds,
 )
-from tidegate.client.refusal import refusal, refused_by, shown
+from tidegate.client.refusal import escape_text, parse_rejection_frame, refusal
 from tidegate.client.state import EndReason, StreamState, StreamStatistics, report
-from tidegate.client.target import Request, Selection, Target, bearer, shown_url
+from tidegate.client.target import Request, Selection, Target, bearer, redact_url
 from tidegate.errors import (
     ChainBroken,
     NotAnEventStream,
@@ -44,17 +43,17 @@ if TYPE_CHECKING:
 
     from tidegate.client.state import StateCallback
 
-__all__ = ["Step", "StreamCore", "StreamFace"]
+__all__ = ["BaseStream", "Step", "StreamCore"]
 
 _log = logging.getLogger("tidegate.client")
 
-_SHOWN: Final = 80
+_PREVIEW_CHARS: Final = 80
 _NO_ID: Final = "\0"
 """No server can send this id, so "no id yet" differs from an empty ``id:`` line."""
 
 
 class Step(enum.Enum):
-    """What a stream needs next."""
+    """The next operation for the I/O layer."""
 
     TOKEN = "token"  # noqa: S105 - a step's name
     PREFLIGHT = "preflight"
@@ -65,33 +64,15 @@ class Step(enum.Enum):
 
 
 class StreamCore:
-    """The rules of one logical stream.
+    """State of one logical stream across reconnects.
 
-    Args:
-        url: where it is; see `Target.read`.
-        last_event_id: where to begin; ``None`` for live only.
-        epoch: the life that a plain ``last_event_id`` belongs to.
-        token: the bearer token to begin with.
-        refreshable: a new token can be had by asking.
-        max_queued: the backlog to ask the server for.
-        selection: the channels and where they begin; ``None`` for a stream that names none.
-        headers: the caller's own.
-        plain: frames carry no envelope; nothing of Tidegate's is added to the query.
-        retry: seconds to wait until the server has named its own time.
-        max_attempts: failed attempts in a row before it gives up; ``None`` for no end.
-        max_event_bytes: the largest frame to accept.
-        on_state: told of each phase.
-        random: gives a number from 0 up to 1.
-        now: the time in seconds since 1970.
-
-    Raises:
-        TypeError: an argument is of the wrong type.
-        ValueError: one is out of range, or ``max_queued`` is asked of a URL that is no session's.
+    See `connect` for the arguments and their errors. `refreshable` means that the I/O layer can
+    fetch a new token.
 
     Attributes:
-        step: what is to be done next.
-        delay: in `Step.WAIT`: for how many seconds.
-        end_reason: in `Step.DONE`: why.
+        step: the next operation.
+        delay: seconds to sleep in `Step.WAIT`.
+        end_reason: why the stream reached `Step.DONE`.
     """
 
     def __init__(
@@ -119,14 +100,14 @@ class StreamCore:
             ("max_event_bytes", max_event_bytes),
         ):
             if value is not None and (isinstance(value, bool) or not isinstance(value, int)):
-                raise TypeError(f"{name} is an int, not {type(value).__name__}")
+                raise TypeError(f"{name} must be an int, not {type(value).__name__}")
             if value is not None and value < 1:
-                raise ValueError(f"{name} is at least 1, not {value}")
+                raise ValueError(f"{name} must be at least 1, not {value}")
         if not 0 <= retry < math.inf:
-            raise ValueError(f"retry is 0 s or more, not {retry}")
+            raise ValueError(f"retry must be 0 s or more, not {retry}")
         bearer(token)
         self._target = target = _target(url, selection, plain)
-        # An id of a stream of channels is the server's word; of another one it may be read.
+        # Channel cursors are opaque; session cursors can be parsed and compared.
         self._opaque = target.channels is not None and not plain
         self._read_cursor = Cursor.opaque if self._opaque else Cursor.read
         if plain:
@@ -138,7 +119,7 @@ class StreamCore:
         self._refreshable = refreshable
         self._refreshed = False
         self._max_queued = max_queued
-        self._asks_first = max_queued is not None
+        self._needs_preflight = max_queued is not None
         self._headers = dict(headers or {})
         self._plain = plain
         self._max_attempts = max_attempts
@@ -149,19 +130,19 @@ class StreamCore:
         cursor = self.given(last_event_id, epoch)
         if cursor is not None and cursor.number is None and not plain and target.load is not None:
             raise ValueError(
-                "a place in a session is a number or <epoch>-<number>, "
-                f"not {cursor.text[:_SHOWN]!r}"
+                "a session cursor must be a number or <epoch>-<number>, not "
+                f"{cursor.text[:_PREVIEW_CHARS]!r}"
             )
         self._reconnect = Reconnect(cursor, retry)
         self._decoder = Decoder()
-        # Of the response that is being read:
+        # State of the current response:
         self._epoch: str | None = None
         self._start: Cursor | None = None
         self._finite = False
-        self._admitted = False  # it is a stream, and no refusal in the form of one
+        self._admitted = False  # true once the response is known not to be a rejection
         self._pending: deque[ServerSentEvent] = deque()
-        self._handed: Cursor | None = None  # of the frame that the consumer is at
-        self._resync_handed = False
+        self._unacked_cursor: Cursor | None = None  # cursor of the frame being handled
+        self._unacked_resync = False
         self._session_closed = False
         self._failures = 0
         self._connects = self._retries = self._events = self._malformed = self._bytes = 0
@@ -174,26 +155,21 @@ class StreamCore:
 
     @property
     def cursor(self) -> Cursor | None:
-        """The place to come back to: after the last event that the consumer is done with."""
+        """The cursor after the last event that the consumer finished handling."""
         return self._reconnect.cursor
 
     @property
     def channels(self) -> tuple[str, ...]:
-        """The channels of the stream, as far as they are named; none for a session's."""
+        """The stream's channel names; empty for a session."""
         return self._target.channels or ()
 
     def given(self, last_event_id: int | str | None, epoch: str | None = None) -> Cursor | None:
-        """Check a place that a caller gives, of the kind that this stream has.
-
-        Raises:
-            TypeError: it is of the wrong type.
-            ValueError: it is out of range.
-        """
+        """Validate a caller's cursor for this kind of stream; raise `TypeError` or `ValueError`."""
         if self._plain and isinstance(last_event_id, str) and epoch is None:
             cursor = Cursor.foreign(last_event_id)
             if cursor is None:
                 raise ValueError(
-                    f"last_event_id {last_event_id[:_SHOWN]!a} cannot be sent in a header; "
+                    f"last_event_id {last_event_id[:_PREVIEW_CHARS]!a} cannot be sent in a header; "
                     "it needs 1 to 65,536 characters and no control characters"
                 )
             return cursor
@@ -202,16 +178,17 @@ class StreamCore:
 
     @property
     def opening(self) -> bool:
-        """Whether there is something to wait for before the stream can be called open.
+        """Whether entering the context must keep waiting for the stream to open.
 
-        A response without an end may say nothing for long, and is not waited for.
+        A response of unknown length may stay silent for a long time, so its first frame is not
+        awaited.
         """
         if self._connects or self.step is Step.DONE:
             return False
         return self.step is not Step.READ or self._finite
 
     def statistics(self) -> StreamStatistics:
-        """Return the counts so far."""
+        """Return a snapshot of the counters."""
         return StreamStatistics(
             connects=self._connects,
             retries=self._retries,
@@ -222,17 +199,14 @@ class StreamCore:
             last_problem=self._problem,
         )
 
-    # What the consumer does.
+    # Called by the consumer.
 
     def take(self) -> StreamEvent | None:
-        """Hand out the next frame that has come; the one before it is thereby done with.
-
-        Returns:
-            The event, or ``None`` if `step` has to be taken first.
+        """Acknowledge the previous frame and return the next, or ``None`` if `step` must run.
 
         Raises:
-            ChainBroken: the event does not follow the one before it. It is not handed out, and
-                what is read is of no more use: the next step goes back to the place before it.
+            ChainBroken: there is a gap before the event. Buffered frames are discarded, and the
+                stream reconnects from before the gap.
         """
         self._acknowledge()
         while self._pending:
@@ -240,21 +214,21 @@ class StreamCore:
             cursor = self._read_cursor(frame.id, self._epoch)
             event = self._read(frame, cursor)
             new = event is None or self._chains is None or self._linked(self._chains, event)
-            self._handed = cursor
+            self._unacked_cursor = cursor
             if event is not None and new:
                 self._events += 1
                 if not self._plain:
-                    self._resync_handed = event.type == "state_resync_required"
+                    self._unacked_resync = event.type == "state_resync_required"
                     self._session_closed |= event.type == "session_closed"
                 return event
             self._acknowledge()
         return None
 
     def reopen(self, cursor: Cursor | None) -> None:
-        """Drop what has come, and go on at another place at once."""
+        """Discard buffered frames and reconnect at `cursor` without a delay."""
         self._pending.clear()
-        self._handed = None
-        self._resync_handed = self._session_closed = self._refreshed = False
+        self._unacked_cursor = None
+        self._unacked_resync = self._session_closed = self._refreshed = False
         self._failures = 0
         if self._chains is not None:
             self._chains.forget()
@@ -265,15 +239,15 @@ class StreamCore:
         self._begin()
 
     def close(self) -> None:
-        """The consumer has left; nothing more is handed out."""
+        """Discard buffered frames and finish the stream."""
         self._pending.clear()
         if self.step is not Step.DONE:
             self._finish("closed")
 
-    # What the I/O layer does.
+    # Called by the I/O layer.
 
     def request(self) -> Request:
-        """Return the request of `Step.PREFLIGHT` or `Step.OPEN`, which is to be made now."""
+        """Build the request for `Step.PREFLIGHT` or `Step.OPEN`, and report ``connecting``."""
         report(self._on_state, StreamState("connecting", self._reconnect.attempt))
         if self.step is Step.PREFLIGHT:
             return self._target.preflight(token=self._token, headers=self._headers)
@@ -288,28 +262,23 @@ class StreamCore:
         )
 
     def got_token(self, token: str) -> None:
-        """`Step.TOKEN` is done.
-
-        Raises:
-            TypeError: the token is no ``str``.
-            ValueError: no header can carry it.
-        """
+        """Complete `Step.TOKEN`. An invalid token raises `TypeError` or `ValueError`."""
         bearer(token)
         self._token = token
         self._begin()
 
     def got_capabilities(self, status: int, headers: Mapping[str, str], body: bytes) -> None:
-        """`Step.PREFLIGHT` is done: an answer has come, redirects followed.
+        """Complete `Step.PREFLIGHT` with the response, after redirects.
 
         Raises:
-            StreamRefused: the server does not know who asks.
+            StreamRefused: authentication failed.
             StreamUnavailable: this was the last attempt.
-            ValueError: the server allows another range for ``max_queued``.
+            ValueError: ``max_queued`` is outside the server's range.
         """
         self._status = status
-        verdict = judge(status, "", can_refresh=self._can_refresh)
+        verdict = classify_response(status, "", can_refresh=self._can_refresh)
         if verdict in {Verdict.REFRESH, Verdict.RETRY}:
-            self._again(verdict, headers)
+            self._retry(verdict, headers)
         elif status == 401:
             raise self.refused("", body)
         else:
@@ -318,59 +287,53 @@ class StreamCore:
             except ValueError:
                 self.give_up()
                 raise
-            self._asks_first = False
+            self._needs_preflight = False
             self._begin()
 
     def answered(self, status: int, headers: Mapping[str, str]) -> Verdict:
-        """`Step.OPEN` is done: the head of an answer has come, redirects followed.
+        """Complete `Step.OPEN` with the response, after redirects. Header names are lower-case.
 
-        Args:
-            status: of the answer.
-            headers: of the answer; looked up by lower-case names.
-
-        Returns:
-            `Verdict.OPEN`: read its body, in steps of `Step.READ`. `Verdict.REFUSED`: read a
-            bounded part of the body, and raise what `refused` returns. Else the answer is of no
-            more use.
+        On `Verdict.OPEN`, the caller reads the body in `Step.READ`. On `Verdict.REFUSED`, it reads
+        a bounded part and raises the result of `refused`. Otherwise it closes the response.
 
         Raises:
-            NotAnEventStream: the answer is 200 of another content type.
+            NotAnEventStream: a 200 response has the wrong content type.
             StreamUnavailable: this was the last attempt.
         """
         self._status = status
         content_type = headers.get("content-type", "")
-        verdict = judge(status, content_type, can_refresh=self._can_refresh)
+        verdict = classify_response(status, content_type, can_refresh=self._can_refresh)
         if verdict is Verdict.OPEN:
             self._opened(headers)
         elif verdict in {Verdict.REFRESH, Verdict.RETRY}:
-            self._again(verdict, headers)
+            self._retry(verdict, headers)
         elif verdict is Verdict.FINISHED:
             self._finish("no_content")
         elif verdict is Verdict.NOT_AN_EVENT_STREAM:
             self.give_up()
-            raise NotAnEventStream(shown(content_type))
+            raise NotAnEventStream(escape_text(content_type))
         return verdict
 
     def refused(self, reason: str, body: bytes) -> StreamRefused:
-        """Finish for good, and return the error that says why."""
+        """Finish the stream and return the error for the server's rejection."""
         self.give_up()
         return StreamRefused(self._status, *refusal(reason, body))
 
     def give_up(self) -> None:
-        """Finish for good: coming back would meet the same again."""
+        """Finish the stream after a permanent failure."""
         self._finish("refused")
 
     def feed(self, chunk: bytes) -> None:
-        """`Step.READ` is done: bytes have come.
+        """Complete `Step.READ` with received bytes.
 
         Raises:
-            SseLimitExceeded: a frame is longer than the decoder allows. The stream has finished.
-            StreamUnavailable: the stream is a refusal, and this was the last attempt.
+            SseLimitExceeded: a frame is too large; the stream is finished.
+            StreamUnavailable: the first frame is a rejection and no attempts remain.
         """
         self._bytes += len(chunk)
         frames = self._decode(chunk)
         if frames and not self._admitted:
-            problem = refused_by(frames[0])
+            problem = parse_rejection_frame(frames[0])
             if problem is not None:
                 asked = self._decoder.retry
                 self._unavailable(problem, None if asked is None else retry_seconds(asked))
@@ -380,30 +343,30 @@ class StreamCore:
         self._take_retry()
 
     def ended(self) -> None:
-        """`Step.READ` is done: the response ended as it should.
+        """Complete `Step.READ` at the normal end of the response.
 
         Raises:
-            SseLimitExceeded: as in `feed`, of a frame behind others in the last chunk.
+            SseLimitExceeded: the last chunk had an oversized frame after valid ones.
         """
-        self._lost("the stream ended")
+        self._disconnected("the stream ended")
 
     def failed(self, problem: str) -> None:
-        """A step did not come to its end: no connection, a cut, nothing within the time.
+        """Report a connection error or timeout in the current step.
 
         Raises:
             SseLimitExceeded: as in `ended`.
             StreamUnavailable: this was the last attempt to open the stream.
         """
         if self.step is Step.READ:
-            self._lost(problem)
+            self._disconnected(problem)
         else:
             self._unavailable(problem, None)
 
     def waited(self) -> None:
-        """`Step.WAIT` is done."""
+        """Complete `Step.WAIT`."""
         self._begin()
 
-    # The rules.
+    # State transitions.
 
     @property
     def _can_refresh(self) -> bool:
@@ -413,10 +376,10 @@ class StreamCore:
         if self._token is None and self._refreshable:
             self.step = Step.TOKEN
         else:
-            self.step = Step.PREFLIGHT if self._asks_first else Step.OPEN
+            self.step = Step.PREFLIGHT if self._needs_preflight else Step.OPEN
 
     def _opened(self, headers: Mapping[str, str]) -> None:
-        self._epoch = epoch_of(headers.get("tidegate-epoch"))
+        self._epoch = parse_epoch(headers.get("tidegate-epoch"))
         self._start = self._read_cursor(headers.get("last-event-id", ""), self._epoch)
         self._finite = "content-length" in headers
         self._decoder = Decoder(
@@ -426,8 +389,8 @@ class StreamCore:
         )
         self._admitted = False
         self.step = Step.READ
-        # A stream that has a name or a place is one. Without them it may yet be a refusal, which
-        # has the form of a stream for browsers' sake: then the first frame tells.
+        # A stream id or cursor proves admission. Without one, the response may be a rejection sent
+        # as a 200 stream for browsers, and the first frame decides.
         if self._plain or self._start is not None or "tidegate-stream-id" in headers:
             self._admit()
 
@@ -438,11 +401,10 @@ class StreamCore:
         self._refreshed = False
         self._reconnect.opened()
         if self._reconnect.cursor is None and self._start is not None:
-            # Where a new stream begins, if the server says so: what comes between here and a cut
-            # before the first event is then not lost.
+            # Adopt the starting cursor, so a disconnect before the first event loses nothing.
             self._reconnect.moved(self._start)
         self._take_retry()
-        _log.debug("open: %s", shown_url(self._target.events))
+        _log.debug("open: %s", redact_url(self._target.events))
         report(self._on_state, StreamState("open"))
 
     def _take_retry(self) -> None:
@@ -456,7 +418,7 @@ class StreamCore:
             self._finish("limit")
             raise
 
-    def _again(self, verdict: Verdict, headers: Mapping[str, str]) -> None:
+    def _retry(self, verdict: Verdict, headers: Mapping[str, str]) -> None:
         if verdict is Verdict.REFRESH:
             self._refreshed = True
             self._token = None
@@ -473,11 +435,11 @@ class StreamCore:
             raise StreamUnavailable(self._failures, problem)
         self._wait(problem, after)
 
-    def _lost(self, problem: str) -> None:
+    def _disconnected(self, problem: str) -> None:
         if not self._admitted:
-            self._admit()  # it said nothing at all, so it did not refuse
-        # Everything that came has been handed out: only then is the next chunk read. What is left
-        # is an id that stood alone, or a frame over the bound that a return would meet again.
+            self._admit()  # an empty response is not a rejection
+        # A chunk is read only after all earlier frames were delivered. The decoder can still hold
+        # an id without data, or an oversized frame that would recur after a reconnect.
         cursor = self._read_cursor(self._decoder.last_event_id, self._epoch)
         if cursor is not None:
             self._reconnect.moved(cursor)
@@ -495,12 +457,12 @@ class StreamCore:
         self._retries += 1
         self.delay = self._reconnect.delay(self._random, after)
         self.step = Step.WAIT
-        # The first failure of an outage is for everyone to see; an end is how streams are.
+        # Warn once per outage. The end of a response is routine.
         level = logging.WARNING if self._failures == 1 else logging.INFO
-        url, attempt = shown_url(self._target.events), self._reconnect.attempt
+        url, attempt = redact_url(self._target.events), self._reconnect.attempt
         what = (url, problem, self.delay)
-        # A program that shows the phases itself can tell this record by its mark.
-        _log.log(level, "%s: %s; again in %.1f s", *what, extra={"stream_phase": "waiting"})
+        # `stream_phase` lets a program that displays the state filter out this record.
+        _log.log(level, "%s: %s; retrying in %.1f s", *what, extra={"stream_phase": "waiting"})
         report(self._on_state, StreamState("waiting", attempt, self.delay, problem))
 
     def _finish(self, reason: EndReason) -> None:
@@ -509,7 +471,7 @@ class StreamCore:
         report(self._on_state, StreamState("finished", cause=reason))
 
     def _linked(self, chains: Chains, event: StreamEvent) -> bool:
-        """Tell whether an event is new."""
+        """Check continuity. Return ``False`` for a duplicate event."""
         try:
             return chains.take(event)
         except ChainBroken as broken:
@@ -518,11 +480,11 @@ class StreamCore:
             raise
 
     def _acknowledge(self) -> None:
-        if self._handed is not None:
-            self._reconnect.moved(self._handed)
-            self._handed = None
-        if self._resync_handed:
-            self._resync_handed = False
+        if self._unacked_cursor is not None:
+            self._reconnect.moved(self._unacked_cursor)
+            self._unacked_cursor = None
+        if self._unacked_resync:
+            self._unacked_resync = False
             self._reconnect.resynced()
 
     def _read(self, frame: ServerSentEvent, cursor: Cursor | None) -> StreamEvent | None:
@@ -534,11 +496,11 @@ class StreamCore:
             self._malformed += 1
             if self._malformed == 1:
                 _log.warning(
-                    "%s: a frame is passed over, %s: %s (further ones are only counted; "
-                    "plain=True takes a stream that is not Tidegate's)",
-                    shown_url(self._target.events),
+                    "%s: skipped a malformed frame, %s: %s (further ones are only counted; "
+                    "use plain=True for a stream that is not from Tidegate)",
+                    redact_url(self._target.events),
                     error,
-                    ascii(frame.data[:_SHOWN]),
+                    ascii(frame.data[:_PREVIEW_CHARS]),
                 )
             return None
 
@@ -550,8 +512,8 @@ def _target(url: str, selection: Selection | None, plain: bool) -> Target:
     return Target.of_channels(url, selection or Selection())
 
 
-class StreamFace:
-    """The readable side of a stream."""
+class BaseStream:
+    """Read-only properties shared by the async and sync streams."""
 
     def __init__(self, core: StreamCore) -> None:
         self._core = core
@@ -559,19 +521,19 @@ class StreamFace:
 
     @property
     def cursor(self) -> str | None:
-        """What resumes the stream after the last event that is done with; ``None``: live only."""
+        """Resumes the stream after the last handled event; ``None`` means live events only."""
         cursor = self._core.cursor
         return None if cursor is None else cursor.text
 
     @property
     def epoch(self) -> str | None:
-        """The epoch of the cursor, to be kept beside it; ``None`` if it is not known."""
+        """The cursor's epoch, if known. Store it together with the cursor."""
         cursor = self._core.cursor
         return None if cursor is None else cursor.epoch
 
     @property
     def channels(self) -> tuple[str, ...]:
-        """The channels that the stream is of; none if it is a session's."""
+        """The stream's channel names; empty for a session."""
         return self._core.channels
 
     @property
@@ -581,9 +543,9 @@ class StreamFace:
 
     @property
     def end_reason(self) -> EndReason | None:
-        """Why the stream has ended for good; ``None`` while it has not."""
+        """Why the stream ended permanently, or ``None`` if it is still active."""
         return self._core.end_reason
 
     def statistics(self) -> StreamStatistics:
-        """Return the counts so far."""
+        """Return a snapshot of the counters."""
         return self._core.statistics()

@@ -1,4 +1,4 @@
-"""What a client holds to come back to its place in a stream. Pure."""
+"""Parsing and validation of the cursors that resume a stream."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import re
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
-__all__ = ["MAX_NUMBER", "Cursor", "epoch_of"]
+__all__ = ["MAX_NUMBER", "Cursor", "parse_epoch"]
 
 MAX_NUMBER: Final = 2**53 - 1
-"""The highest event id: what a JavaScript number holds exactly."""
+"""The highest event id: JavaScript's largest safe integer."""
 
-# Every id that Tidegate writes keeps to these, so that no header has to be escaped.
+# Tidegate's ids use only characters that need no escaping in a header.
 _TEXT = re.compile(r"[A-Za-z0-9._~-]{1,4096}", re.ASCII)
 # 24 characters for each of up to 200 channels.
 _OPAQUE = re.compile(r"[A-Za-z0-9._~-]{1,8192}", re.ASCII)
@@ -21,24 +21,20 @@ _PLAIN = re.compile(r"[0-9]{1,16}", re.ASCII)
 _WITH_EPOCH = re.compile(r"([A-Za-z0-9._~-]+)-([0-9]{1,16})", re.ASCII)
 
 
-def epoch_of(header: str | None) -> str | None:
-    """Read the ``Tidegate-Epoch`` of a response.
-
-    Returns:
-        The epoch; ``None`` for what is none, since it has to go into the next request's header.
-    """
+def parse_epoch(header: str | None) -> str | None:
+    """Return a ``Tidegate-Epoch`` header value if it is valid to send back, else ``None``."""
     return header if header is not None and _EPOCH.fullmatch(header) else None
 
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
-    """A place in a stream, as the server wrote it.
+    """A resume position issued by the server.
 
     Attributes:
-        text: what goes into ``Last-Event-ID``, character by character.
-        epoch: the life of the history it belongs to, if that is known.
-        number: the event id in it; ``None`` where the text is opaque.
-        plain: the text carries no epoch, which then travels beside it, in ``Tidegate-Epoch``.
+        text: the exact ``Last-Event-ID`` value.
+        epoch: identifies the history; it changes when the history is reset.
+        number: the event id; ``None`` for an opaque cursor.
+        plain: `text` is a bare number, so the epoch is sent in ``Tidegate-Epoch``.
     """
 
     text: str
@@ -48,14 +44,10 @@ class Cursor:
 
     @classmethod
     def read(cls, text: str, epoch: str | None = None) -> Self | None:
-        """Read the id of a frame.
+        """Parse an SSE id; return ``None`` if it is empty or invalid.
 
-        Args:
-            text: the id: decimal digits, ``<epoch>-<digits>``, or something opaque.
-            epoch: that of the response the frame came with, for an id without its own.
-
-        Returns:
-            The cursor; ``None`` for what no header could carry back, ``""`` included.
+        The id is a number, ``<epoch>-<number>`` or opaque. A bare number takes the response's
+        `epoch`.
         """
         if _TEXT.fullmatch(text) is None:
             return None
@@ -71,11 +63,7 @@ class Cursor:
 
     @classmethod
     def opaque(cls, text: str, epoch: str | None = None) -> Self | None:  # noqa: ARG003
-        """Read the id of a frame of a stream of channels: the server's word, never parsed.
-
-        Returns:
-            The cursor; ``None`` for what no header could carry back, ``""`` included.
-        """
+        """Wrap a channel stream's SSE id unparsed; return ``None`` if it is empty or invalid."""
         return None if _OPAQUE.fullmatch(text) is None else cls(text)
 
     @classmethod
@@ -91,65 +79,65 @@ class Cursor:
 
     @classmethod
     def given_opaque(cls, last_event_id: int | str | None, epoch: str | None = None) -> Self | None:
-        """Check a cursor of a stream of channels that a caller gives.
+        """Validate a channel cursor supplied by the caller.
 
         Raises:
-            TypeError: ``last_event_id`` is no ``str``.
-            ValueError: it has characters that no cursor has, or an epoch stands beside it.
+            TypeError: `last_event_id` is not a string.
+            ValueError: it is malformed, or `epoch` was also given.
         """
         if last_event_id is None:
             return None
         if not isinstance(last_event_id, str):
             raise TypeError(
-                "the cursor of a stream of channels is a text, "
-                f"not {type(last_event_id).__name__}; keep stream.cursor"
+                f"a channel cursor must be a string, not {type(last_event_id).__name__}; use "
+                "stream.cursor"
             )
         if epoch is not None:
-            raise ValueError("the cursor of a stream of channels carries its epochs itself")
+            raise ValueError("a channel cursor includes its epochs; omit epoch")
         cursor = cls.opaque(last_event_id)
         if cursor is None:
-            raise ValueError("a cursor is 1 to 8192 of A-Z a-z 0-9 . _ ~ -")
+            raise ValueError("a cursor must be 1 to 8192 characters from A-Z a-z 0-9 . _ ~ -")
         return cursor
 
     @classmethod
     def given(cls, last_event_id: int | str | None, epoch: str | None = None) -> Self | None:
-        """Check a cursor that a caller gives.
+        """Validate a session cursor supplied by the caller.
 
         Args:
-            last_event_id: the id of the last event it has, 0 for none; or the text of a cursor.
-            epoch: the life that a plain number belongs to; without it a restart of the server is
-                noticed only if the number is above its head. Alone it means nothing.
-
-        Returns:
-            The cursor; ``None`` for ``None``.
+            last_event_id: the last received id (0 for none), or a cursor string.
+            epoch: the epoch of a bare number; ignored without one. If omitted, a server restart is
+                detected only when the number exceeds the server's latest id.
 
         Raises:
-            TypeError: ``last_event_id`` is neither ``int`` nor ``str``, or ``epoch`` is no ``str``.
-            ValueError: it is negative, above 2^53-1, or has characters that no cursor has; or an
-                epoch is given with a cursor that carries its own.
+            TypeError: an argument has the wrong type.
+            ValueError: the id is malformed or outside 0 to 2^53-1, or conflicts with `epoch`.
         """
         if last_event_id is None:
             return None
         if isinstance(last_event_id, bool) or not isinstance(last_event_id, int | str):
-            raise TypeError(f"last_event_id is an int or a str, not {type(last_event_id).__name__}")
+            raise TypeError(
+                f"last_event_id must be an int or a str, not {type(last_event_id).__name__}"
+            )
         if epoch is not None and not isinstance(epoch, str):
-            raise TypeError(f"epoch is a str, not {type(epoch).__name__}")
+            raise TypeError(f"epoch must be a str, not {type(epoch).__name__}")
         if epoch is not None and _EPOCH.fullmatch(epoch) is None:
-            raise ValueError("an epoch is 1 to 128 of A-Z a-z 0-9 . _ ~ -")
+            raise ValueError("an epoch must be 1 to 128 characters from A-Z a-z 0-9 . _ ~ -")
         if isinstance(last_event_id, int) and not 0 <= last_event_id <= MAX_NUMBER:
-            raise ValueError(f"last_event_id is 0 to 2^53-1, not {last_event_id}")
+            raise ValueError(f"last_event_id must be 0 to 2^53-1, not {last_event_id}")
         cursor = cls.read(str(last_event_id), epoch)
         if cursor is None:
-            raise ValueError("a cursor is 1 to 4096 of A-Z a-z 0-9 . _ ~ -")
+            raise ValueError("a cursor must be 1 to 4096 characters from A-Z a-z 0-9 . _ ~ -")
         if epoch is not None and not cursor.plain and cursor.epoch != epoch:
-            raise ValueError("an epoch goes with a plain number; this cursor carries its own")
+            raise ValueError(
+                "this cursor carries its own epoch; pass epoch only with a plain number"
+            )
         return cursor
 
     def after(self, held: Cursor | None) -> Cursor:
-        """Return the further one of this cursor, just read, and the one held so far.
+        """Return the later of this newly received cursor and `held`.
 
-        Within an epoch a cursor never moves back. A new epoch replaces the old one, and what cannot
-        be compared is the server's word.
+        A cursor never moves back within an epoch. If the epochs differ or either cursor is opaque,
+        the new one wins.
         """
         if (
             held is None

@@ -1,4 +1,4 @@
-"""What a stream hands out: events, read from SSE frames. Pure."""
+"""Parsing of SSE frames into events."""
 
 from __future__ import annotations
 
@@ -21,21 +21,19 @@ class StreamEvent:
     """One event or control frame of a stream.
 
     Attributes:
-        id: the event's number in its session, from 1, or its position in its channel, a text;
-            ``None`` for control frames.
-        cursor: the SSE id in force at this frame: what resumes the stream after it. ``None`` as
-            long as the connection has named none.
-        epoch: the life of the history that the cursor belongs to, or the channel's, where the
-            server names it.
-        type: what happened.
-        data: its payload, as JSON gave it.
-        meta: the envelope's ``_meta``; ``serverTimestamp`` in it is in milliseconds since 1970.
-        originator_client_id: the ``Tidegate-Client-Id`` of whoever caused the event.
-        envelope: the whole envelope; empty for frames of a stream that is not Tidegate's.
-        channel: the channel that the event is of, or that a control frame speaks of.
-        prev: the position of the event before it in its channel; ``""`` for an epoch's first.
-        tags: those of a channel's event.
-        version: that of a channel's event, if it was published with one.
+        id: a session's event number (from 1) or a channel position (a string); ``None`` for control
+            frames.
+        cursor: resumes the stream after this frame; ``None`` until the connection sends an SSE id.
+        epoch: identifies the history; it changes when the history is reset.
+        type: the event type.
+        data: the decoded JSON payload.
+        meta: the envelope's ``_meta``, including ``serverTimestamp`` in Unix milliseconds.
+        originator_client_id: the publisher's ``Tidegate-Client-Id``.
+        envelope: the full envelope; empty with ``plain=True``.
+        channel: the channel of the event or control frame.
+        prev: the previous position in the channel; ``""`` for an epoch's first event.
+        tags: a channel event's tags.
+        version: a channel event's version, if it has one.
     """
 
     id: int | str | None
@@ -53,24 +51,19 @@ class StreamEvent:
 
     @property
     def position(self) -> str | None:
-        """The event's place in its channel; ``None`` for events of sessions and control frames."""
+        """The event's channel position; ``None`` for session events and control frames."""
         return self.id if isinstance(self.id, str) else None
 
 
 class MalformedFrame(ValueError):
-    """A frame's data is no envelope of version 1; the text says what is wrong with it."""
+    """A frame's data is not a valid version 1 envelope."""
 
 
 def parse_frame(frame: ServerSentEvent, cursor: Cursor | None) -> StreamEvent:
-    """Read the envelope in a frame's data.
-
-    Args:
-        frame: as it was decoded.
-        cursor: what its id says.
+    """Parse the envelope in a frame's data.
 
     Raises:
-        MalformedFrame: it is not JSON, not an object, not version 1, or has no string as type or an
-            id that is neither a positive integer nor a string.
+        MalformedFrame: the data is not a version 1 JSON object with a valid type and id.
     """
     try:
         envelope = msgspec.json.decode(frame.data)
@@ -83,26 +76,26 @@ def parse_frame(frame: ServerSentEvent, cursor: Cursor | None) -> StreamEvent:
         raise MalformedFrame("the envelope's v is not 1")
     if not isinstance(type_, str):
         raise MalformedFrame("the envelope's type is not a string")
-    place = _place(envelope, id_)
+    fields = _parse_position(envelope, id_)
     meta, originator = envelope.get("_meta"), envelope.get("originatorClientId")
     return StreamEvent(
-        id=place.id,
+        id=fields.id,
         cursor=None if cursor is None else cursor.text,
-        epoch=place.epoch or (None if cursor is None else cursor.epoch),
+        epoch=fields.epoch or (None if cursor is None else cursor.epoch),
         type=type_,
         data=envelope.get("data"),
         meta=meta if isinstance(meta, dict) else {},
         originator_client_id=originator if isinstance(originator, str) else None,
         envelope=envelope,
-        channel=place.channel,
-        prev=place.prev,
-        tags=place.tags,
-        version=place.version,
+        channel=fields.channel,
+        prev=fields.prev,
+        tags=fields.tags,
+        version=fields.version,
     )
 
 
-class _Place(NamedTuple):
-    """What an envelope says of where its event stands."""
+class _PositionFields(NamedTuple):
+    """The position and channel fields of an envelope."""
 
     id: int | str | None = None
     channel: str | None = None
@@ -112,23 +105,23 @@ class _Place(NamedTuple):
     version: int | None = None
 
 
-def _place(envelope: dict[str, Any], id_: object) -> _Place:
+def _parse_position(envelope: dict[str, Any], id_: object) -> _PositionFields:
     if isinstance(id_, int) and not isinstance(id_, bool) and id_ >= 1:
-        return _Place(id_)
-    if id_ is None:  # a control frame: what it says of a channel stands in its data
+        return _PositionFields(id_)
+    if id_ is None:  # control frames carry their channel in `data`
         match envelope.get("data"):
             case {"channel": str(channel), "epoch": str(epoch)}:
-                return _Place(channel=channel, epoch=epoch)
+                return _PositionFields(channel=channel, epoch=epoch)
             case {"channel": str(channel)}:
-                return _Place(channel=channel)
+                return _PositionFields(channel=channel)
             case _:
-                return _Place()
+                return _PositionFields()
     if not isinstance(id_, str):
         raise MalformedFrame("the envelope's id is neither a positive integer nor a string")
     match envelope:
         case {"channel": str(channel), "epoch": str(epoch), "prev": str(prev)}:
             tags, version = envelope.get("tags"), envelope.get("version")
-            return _Place(
+            return _PositionFields(
                 id_,
                 channel,
                 epoch,
@@ -137,11 +130,11 @@ def _place(envelope: dict[str, Any], id_: object) -> _Place:
                 version if isinstance(version, int) else None,
             )
         case _:
-            return _Place()  # another's envelope: what its id means is not known
+            return _PositionFields()  # not a Tidegate channel event, so the id has no known meaning
 
 
 def plain_frame(frame: ServerSentEvent, cursor: Cursor | None) -> StreamEvent:
-    """Hand a frame of a stream that is not Tidegate's over as it is: type, and data as text."""
+    """Convert a frame without an envelope, keeping its data as a string."""
     return StreamEvent(
         id=None,
         cursor=None if cursor is None else cursor.text,

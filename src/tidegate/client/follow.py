@@ -1,4 +1,4 @@
-"""Drive a view by a stream: connect, reduce, and on a resync load and reopen."""
+"""Loops that feed a stream into a view and reload its state on a resync."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import random as random_module
 import threading
 from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
 
-from tidegate.client.http import problem_of
+from tidegate.client.http import describe_error
 from tidegate.client.reconnect import backoff
 from tidegate.client.state import Applied
 from tidegate.client.stream import connect
@@ -25,24 +25,19 @@ if TYPE_CHECKING:
     from tidegate.client.stream_sync import SyncClientStream
     from tidegate.client.stream_view import StreamView
 
-__all__ = ["Following", "LoadPatience", "SyncFollowing"]
+__all__ = ["Following", "LoadBackoff", "SyncFollowing"]
 
 S = TypeVar("S")
 
 LOAD_ATTEMPTS: Final = 5
-"""How often in a row loading may fail, or bring a state that the stream does not link to."""
+"""Limit on consecutive loads that fail, or from which the stream cannot resume."""
 
 LOAD_TIMEOUT: Final = 60.0
-"""Seconds that one load may take."""
+"""Time limit for one load, in seconds."""
 
 
-class LoadPatience:
-    """How often a view goes on loading. Pure.
-
-    Args:
-        attempts: failures in a row that are one too many.
-        random: gives a number from 0 up to 1.
-    """
+class LoadBackoff:
+    """Backoff and attempt limit for loading a view's state."""
 
     def __init__(
         self, attempts: int = LOAD_ATTEMPTS, random: Callable[[], float] = random_module.random
@@ -50,59 +45,56 @@ class LoadPatience:
         self._attempts = attempts
         self._random = random
         self._failures = 0
-        self._fruitless = 0
+        self._stale_loads = 0
 
     def before(self) -> float:
         """Return how long to wait before a load, in seconds.
 
         Raises:
-            LoadFailed: the states that were loaded last all did not link to the stream.
+            LoadFailed: the stream could not resume from any of the recent states.
         """
-        if self._fruitless >= self._attempts:
+        if self._stale_loads >= self._attempts:
             raise LoadFailed(
-                f"{self._fruitless} states were loaded in a row, and the stream links to none; "
-                "is what load gives too old?"
+                f"the stream could not resume from {self._stale_loads} states loaded in a row; "
+                "check that load returns a recent state"
             )
-        return backoff(self._fruitless - 1, self._random) if self._fruitless else 0.0
+        return backoff(self._stale_loads - 1, self._random) if self._stale_loads else 0.0
 
     def failed(self, error: Exception) -> float:
         """Return how long to wait after a load failed, in seconds.
 
         Raises:
-            LoadFailed: this was the last attempt, or ``error`` is one that says so itself.
+            LoadFailed: no attempts remain, or `error` is itself a `LoadFailed`.
         """
         if isinstance(error, LoadFailed):
             raise error
         self._failures += 1
         if self._failures >= self._attempts:
             raise LoadFailed(
-                f"the state could not be loaded in {self._failures} attempts: {problem_of(error)}"
+                f"the state could not be loaded in {self._failures} attempts: "
+                f"{describe_error(error)}"
             ) from error
         return backoff(self._failures - 1, self._random)
 
     def succeeded(self, *, more: bool = False) -> None:
-        """A state was loaded; whether the stream links to it will be seen.
-
-        Args:
-            more: another one is to be loaded before that.
-        """
+        """Record a successful load. `more` means that another channel must load before resuming."""
         self._failures = 0
-        self._fruitless += not more
+        self._stale_loads += not more
 
     def linked(self) -> None:
-        """The stream goes on from the state."""
-        self._fruitless = 0
+        """Record that the stream resumed from the loaded state."""
+        self._stale_loads = 0
 
 
 class Following(Generic[S]):
-    """The states of a view that follows a stream: an async iterator and context manager.
+    """Async iterator and context manager over the states of a view.
 
-    Where to begin: at the view's own place, if it has one; else where the stream was made to begin;
-    else with a load. Each load, the first one too, gives a state to show.
+    It starts at the view's cursor, or else at the stream's, or else with a load. Every load yields
+    a state, including the first.
 
-    A cancelled ``anext`` loses nothing: a load starts again, a stream goes on. The iteration ends
-    with the session. It raises what the stream raises, `LoadFailed`, and what ``reduce`` raises.
-    Without ``async with``, a loop that is left early leaves the stream open.
+    Cancelling ``anext`` is safe: a load restarts and a stream continues. Iteration ends with the
+    session. `LoadFailed` and errors from the stream or ``reduce`` propagate. Without
+    ``async with``, leaving the loop early leaves the stream open.
     """
 
     def __init__(
@@ -110,26 +102,26 @@ class Following(Generic[S]):
         view: StreamView[S],
         source: str | ClientStream,
         *,
-        patience: LoadPatience | None = None,
+        patience: LoadBackoff | None = None,
         load_timeout: float = LOAD_TIMEOUT,
     ) -> None:
         self._view = view
         self._stream = connect(source) if isinstance(source, str) else source
-        self._ours = not self._stream.entered
-        self._patience = patience or LoadPatience()
+        self._owns_stream = not self._stream.entered
+        self._backoff = patience or LoadBackoff()
         self._load_timeout = load_timeout
         self._load_first = (
             view.place is None
             and self._stream.cursor is None
             and view.wants_load(self._stream.channels)
         )
-        # Where the stream has to be opened before it is read on.
-        self._place = view.place
+        # If set, reopen the stream here before the next read.
+        self._reopen_at = view.place
         self._consuming = False
 
     @property
     def stream(self) -> ClientStream:
-        """The stream that is followed, for its statistics."""
+        """The underlying stream."""
         return self._stream
 
     async def __aenter__(self) -> Self:
@@ -159,8 +151,8 @@ class Following(Generic[S]):
             self._consuming = False
 
     async def aclose(self) -> None:
-        """Close the stream, if it was not entered by someone else. Idempotent."""
-        if self._ours:
+        """Close the stream, unless the caller entered it. Idempotent."""
+        if self._owns_stream:
             await self._stream.aclose()
 
     async def _next(self) -> S:
@@ -169,55 +161,55 @@ class Following(Generic[S]):
             if self._load_first or view.awaiting_load:
                 await self._load()
                 return view.state
-            if self._place is not None:
-                await stream.reopen(*_arguments(self._place))
-                self._place = None
+            if self._reopen_at is not None:
+                await stream.reopen(*_arguments(self._reopen_at))
+                self._reopen_at = None
             if not stream.entered:
-                await stream.__aenter__()  # left by aclose(), also when this is not used as one
-            if _took(view, await anext(stream), self._patience):
+                await stream.__aenter__()  # closed by aclose(), even without `async with`
+            if _apply(view, await anext(stream), self._backoff):
                 return view.state
 
     async def _load(self) -> None:
-        await asyncio.sleep(self._patience.before())
+        await asyncio.sleep(self._backoff.before())
         while True:
             try:
                 async with asyncio.timeout(self._load_timeout):
                     answer = self._view.ask()
                     self._view.loaded(await answer if inspect.isawaitable(answer) else answer)
             except Exception as error:  # noqa: BLE001 - the user's load may raise anything
-                await asyncio.sleep(self._patience.failed(error))
+                await asyncio.sleep(self._backoff.failed(error))
             else:
-                self._patience.succeeded(more=self._view.awaiting_load)
-                self._load_first, self._place = False, self._view.reopen_at
+                self._backoff.succeeded(more=self._view.awaiting_load)
+                self._load_first, self._reopen_at = False, self._view.reopen_at
                 return
 
 
 class SyncFollowing(Generic[S]):
-    """Does what `Following` does, without an event loop. One thread iterates; any may `close`."""
+    """Blocking version of `Following`. One thread iterates; any thread may call `close`."""
 
     def __init__(
         self,
         view: StreamView[S],
         source: str | SyncClientStream,
         *,
-        patience: LoadPatience | None = None,
+        patience: LoadBackoff | None = None,
     ) -> None:
         self._view = view
         self._stream = connect_sync(source) if isinstance(source, str) else source
-        self._ours = not self._stream.entered
-        self._patience = patience or LoadPatience()
+        self._owns_stream = not self._stream.entered
+        self._backoff = patience or LoadBackoff()
         self._load_first = (
             view.place is None
             and self._stream.cursor is None
             and view.wants_load(self._stream.channels)
         )
-        # Where the stream has to be opened before it is read on.
-        self._place = view.place
+        # If set, reopen the stream here before the next read.
+        self._reopen_at = view.place
         self._closing = threading.Event()
 
     @property
     def stream(self) -> SyncClientStream:
-        """The stream that is followed, for its statistics."""
+        """The underlying stream."""
         return self._stream
 
     def __enter__(self) -> Self:
@@ -242,9 +234,9 @@ class SyncFollowing(Generic[S]):
             raise
 
     def close(self) -> None:
-        """Close the stream, if it was not entered by someone else. Idempotent."""
+        """Close the stream, unless the caller entered it. Idempotent."""
         self._closing.set()
-        if self._ours:
+        if self._owns_stream:
             self._stream.close()
 
     def _next(self) -> S:
@@ -254,42 +246,45 @@ class SyncFollowing(Generic[S]):
                 if self._load():
                     return view.state
                 break
-            if self._place is not None:
-                stream.reopen(*_arguments(self._place))
-                self._place = None
+            if self._reopen_at is not None:
+                stream.reopen(*_arguments(self._reopen_at))
+                self._reopen_at = None
             if not stream.entered:
                 stream.__enter__()
-            if _took(view, next(stream), self._patience):
+            if _apply(view, next(stream), self._backoff):
                 return view.state
         raise StopIteration
 
     def _load(self) -> bool:
-        self._closing.wait(self._patience.before())
+        self._closing.wait(self._backoff.before())
         while not self._closing.is_set():
             try:
                 answer = self._view.ask()
                 if not inspect.isawaitable(answer):
                     self._view.loaded(answer)
             except Exception as error:  # noqa: BLE001 - the user's load may raise anything
-                self._closing.wait(self._patience.failed(error))
+                self._closing.wait(self._backoff.failed(error))
                 continue
             if inspect.isawaitable(answer):
                 if inspect.iscoroutine(answer):
                     answer.close()
-                raise TypeError("follow_sync() takes a view whose load is a plain function")
-            self._patience.succeeded(more=self._view.awaiting_load)
-            self._load_first, self._place = False, self._view.reopen_at
+                raise TypeError(
+                    "follow_sync() requires load to be a plain function; use follow() for an "
+                    "async one"
+                )
+            self._backoff.succeeded(more=self._view.awaiting_load)
+            self._load_first, self._reopen_at = False, self._view.reopen_at
             return True
         return False
 
 
 def _arguments(place: Cursor) -> tuple[str, str | None]:
-    """Write a place as a stream takes it; an epoch stands beside a plain number only."""
+    """Return the arguments for ``reopen``. Only a bare number takes a separate epoch."""
     return place.text, place.epoch if place.plain else None
 
 
-def _took(view: StreamView[S], event: StreamEvent, patience: LoadPatience) -> bool:
-    """Apply an event, and tell whether there is a new state."""
+def _apply(view: StreamView[S], event: StreamEvent, patience: LoadBackoff) -> bool:
+    """Apply an event and return whether the state changed."""
     applied = view.apply(event)
     if applied in {Applied.CHANGED, Applied.CAUGHT_UP}:
         patience.linked()

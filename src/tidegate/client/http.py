@@ -1,4 +1,4 @@
-"""What the two layers of I/O, and all who make a request, share of httpx."""
+"""HTTP helpers on top of httpx: bounded reads, state requests and POST with retries."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from tidegate.client.reconnect import Verdict, backoff, judge, retry_after
-from tidegate.client.refusal import refusal, shown
+from tidegate.client.reconnect import Verdict, backoff, classify_response, retry_after
+from tidegate.client.refusal import escape_text, refusal
 from tidegate.client.state import StreamState, report
-from tidegate.client.target import bearer, over, shown_url
+from tidegate.client.target import bearer, merge_headers, redact_url
 from tidegate.errors import ClientError, LoadFailed, MissingExtra, PublishRefused, StreamUnavailable
 from tidegate.serialization import dump_json
 
@@ -35,60 +35,59 @@ __all__ = [
     "CONNECT_TIMEOUT",
     "DEADLINE",
     "LOAD_TIMEOUT",
-    "MAX_ANSWER",
     "MAX_BODY",
+    "MAX_RESPONSE",
     "Poster",
-    "Question",
+    "StateRequest",
     "checked_url",
+    "describe_error",
     "failed",
     "fetch",
     "fetch_sync",
     "httpx",
     "never_sent",
-    "problem_of",
+    "permanent_error",
     "read_body",
     "read_body_sync",
     "send_sync",
     "timeouts",
-    "unasked_encoding",
-    "unusable",
+    "unexpected_encoding",
 ]
 
 CONNECT_TIMEOUT: Final = 10.0
-"""Seconds for a connection, for a place in the pool, and for one write."""
+"""Connect, pool and write timeout, in seconds."""
 
 MAX_BODY: Final = 64 * 1024
-"""How much of the body of an error or of a small answer is read, in bytes."""
+"""Maximum bytes read from an error or other small response."""
 
 LOAD_TIMEOUT: Final = 30.0
-"""Seconds in which something of the answer has to arrive."""
+"""Read timeout for loading a state, in seconds."""
 
 MAX_STATE: Final = 64 * 1024 * 1024
-"""The longest answer that is read, in bytes."""
+"""Maximum response size, in bytes."""
 
 T = TypeVar("T")
 
 DEADLINE: Final = 30.0
-"""Seconds in which a call has come to its end."""
+"""Default time limit for a publish, in seconds, including retries."""
 
 KEEPALIVE: Final = 2.0
-"""Seconds that an idle connection is kept: less than servers do, which close theirs after 5 s. A
-request that meets such a close fails, and nobody knows whether it was read."""
+"""Idle connection lifetime, in seconds.
 
-MAX_ANSWER: Final = 1024 * 1024
-"""The longest answer that is read, in bytes."""
+Servers close idle connections after 5 s. A request that races with that close fails with an unknown
+outcome, so the client closes first.
+"""
 
-ATTEMPT: Final = 10.0
-"""Seconds in which something of an answer has to arrive, where the request can be repeated."""
+MAX_RESPONSE: Final = 1024 * 1024
+"""Maximum response size, in bytes."""
+
+ATTEMPT_TIMEOUT: Final = 10.0
+"""Read timeout for one attempt of an idempotent request, in seconds."""
 
 
 def checked_url(url: str) -> str:
-    """Return a URL that httpx can take.
-
-    Raises:
-        ValueError: it cannot.
-    """
-    if isinstance(url, str):  # else Target.read says what is wrong
+    """Return `url` if httpx can parse it; otherwise raise `ValueError`."""
+    if isinstance(url, str):  # Target.read reports other types
         try:
             httpx.URL(url)
         except httpx.InvalidURL as error:
@@ -97,78 +96,66 @@ def checked_url(url: str) -> str:
 
 
 def timeouts(read: float) -> httpx.Timeout:
-    """Return the time-outs of a request.
-
-    Args:
-        read: seconds in which something has to arrive, again and again.
-
-    Raises:
-        ValueError: it is not more than 0.
-    """
+    """Build request timeouts. Raises `ValueError` unless `read`, in seconds, is positive."""
     if not read > 0:
-        raise ValueError(f"a time-out is more than 0 s, not {read}")
+        raise ValueError(f"a timeout must be more than 0 s, not {read}")
     return httpx.Timeout(CONNECT_TIMEOUT, read=read)
 
 
-def unusable(error: httpx.RequestError) -> ClientError | None:
-    """Return what to raise for an error that the next attempt would meet again, else ``None``."""
+def permanent_error(error: httpx.RequestError) -> ClientError | None:
+    """Return the exception to raise for a permanent error, or ``None`` if a retry may help."""
     if isinstance(error, httpx.TooManyRedirects):
-        return ClientError("the server sends the request from one URL to the next without an end")
+        return ClientError("too many redirects; check the URL and any proxy for a redirect loop")
     if isinstance(error, httpx.UnsupportedProtocol):
-        return ClientError("the server sends the request to a URL that is not http or https")
+        return ClientError("the server redirected to a URL that is not http or https")
     if isinstance(error, httpx.LocalProtocolError):
-        # Its text may hold the header, which may hold a secret.
-        return ClientError("a header of the request has characters that HTTP does not allow")
+        # The original message may quote a header that contains a secret.
+        return ClientError("a request header has characters that HTTP does not allow")
     return None
 
 
 def failed(core: StreamCore, error: httpx.RequestError) -> None:
-    """Tell a stream that a request came to nothing.
+    """Report a failed request to the stream.
 
     Raises:
-        ClientError: the next attempt would meet the same error, or there is no next attempt.
+        ClientError: the error is permanent, or no attempts remain.
     """
-    final = unusable(error)
+    final = permanent_error(error)
     if final is not None:
         core.give_up()
         raise final from error
     try:
-        core.failed(problem_of(error))
+        core.failed(describe_error(error))
     except StreamUnavailable as unavailable:
         raise unavailable from error
 
 
 def never_sent(error: httpx.RequestError) -> bool:
-    """Tell whether an error proves that nothing of the request has reached the server."""
+    """Return whether `error` proves that the request never reached the server."""
     return isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout)
 
 
-def problem_of(error: Exception) -> str:
-    """Say in a few words what went wrong."""
-    text = shown(str(error))  # some quote what the server sent
+def describe_error(error: Exception) -> str:
+    """Format an exception as a short, escaped message."""
+    text = escape_text(str(error))  # may quote the server's response
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
-def unasked_encoding(response: httpx.Response) -> str | None:
-    """Return a body's content encoding, fit to be shown, if it has one; every request forbids it.
+def unexpected_encoding(response: httpx.Response) -> str | None:
+    """Return the escaped content encoding, if the server ignored ``Accept-Encoding: identity``.
 
-    Such a body is not decoded: a few bytes could become any number of them.
+    Such a body is never decoded, because it could be a decompression bomb.
     """
     encoding = response.headers.get("content-encoding", "").strip().lower()
-    return None if encoding in {"", "identity"} else shown(encoding)
+    return None if encoding in {"", "identity"} else escape_text(encoding)
 
 
 def send_sync(client: httpx.Client, request: httpx.Request, **options: Any) -> httpx.Response:
-    """Send a request without an event loop; the body is to be read, and the response closed.
-
-    Args:
-        client: whose connections to use.
-        request: what to send.
-        options: more of what ``client.send`` takes.
+    """Send a blocking, streaming request. The caller must close the response.
 
     Raises:
-        httpx.RequestError: it came to nothing. That holds for a host's name that nobody can have,
-            too, such as ``a..b``: an event loop finds none of that name, but a socket refuses it.
+        httpx.RequestError: the request failed. This includes malformed host names such as ``a..b``,
+            to match the async client.
     """
     try:
         return client.send(request, stream=True, **options)
@@ -177,11 +164,7 @@ def send_sync(client: httpx.Client, request: httpx.Request, **options: Any) -> h
 
 
 async def read_body(response: httpx.Response, limit: int = MAX_BODY) -> bytes:
-    """Read a response's body as it was sent, and at most ``limit`` bytes of it.
-
-    Raises:
-        httpx.RequestError: it broke off.
-    """
+    """Read up to `limit` bytes of the undecoded body. May raise `httpx.RequestError`."""
     body = bytearray()
     async for chunk in response.aiter_raw():
         body += chunk
@@ -191,7 +174,7 @@ async def read_body(response: httpx.Response, limit: int = MAX_BODY) -> bytes:
 
 
 def read_body_sync(response: httpx.Response, limit: int = MAX_BODY) -> bytes:
-    """Do as `read_body` does, without an event loop."""
+    """Blocking version of `read_body`."""
     body = bytearray()
     for chunk in response.iter_raw():
         body += chunk
@@ -200,19 +183,11 @@ def read_body_sync(response: httpx.Response, limit: int = MAX_BODY) -> bytes:
     return bytes(body[:limit])
 
 
-class Question:
-    """What is asked.
+class StateRequest:
+    """A request for a session's or channel's state.
 
-    Args:
-        method: of the request.
-        url: of the request.
-        token: sent as ``Authorization: Bearer``.
-        headers: more headers.
-        absent: the code of a 404 that says that there is no state, which is an answer too.
-
-    Raises:
-        TypeError: the token is no ``str``.
-        ValueError: no header can carry it.
+    `absent` is the error code of a 404 that means "no state stored" and is not a failure. An
+    invalid token raises `TypeError` or `ValueError`.
     """
 
     def __init__(
@@ -227,96 +202,84 @@ class Question:
         own = {"Accept": "application/json", "Accept-Encoding": "identity", **bearer(token)}
         self.method = method
         self.url = url
-        self.headers = over(headers or {}, own)
+        self.headers = merge_headers(headers or {}, own)
         self.absent = absent
 
 
 async def fetch(
-    question: Question,
+    query: StateRequest,
     client: httpx.AsyncClient | None,
-    timeout: float,  # noqa: ASYNC109 - between two bytes, not of the whole call
+    timeout: float,  # noqa: ASYNC109 - a read timeout, not a deadline
 ) -> Any:
-    """Ask, and return the answer as JSON gives it; ``None`` for the 404 that is one.
+    """Send the request and return its JSON, or ``None`` if no state is stored.
 
     Raises:
-        LoadFailed: the server says no, or what it says is no JSON: again would not help.
-        ClientError: it could not be reached, or answered 5xx, 408 or 429: again may help.
+        LoadFailed: the request was rejected or the response is invalid; do not retry.
+        ClientError: connection error, 5xx, 408 or 429; a retry may succeed.
     """
     async with contextlib.nullcontext(client) if client else httpx.AsyncClient() as http:
         try:
             async with http.stream(
-                question.method, question.url, headers=question.headers, timeout=timeouts(timeout)
+                query.method, query.url, headers=query.headers, timeout=timeouts(timeout)
             ) as response:
                 body = await read_body(response, _limit(response))
         except httpx.RequestError as error:
-            raise _unreached(question, error) from error
-    return _answer(question, response, body)
+            raise _load_error(query, error) from error
+    return _parse_state(query, response, body)
 
 
-def fetch_sync(question: Question, client: httpx.Client | None, timeout: float) -> Any:
-    """Do as `fetch` does, without an event loop."""
+def fetch_sync(query: StateRequest, client: httpx.Client | None, timeout: float) -> Any:
+    """Blocking version of `fetch`."""
     with contextlib.nullcontext(client) if client else httpx.Client() as http:
         request = http.build_request(
-            question.method, question.url, headers=question.headers, timeout=timeouts(timeout)
+            query.method, query.url, headers=query.headers, timeout=timeouts(timeout)
         )
         try:
             with contextlib.closing(send_sync(http, request)) as response:
                 body = read_body_sync(response, _limit(response))
         except httpx.RequestError as error:
-            raise _unreached(question, error) from error
-    return _answer(question, response, body)
+            raise _load_error(query, error) from error
+    return _parse_state(query, response, body)
 
 
-def _unreached(question: Question, error: httpx.RequestError) -> ClientError:
-    final = unusable(error)
+def _load_error(query: StateRequest, error: httpx.RequestError) -> ClientError:
+    final = permanent_error(error)
     if final is not None:
         return LoadFailed(str(final))
-    where = shown_url(question.url)
-    return ClientError(f"no state could be loaded from {where}: {problem_of(error)}")
+    where = redact_url(query.url)
+    return ClientError(f"no state could be loaded from {where}: {describe_error(error)}")
 
 
 def _limit(response: httpx.Response) -> int:
-    """One byte more than an answer may have, so that it is seen when there are more."""
+    """Return the read limit, with one extra byte to detect an oversized state."""
     return MAX_STATE + 1 if response.status_code == 200 else MAX_BODY
 
 
-def _answer(question: Question, response: httpx.Response, body: bytes) -> Any:
-    status, where = response.status_code, shown_url(question.url)
+def _parse_state(query: StateRequest, response: httpx.Response, body: bytes) -> Any:
+    status, where = response.status_code, redact_url(query.url)
     if status == 200:
         if len(body) > MAX_STATE:
-            raise LoadFailed(f"{where} answered with more than the {MAX_STATE} bytes that are read")
-        encoding = unasked_encoding(response)
+            raise LoadFailed(f"the response from {where} exceeds the limit of {MAX_STATE} bytes")
+        encoding = unexpected_encoding(response)
         if encoding is not None:
-            raise LoadFailed(f"{where} answered in the encoding {encoding}, unasked")
+            raise LoadFailed(f"{where} responded with the unrequested content encoding {encoding}")
         try:
             return msgspec.json.decode(body)
         except (msgspec.MsgspecError, ValueError, RecursionError):
-            raise LoadFailed(f"{where} did not answer with JSON") from None
-    code, sentence = refusal(response.reason_phrase, body)
-    if status == 404 and code is not None and code == question.absent:
+            raise LoadFailed(f"{where} did not respond with JSON") from None
+    code, message = refusal(response.reason_phrase, body)
+    if status == 404 and code is not None and code == query.absent:
         return None
-    text = f"{where} answered {status}{f' ({code})' if code else ''}: {sentence}"
-    if judge(status, "", can_refresh=False) is Verdict.RETRY:
+    text = f"{where} returned {status}{f' ({code})' if code else ''}: {message}"
+    if classify_response(status, "", can_refresh=False) is Verdict.RETRY:
         raise ClientError(text)
     raise LoadFailed(text)
 
 
 class Poster:
-    """Makes requests with the connections of one publisher. Tasks may share it.
+    """Sends a publisher's POST requests and retries them when safe. Tasks may share it.
 
-    Args:
-        token: sent as ``Authorization: Bearer``.
-        headers: more headers.
-        own: those of the publisher; they stand above ``headers``.
-        client: whose connections to use; it is not closed.
-        retries: whether requests are repeated at all; without, every failure raises at once.
-        on_state: told of each wait before a request is repeated.
-        random: gives a number from 0 up to 1.
-        now: the time in seconds since 1970, for a ``Retry-After`` that is a date.
-
-    Raises:
-        TypeError: the token is no ``str``.
-        ValueError: no header can carry it.
+    See `SessionPublisher` for the arguments. Headers in `own` override those in `headers`.
     """
 
     def __init__(
@@ -338,7 +301,7 @@ class Poster:
             **bearer(token),
             **(own or {}),
         }
-        self._headers = over(headers or {}, ours)
+        self._headers = merge_headers(headers or {}, ours)
         if client is None:
             self._client = httpx.AsyncClient(limits=httpx.Limits(keepalive_expiry=KEEPALIVE))
         else:
@@ -350,27 +313,27 @@ class Poster:
         self._now = now
 
     async def aclose(self) -> None:
-        """Close the connections, if they are its own. Idempotent."""
+        """Close the HTTP client, unless the caller supplied it. Idempotent."""
         if self._owns_client:
             await self._client.aclose()
 
     async def post(
-        self, url: str, body: object, expected: type[T], deadline: float, *, harmless: bool = False
+        self,
+        url: str,
+        body: object,
+        expected: type[T],
+        deadline: float,
+        *,
+        idempotent: bool = False,
     ) -> T:
-        """Post a body and read the answer.
+        """POST `body` as JSON and decode the response as `expected`, within `deadline` seconds.
 
-        Args:
-            url: where.
-            body: what; encoded before anything is sent.
-            expected: what the answer is decoded as.
-            deadline: seconds in which the call has come to its end.
-            harmless: the server does once what it is asked twice. Else a request is repeated only
-                where it was not read or not taken.
+        Unless `idempotent`, a request is retried only if the server certainly did not process it.
 
         Raises:
-            TypeError: the body cannot be written as JSON.
-            PublishRefused: the server said no.
-            ClientError: no answer came, or not in time, or 5xx, or it is none.
+            TypeError: the body is not JSON-serializable; nothing was sent.
+            PublishRefused: the server rejected the request.
+            ClientError: connection error, timeout, 5xx or an invalid response.
         """
         content = dump_json(body)
         clock = asyncio.get_running_loop().time
@@ -386,26 +349,30 @@ class Poster:
                         url,
                         content=content,
                         headers=self._headers,
-                        timeout=timeouts(min(deadline, ATTEMPT) if harmless else deadline),
-                        follow_redirects=False,  # that would make a GET of it
+                        timeout=timeouts(
+                            min(deadline, ATTEMPT_TIMEOUT) if idempotent else deadline
+                        ),
+                        follow_redirects=False,  # a redirect could turn the POST into a GET
                     ) as response,
                 ):
-                    # One byte more than it may have, so that it is seen when there are more.
-                    limit = MAX_ANSWER + 1 if response.is_success else MAX_BODY
-                    answer = await read_body(response, limit)
+                    # Read one extra byte to detect an oversized response.
+                    limit = MAX_RESPONSE + 1 if response.is_success else MAX_BODY
+                    received = await read_body(response, limit)
             except TimeoutError:
-                raise ClientError(f"{shown_url(url)} did not answer within {deadline} s") from None
+                raise ClientError(
+                    f"{redact_url(url)} did not respond within {deadline} s"
+                ) from None
             except httpx.RequestError as error:
-                final = unusable(error)
+                final = permanent_error(error)
                 failure: ClientError | PublishRefused = final or ClientError(
-                    f"{shown_url(url)} did not answer: {problem_of(error)}"
+                    f"{redact_url(url)} did not respond: {describe_error(error)}"
                 )
-                again = never_sent(error) or (harmless and final is None)
+                again = never_sent(error) or (idempotent and final is None)
                 cause, after = error, 0.0 if again else None
             else:
                 if response.is_success:
-                    return _read(url, response, answer, expected)
-                failure, after = self._refused(url, response, answer, harmless=harmless)
+                    return _read(url, response, received, expected)
+                failure, after = self._refused(url, response, received, idempotent=idempotent)
             wait = (
                 math.inf
                 if after is None or not self._retries
@@ -414,35 +381,35 @@ class Poster:
             if clock() + wait >= end:
                 raise failure from cause
             attempt += 1
-            why = str(failure) if cause is None else problem_of(cause)
+            why = str(failure) if cause is None else describe_error(cause)
             report(self._on_state, StreamState("waiting", attempt, wait, why))
             await asyncio.sleep(wait)
 
     def _refused(
-        self, url: str, response: httpx.Response, body: bytes, *, harmless: bool
+        self, url: str, response: httpx.Response, body: bytes, *, idempotent: bool
     ) -> tuple[ClientError | PublishRefused, float | None]:
-        """Return what an answer other than 2xx means, and when to ask again, if at all."""
+        """Return the error for a non-2xx response, and the retry delay (``None``: do not retry)."""
         status = response.status_code
         refused = PublishRefused(status, *refusal(response.reason_phrase, body))
-        otherwise = 0.0 if harmless else None
+        otherwise = 0.0 if idempotent else None
         if status in {429, 503}:
             after = retry_after(response.headers.get("retry-after"), self._now())
             return refused, otherwise if after is None else after
-        if status >= 500:  # an error, perhaps a proxy's: nothing says how far the request came
-            problem = f"{shown_url(url)} answered {status}: {refused.message}"
+        if status >= 500:  # possibly from a proxy, so the outcome is unknown
+            problem = f"{redact_url(url)} returned {status}: {refused.message}"
             return ClientError(problem), otherwise
         return refused, otherwise if status == 408 else None
 
 
 def _read(url: str, response: httpx.Response, body: bytes, expected: type[T]) -> T:
-    encoding = unasked_encoding(response)
-    if len(body) > MAX_ANSWER:
-        problem = f"its answer has more than the {MAX_ANSWER} bytes that are read"
+    encoding = unexpected_encoding(response)
+    if len(body) > MAX_RESPONSE:
+        problem = f"the body exceeds the limit of {MAX_RESPONSE} bytes"
     elif encoding is not None:
-        problem = f"its answer is in the encoding {encoding}, unasked"
+        problem = f"unrequested content encoding {encoding}"
     else:
         try:
             return msgspec.json.decode(body, type=expected)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            problem = shown(str(error))
-    raise ClientError(f"{shown_url(url)} did not answer as a server does: {problem}")
+            problem = escape_text(str(error))
+    raise ClientError(f"{redact_url(url)} sent an invalid response: {problem}")

@@ -1,4 +1,4 @@
-"""What a publisher is given and what it gives back. Pure."""
+"""Inputs and results of `Publisher`."""
 
 from __future__ import annotations
 
@@ -25,15 +25,16 @@ class PublishItem(msgspec.Struct, frozen=True):
 
 
 class Published(msgspec.Struct, frozen=True):
-    """What became of an event: it is stored.
+    """The result of an accepted publish.
 
     Attributes:
         channel: the channel's name.
-        id: its position there; of a duplicate the first one's, of a suppressed one the head.
-        epoch: the life of the channel's history that the position belongs to.
-        duplicate: its idempotency key was known: it had been published before, perhaps by this
-            call, whose first answer was lost.
-        suppressed: its version was not above the channel's last one: nothing was published.
+        id: the event's position; the original's for a duplicate, or the channel's head if
+            suppressed.
+        epoch: identifies the history; it changes when the history is reset.
+        duplicate: the idempotency key was already used, possibly by an earlier attempt of this
+            call.
+        suppressed: nothing was published because the version did not exceed the channel's.
     """
 
     channel: str

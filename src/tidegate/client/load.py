@@ -1,4 +1,4 @@
-"""Load a session's state: what a client does after ``state_resync_required``."""
+"""Loading a session's or channel's state after ``state_resync_required``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.client.cursor import Cursor
-from tidegate.client.http import LOAD_TIMEOUT, Question, checked_url, fetch, fetch_sync, problem_of
+from tidegate.client.http import (
+    LOAD_TIMEOUT,
+    StateRequest,
+    checked_url,
+    describe_error,
+    fetch,
+    fetch_sync,
+)
 from tidegate.client.target import Target, checked_channel, gateway_url
 from tidegate.errors import LoadFailed
 
@@ -30,14 +37,14 @@ _ABSENT: Final = "snapshot_not_found"
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """A session's state and the place in its stream that it belongs to.
+    """A session's state and its position in the stream.
 
     Attributes:
         state: the state; ``None`` if there is no snapshot.
-        last_event_id: the last event that is in the state, 0 for none; or a cursor's text.
-        epoch: the life of the history that the number belongs to.
-        complete: whether the state and the events after ``last_event_id`` are all there is; if not,
-            events between them are gone for good and loading again would not bring them back.
+        last_event_id: the last event included in the state (0 for none), or a cursor string.
+        epoch: identifies the history; it changes when the history is reset.
+        complete: false if some events after `last_event_id` are permanently lost; reloading does
+            not recover them.
     """
 
     state: Any
@@ -47,10 +54,10 @@ class Loaded:
 
     @classmethod
     def read(cls, answer: Loaded | Mapping[str, Any]) -> Loaded:
-        """Read what the ``/load`` route answers, ``{"state", "lastEventId", "epoch", "complete"}``.
+        """Parse a ``/load`` response: ``{"state", "lastEventId", "epoch", "complete"}``.
 
         Raises:
-            LoadFailed: it is not that.
+            LoadFailed: the response has a different shape.
         """
         if isinstance(answer, Loaded):
             return answer
@@ -64,7 +71,7 @@ class Loaded:
             Cursor.given(loaded.last_event_id, loaded.epoch)
         except (TypeError, ValueError, LookupError, AttributeError) as error:
             raise LoadFailed(
-                f"what was loaded is no session's state: {problem_of(error)}"
+                f"the loaded value is not a session state: {describe_error(error)}"
             ) from None
         return loaded
 
@@ -75,24 +82,24 @@ async def load_session(
     token: str | None = None,
     headers: Mapping[str, str] | None = None,
     client: httpx.AsyncClient | None = None,
-    timeout: float = LOAD_TIMEOUT,  # noqa: ASYNC109 - between two bytes, not of the whole call
+    timeout: float = LOAD_TIMEOUT,  # noqa: ASYNC109 - a read timeout, not a deadline
 ) -> Loaded:
-    """Ask the server for a session's state, with ``POST …/session/ID/load``.
+    """Load a session's state with ``POST …/session/ID/load``.
 
     Args:
         url: ``http://HOST/session/ID``, or the URL of one of its routes.
         token: sent as ``Authorization: Bearer``.
-        headers: more headers.
-        client: whose connections to use; it is not closed.
-        timeout: seconds in which something of the answer has to arrive.
+        headers: extra request headers.
+        client: an httpx client to reuse; the caller closes it.
+        timeout: the read timeout in seconds.
 
     Raises:
-        LoadFailed: the server says no, or what it says is no state: again would not help.
-        ClientError: it could not be reached, or answered 5xx, 408 or 429: again may help.
-        ValueError: ``url`` names no session.
+        LoadFailed: the request was rejected or the response is invalid; do not retry.
+        ClientError: connection error, 5xx, 408 or 429; a retry may succeed.
+        ValueError: `url` is not a session URL.
     """
-    question = _session_request(url, token, headers)
-    return Loaded.read(await fetch(question, client, timeout))
+    request = _session_request(url, token, headers)
+    return Loaded.read(await fetch(request, client, timeout))
 
 
 def load_session_sync(
@@ -103,27 +110,29 @@ def load_session_sync(
     client: httpx.Client | None = None,
     timeout: float = LOAD_TIMEOUT,
 ) -> Loaded:
-    """Do as `load_session` does, without an event loop."""
+    """Blocking version of `load_session`."""
     return Loaded.read(fetch_sync(_session_request(url, token, headers), client, timeout))
 
 
-def _session_request(url: str, token: str | None, headers: Mapping[str, str] | None) -> Question:
+def _session_request(
+    url: str, token: str | None, headers: Mapping[str, str] | None
+) -> StateRequest:
     where = Target.read(checked_url(url)).load
     if where is None:
-        raise ValueError("a state is loaded from a URL of the form …/session/ID")
-    return Question("POST", where, token, headers)
+        raise ValueError("loading a session requires a URL of the form …/session/ID")
+    return StateRequest("POST", where, token, headers)
 
 
 @dataclass(frozen=True, slots=True)
 class LoadedChannel:
-    """A channel's state and the place that it belongs to.
+    """A channel's state and its position.
 
     Attributes:
-        state: the state.
-        position: the last event that is in it; ``""`` for none.
-        epoch: the life of the channel's history that the position belongs to.
-        cursor: opens a stream of the channel at that place; ``None``: nothing is stored, and the
-            rest means nothing.
+        state: the snapshot.
+        position: the last event included in the state; ``""`` for none.
+        epoch: identifies the history; it changes when the history is reset.
+        cursor: resumes the channel at that position. If ``None``, no snapshot is stored and the
+            other fields are meaningless.
     """
 
     state: Any = None
@@ -133,13 +142,12 @@ class LoadedChannel:
 
     @classmethod
     def read(cls, answer: LoadedChannel | Mapping[str, Any] | None) -> LoadedChannel:
-        """Read what the snapshot route answers, ``{"state", "position", "epoch", "cursor"}``.
+        """Parse a snapshot response: ``{"state", "position", "epoch", "cursor"}``.
 
-        Args:
-            answer: that; ``None``, or one without a cursor, says that nothing is stored.
+        ``None`` or a null cursor means that no snapshot is stored.
 
         Raises:
-            LoadFailed: it is not that.
+            LoadFailed: the response has a different shape.
         """
         if isinstance(answer, LoadedChannel):
             return answer
@@ -157,8 +165,8 @@ class LoadedChannel:
                 return cls()
             case _:
                 raise LoadFailed(
-                    "what was loaded is no channel's state: it takes state, position, epoch and "
-                    "cursor, the latter three as the server wrote them"
+                    "the loaded value is not a channel state; it needs state, and the "
+                    "position, epoch and cursor exactly as the server sent them"
                 )
 
 
@@ -169,26 +177,25 @@ async def load_channel(
     token: str | None = None,
     headers: Mapping[str, str] | None = None,
     client: httpx.AsyncClient | None = None,
-    timeout: float = LOAD_TIMEOUT,  # noqa: ASYNC109 - between two bytes, not of the whole call
+    timeout: float = LOAD_TIMEOUT,  # noqa: ASYNC109 - a read timeout, not a deadline
 ) -> LoadedChannel:
-    """Ask the server for a channel's snapshot, with ``GET …/v1/channels/{channel}/snapshot``.
+    """Load a channel's snapshot with ``GET …/v1/channels/{channel}/snapshot``.
 
     Args:
-        url: the server's base URL, with the path that a gateway is mounted below, or that of its
-            stream.
+        url: the server's base URL, including any mount path, or its stream URL.
         channel: the channel's name.
         token: sent as ``Authorization: Bearer``.
-        headers: more headers.
-        client: whose connections to use; it is not closed.
-        timeout: seconds in which something of the answer has to arrive.
+        headers: extra request headers.
+        client: an httpx client to reuse; the caller closes it.
+        timeout: the read timeout in seconds.
 
     Raises:
-        InvalidChannelName: ``channel`` is no name; a ``ValueError``.
-        LoadFailed: the server says no, or what it says is no state: again would not help.
-        ClientError: it could not be reached, or answered 5xx, 408 or 429: again may help.
+        InvalidChannelName: the channel name is invalid.
+        LoadFailed: the request was rejected or the response is invalid; do not retry.
+        ClientError: connection error, 5xx, 408 or 429; a retry may succeed.
     """
-    question = _snapshot_request(url, channel, token, headers)
-    return LoadedChannel.read(await fetch(question, client, timeout))
+    request = _snapshot_request(url, channel, token, headers)
+    return LoadedChannel.read(await fetch(request, client, timeout))
 
 
 def load_channel_sync(
@@ -200,13 +207,13 @@ def load_channel_sync(
     client: httpx.Client | None = None,
     timeout: float = LOAD_TIMEOUT,
 ) -> LoadedChannel:
-    """Do as `load_channel` does, without an event loop."""
-    question = _snapshot_request(url, channel, token, headers)
-    return LoadedChannel.read(fetch_sync(question, client, timeout))
+    """Blocking version of `load_channel`."""
+    request = _snapshot_request(url, channel, token, headers)
+    return LoadedChannel.read(fetch_sync(request, client, timeout))
 
 
 def _snapshot_request(
     url: str, channel: str, token: str | None, headers: Mapping[str, str] | None
-) -> Question:
+) -> StateRequest:
     where = gateway_url(checked_url(url), "channels", checked_channel(channel), "snapshot")
-    return Question("GET", where, token, headers, absent=_ABSENT)
+    return StateRequest("GET", where, token, headers, absent=_ABSENT)

@@ -27,13 +27,13 @@ _CLIENT_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}", re.ASCII)
 
 
 class SessionInfo(msgspec.Struct, frozen=True, rename="camel"):
-    """What the server says of a session.
+    """The result of creating a session.
 
     Attributes:
-        session_id: its name.
-        epoch: the life of its history.
-        last_event_id: its last event, 0 for none.
-        attached: it was there already.
+        session_id: the session's name.
+        epoch: identifies the history; it changes when the history is reset.
+        last_event_id: the latest event id; 0 for none.
+        attached: the session already existed.
     """
 
     session_id: str
@@ -49,24 +49,25 @@ class _Published(msgspec.Struct, rename="camel"):
 class SessionPublisher:
     """Creates sessions and publishes to them. An async context manager.
 
-    A call is repeated only where that cannot publish twice: the connection was never made, or the
-    server said 503 or 429 with a ``Retry-After``. Any other failure raises. After a `ClientError`
-    it is not known whether the events were published, and a cancelled call may have published them
-    as well. Tasks may share a publisher; only what one task awaits in turn keeps its order.
+    A call is retried only if that cannot publish twice: the connection was never established, or
+    the server returned 429 or 503 with ``Retry-After``. After a `ClientError` or cancellation, the
+    events may have been published. Tasks may share a publisher, but only sequentially awaited calls
+    are ordered.
 
     Args:
-        base_url: the server, ``http://HOST:PORT``, with the path that sessions are mounted below.
+        base_url: the server's base URL, including any mount path.
         token: sent as ``Authorization: Bearer``.
-        client_id: who publishes, for ``originator_client_id``: 1 to 128 of ``A-Z a-z 0-9 . _ : -``.
-        headers: more headers.
-        client: whose connections to use; it is not closed.
-        retries: whether calls are repeated at all; without, every failure raises at once.
-        on_state: called with a `StreamState` before each wait for the next attempt, for a display.
-        random: gives a number from 0 up to 1.
-        now: the time in seconds since 1970, for a ``Retry-After`` that is a date.
+        client_id: the events' ``originator_client_id``; 1 to 128 characters from
+            ``A-Z a-z 0-9 . _ : -``.
+        headers: extra request headers.
+        client: an httpx client to reuse; the caller closes it.
+        retries: if false, every failure raises immediately.
+        on_state: called with a `StreamState` before each retry delay.
+        random: returns a number in [0, 1), for jitter.
+        now: returns the Unix time in seconds.
 
     Raises:
-        ValueError: ``base_url`` is no URL, or the token or the client id is none.
+        ValueError: the URL, token or client id is invalid.
     """
 
     def __init__(
@@ -87,7 +88,7 @@ class SessionPublisher:
         own = {}
         if client_id is not None:
             if _CLIENT_ID.fullmatch(client_id) is None:
-                raise ValueError("a client id is 1 to 128 of A-Z a-z 0-9 . _ : -")
+                raise ValueError("a client id must be 1 to 128 characters from A-Z a-z 0-9 . _ : -")
             own["Tidegate-Client-Id"] = client_id
         self._poster = Poster(
             token=token,
@@ -112,21 +113,19 @@ class SessionPublisher:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Close the connections, if they are its own. Idempotent."""
+        """Close the HTTP client, unless the caller supplied it. Idempotent."""
         await self._poster.aclose()
 
     async def create(
         self, session_id: str | None = None, *, deadline: float = DEADLINE
     ) -> SessionInfo:
-        """Create a session, or find that it is there.
+        """Create a session unless it exists, within `deadline` seconds.
 
-        Args:
-            session_id: its name; ``None`` lets the server choose one.
-            deadline: seconds in which the call has come to its end.
+        Without `session_id`, the server generates one.
 
         Raises:
-            PublishRefused: the server said no.
-            ClientError: no answer came, or not in time, or it is none.
+            PublishRefused: the server rejected the request.
+            ClientError: connection error, timeout or an invalid response.
         """
         body = {} if session_id is None else {"sessionId": session_id}
         return await self._poster.post(f"{self._base}/session", body, SessionInfo, deadline)
@@ -138,20 +137,17 @@ class SessionPublisher:
         *,
         deadline: float = DEADLINE,
     ) -> int | None:
-        """Publish events, all or none, in their order.
+        """Publish events atomically and in order, within `deadline` seconds.
 
-        Args:
-            session_id: where.
-            events: each ``{"type": …, "data"?: …, "meta"?: …}``. None at all is no request.
-            deadline: seconds in which the call has come to its end.
+        Each event is a mapping with ``type`` and optional ``data`` and ``meta``.
 
         Returns:
-            The id of the last one; ``None`` if there was none.
+            The last event's id. An empty batch sends no request and returns ``None``.
 
         Raises:
-            TypeError: an event cannot be written as JSON.
-            PublishRefused: the server said no; nothing was published.
-            ClientError: no answer came, or not in time, or 5xx: they may have been published.
+            TypeError: an event is not JSON-serializable.
+            PublishRefused: the server rejected the request; nothing was published.
+            ClientError: connection error, timeout or 5xx; the events may have been published.
         """
         batch = [dict(event) for event in events]
         if not batch:

@@ -1,4 +1,4 @@
-"""When a client comes back, after how long, and where. Pure: no clock, no chance of its own."""
+"""Reconnection policy: which responses to retry, with what delay, and from which cursor."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ __all__ = [
     "Reconnect",
     "Verdict",
     "backoff",
-    "judge",
+    "classify_response",
     "retry_after",
     "retry_seconds",
 ]
 
 DEFAULT_RETRY: Final = 3.0
-"""Seconds to wait before a server has named its own time."""
+"""Reconnection delay in seconds, until the server sends ``retry``."""
 
 MAX_RETRY: Final = 3600.0
-"""The longest time, in seconds, that a server may tell a client to stay away."""
+"""Upper limit on a delay requested by the server, in seconds."""
 
 _BASE: Final = 1.0
 _CAP: Final = 30.0
 
 
 class Verdict(enum.Enum):
-    """What an answer to a stream request means."""
+    """How to handle the response to a stream request."""
 
     OPEN = "open"
     RETRY = "retry"
@@ -45,13 +45,11 @@ class Verdict(enum.Enum):
     NOT_AN_EVENT_STREAM = "not_an_event_stream"
 
 
-def judge(status: int, content_type: str, *, can_refresh: bool) -> Verdict:
-    """Decide how to go on after the head of an answer.
+def classify_response(status: int, content_type: str, *, can_refresh: bool) -> Verdict:
+    """Classify a response, after redirects.
 
-    Args:
-        status: the HTTP status, redirects followed.
-        content_type: the ``Content-Type`` header, ``""`` if there is none.
-        can_refresh: a new token can be had and was not yet asked for since the last open stream.
+    `can_refresh` means that a new token is obtainable and has not been tried since the stream was
+    last open.
     """
     if status == 200:
         essence = content_type.partition(";")[0].strip().lower()
@@ -66,57 +64,43 @@ def judge(status: int, content_type: str, *, can_refresh: bool) -> Verdict:
 
 
 def retry_after(value: str | None, now: float) -> float | None:
-    """Read a ``Retry-After`` header, of either form.
+    """Parse ``Retry-After`` (seconds or a date) into a delay from 0 to `MAX_RETRY` seconds.
 
-    Args:
-        value: the header, or ``None``.
-        now: the time in seconds since 1970, for a header that is a date.
-
-    Returns:
-        Seconds to wait, at least 0 and at most `MAX_RETRY`; ``None`` if it says nothing.
+    `now` is the Unix time. Returns ``None`` if the header is missing or invalid.
     """
     if value is None:
         return None
     text = value.strip()
     if text.isascii() and text.isdigit():
-        # So many digits are past the cap anyway, and int() refuses very long ones.
+        # Nine digits already exceed the cap, and int() rejects very long strings.
         return min(float(int(text[:9])), MAX_RETRY)
     try:
         then = parsedate_to_datetime(text)
     except ValueError:
         return None
-    if then.tzinfo is None:  # the zone "-0000": UTC, of an unknown place
+    if then.tzinfo is None:  # the zone "-0000" means UTC
         then = then.replace(tzinfo=UTC)
     return min(max(then.timestamp() - now, 0.0), MAX_RETRY)
 
 
 def retry_seconds(retry_ms: int) -> float:
     """Return the reconnection time of a stream in seconds, at most `MAX_RETRY`."""
-    # Compared as integers: a number of hundreds of digits is no float.
+    # Compare as integers, because a huge value would overflow a float.
     return min(retry_ms, int(MAX_RETRY) * 1000) / 1000
 
 
 def backoff(attempt: int, random: Callable[[], float]) -> float:
-    """Return a random time from 0 to 1 s · 2^attempt, 30 s at most.
-
-    Args:
-        attempt: failures in a row before this one, from 0; however many.
-        random: gives a number from 0 up to 1.
-    """
+    """Return a random delay of up to 2^attempt seconds, capped at 30. Attempts count from 0."""
     return random() * min(_CAP, math.ldexp(_BASE, min(attempt, 16)))
 
 
 class Reconnect:
-    """The memory of one stream across its connections: its place, and how long to stay away.
-
-    Args:
-        cursor: where to begin; ``None`` for live only.
-        retry: seconds to wait until the server has named its own time.
+    """The cursor and backoff state that a stream keeps across connections.
 
     Attributes:
-        cursor: the place to ask for.
-        retry: the server's time, in seconds.
-        attempt: how often in a row there was something to wait for; 0 after an open.
+        cursor: where to resume; ``None`` for live events only.
+        retry: the base delay in seconds, which the server can change.
+        attempt: retries since the stream was last open.
     """
 
     __slots__ = ("_anchored", "attempt", "cursor", "retry")
@@ -128,35 +112,33 @@ class Reconnect:
         self._anchored = True
 
     def moved(self, cursor: Cursor) -> None:
-        """The consumer is done with what stands before ``cursor``."""
+        """Record that the consumer has handled all events up to `cursor`."""
         if cursor != self.cursor:
             self.cursor = cursor.after(self.cursor) if self._anchored else cursor
             self._anchored = True
 
     def resynced(self) -> None:
-        """The server said that the history does not link: its next id counts, whatever it is."""
+        """Accept the next cursor even if it is lower, because the server reported a resync."""
         self._anchored = False
 
     def restarted(self, cursor: Cursor | None) -> None:
-        """Begin at another place, also one further back."""
+        """Reset the backoff and move to `cursor`, even backwards."""
         self.cursor = cursor
         self.attempt = 0
         self._anchored = True
 
     def asked(self, retry_ms: int) -> None:
-        """The stream named its reconnection time."""
+        """Adopt the delay from the stream's ``retry`` field."""
         self.retry = retry_seconds(retry_ms)
 
     def opened(self) -> None:
-        """A stream is open: the next failure is the first one again."""
+        """Reset the backoff after a successful connection."""
         self.attempt = 0
 
     def delay(self, random: Callable[[], float], after: float | None = None) -> float:
-        """Return how long to wait now, in seconds, and count the attempt.
+        """Count an attempt and return its delay in seconds.
 
-        Args:
-            random: gives a number from 0 up to 1.
-            after: what ``Retry-After`` said; it takes the place of the server's time this once.
+        `after`, from ``Retry-After``, replaces the base delay for this attempt.
         """
         seconds = (self.retry if after is None else after) + backoff(self.attempt, random)
         self.attempt += 1

@@ -1,4 +1,4 @@
-"""How a server says no, in a status or in a stream, made fit to be shown. Pure."""
+"""Parsing of server rejections, and escaping of server text for display."""
 
 from __future__ import annotations
 
@@ -12,23 +12,18 @@ from tidegate.client.events import MalformedFrame, parse_frame
 if TYPE_CHECKING:
     from tidegate.sse import ServerSentEvent
 
-__all__ = ["MAX_SHOWN", "refusal", "refused_by", "shown"]
+__all__ = ["MAX_SHOWN", "escape_text", "parse_rejection_frame", "refusal"]
 
 MAX_SHOWN: Final = 512
-"""How many characters of a text of the server's are shown."""
+"""Maximum length of displayed server text, in characters."""
 
 _MAX_CODE: Final = 128
 
 
-def shown(text: str, limit: int = MAX_SHOWN) -> str:
-    r"""Return a text of the server's as a terminal or a log may have it.
+def escape_text(text: str, limit: int = MAX_SHOWN) -> str:
+    r"""Escape untrusted text for a terminal or log, and truncate it to `limit` with an ellipsis.
 
-    What does not print becomes ``\x1b``, ``\u202e`` and the like: controls, line ends, marks that
-    turn the direction of writing. What is over the limit is cut off, and an ellipsis says so.
-
-    Args:
-        text: whatever was sent.
-        limit: how many characters come out at most.
+    Control characters, line endings and bidirectional marks become escapes such as ``\x1b``.
     """
     escaped = "".join(
         one if one.isprintable() else one.encode("unicode_escape").decode("ascii")
@@ -38,41 +33,32 @@ def shown(text: str, limit: int = MAX_SHOWN) -> str:
 
 
 def refusal(reason: str, body: bytes) -> tuple[str | None, str]:
-    """Read the code and the sentence of an error's body, ``{"error": …, "code": …}``.
+    """Return the escaped code and message of an error body, ``{"error": …, "code": …}``.
 
-    Args:
-        reason: what to say if the body says nothing.
-        body: as far as it was read.
-
-    Returns:
-        Both as `shown` gives them; the code is ``None`` if there is none.
+    The code defaults to ``None`` and the message to `reason`.
     """
     try:
-        answer = msgspec.json.decode(body)
+        payload = msgspec.json.decode(body)
     except (msgspec.MsgspecError, ValueError, RecursionError):
-        answer = None
-    if not isinstance(answer, dict):
-        answer = {}
-    code, sentence = answer.get("code"), answer.get("error")
+        payload = None
+    if not isinstance(payload, dict):
+        payload = {}
+    code, message = payload.get("code"), payload.get("error")
     return (
-        shown(code, _MAX_CODE) if isinstance(code, str) else None,
-        shown(sentence if isinstance(sentence, str) else reason) or "no reason given",
+        escape_text(code, _MAX_CODE) if isinstance(code, str) else None,
+        escape_text(message if isinstance(message, str) else reason) or "no reason given",
     )
 
 
-def refused_by(frame: ServerSentEvent) -> str | None:
-    """Tell whether the first frame of a stream refuses the stream, as a 429 or 503 would.
-
-    Returns:
-        Why, fit to be shown; ``None`` if it is any other frame.
-    """
+def parse_rejection_frame(frame: ServerSentEvent) -> str | None:
+    """Return the escaped reason if a first frame is equivalent to 429 or 503, else ``None``."""
     try:
         event = parse_frame(frame, None)
     except MalformedFrame:
         return None
     if event.type != "stream_error" or not isinstance(event.data, dict):
         return None
-    kind, sentence = event.data.get("errorKind"), event.data.get("error")
+    kind, message = event.data.get("errorKind"), event.data.get("error")
     if not isinstance(kind, str) or kind not in REFUSING_KINDS:
         return None
-    return shown(f"{kind}: {sentence}" if isinstance(sentence, str) else kind)
+    return escape_text(f"{kind}: {message}" if isinstance(message, str) else kind)

@@ -21,7 +21,7 @@ _log = logging.getLogger("tidegate.client")
 
 T = TypeVar("T")
 
-_SHOWN: Final = 200
+_PREVIEW_CHARS: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,11 +29,11 @@ class TypedEvent:
     """An event with its payload as a typed object.
 
     Attributes:
-        event: the event as it came.
-        payload: an instance of the registered class; the data as it came where the type is unknown
-            or the data does not fit.
+        event: the original event.
+        payload: an instance of the registered class, or the raw data if the type is unknown or
+            validation failed.
         known: whether the type is registered.
-        problem: why the data does not fit its class, or ``None``.
+        problem: the validation error, if any.
     """
 
     event: StreamEvent
@@ -49,19 +49,14 @@ class TypedEvent:
 
 @dataclass(frozen=True, slots=True)
 class BadPayload:
-    """A payload that does not fit the class its type is registered with.
-
-    Attributes:
-        event: the event as it came.
-        problem: what does not fit.
-    """
+    """An event whose payload failed validation, with the error in `problem`."""
 
     event: StreamEvent
     problem: str
 
 
 class EventSchema:
-    """Which class each event type's payload has.
+    """Maps event types to payload classes.
 
     ::
 
@@ -77,21 +72,18 @@ class EventSchema:
             case StateResyncRequired(reason=reason):
                 print(f"[{reason}]")
 
-    Classes are msgspec structs, dataclasses, named tuples, typed dicts, or pydantic models, and
-    are checked as strictly as each of them checks. Tidegate's control frames have
-    theirs already (`StreamOpen`, `ReplayComplete`, `StateResyncRequired`, `ChannelSnapshot`,
-    `StreamCursor`, `SlowClientWarning`, `ClientEvicted`, `StreamError`, `EventUnserializable`).
+    Supports msgspec structs, dataclasses, named tuples, typed dicts and pydantic models, each with
+    its usual strictness. Tidegate's control frames are already registered.
 
-    `decode` never drops an event: one of an unknown type passes through, one that does not fit too,
-    counted and reported. A schema may be shared by threads once all types are registered.
+    `decode` never drops an event. Unknown types pass through; invalid payloads also do, and are
+    counted and logged. Threads may share a schema once all types are registered.
 
     Args:
-        on_bad: called with each payload that does not fit, beside the log. What it raises comes out
-            of `decode`.
+        on_bad: called for each invalid payload. Its exceptions propagate from `decode`.
 
     Attributes:
-        bad: how many payloads did not fit.
-        last_bad: the last of them.
+        bad: the number of invalid payloads.
+        last_bad: the most recent invalid payload.
     """
 
     def __init__(self, *, on_bad: Callable[[BadPayload], None] | None = None) -> None:
@@ -112,21 +104,19 @@ class EventSchema:
     def register(
         self, type_: str, payload_class: type[T] | None = None
     ) -> type[T] | Callable[[type[T]], type[T]]:
-        """Say which class the payload of an event type has; also as a decorator of the class.
+        """Register an event type's payload class. Without `payload_class`, return a decorator.
 
-        Args:
-            type_: 1 to 128 of ``A-Z a-z 0-9 . _ : -``; ``session_closed``, whose payload is the
-                application's, may be registered too.
-            payload_class: the class; without it, a decorator is returned.
+        A type has 1 to 128 characters from ``A-Z a-z 0-9 . _ : -``. The reserved ``session_closed``
+        is allowed, because the application defines its payload.
 
         Raises:
-            TypeError: it is no class that says what its fields are.
-            ValueError: the type is none, or reserved, or registered with another class.
+            TypeError: the class does not declare its fields.
+            ValueError: the type is invalid, reserved or registered with another class.
         """
         if not is_event_type(type_) and type_ != "session_closed":
             raise ValueError(
-                "an event type is 1 to 128 of A-Z a-z 0-9 . _ : -, and not reserved: "
-                f"{ascii(type_)[:_SHOWN]}"
+                "an event type must be 1 to 128 characters from A-Z a-z 0-9 . _ : -, and not "
+                f"reserved: {ascii(type_)[:_PREVIEW_CHARS]}"
             )
 
         def add(payload_class: type[T]) -> type[T]:
@@ -138,7 +128,7 @@ class EventSchema:
         return add if payload_class is None else add(payload_class)
 
     def decode(self, event: StreamEvent) -> TypedEvent:
-        """Read an event's payload as the class that is registered for its type."""
+        """Convert an event's payload to its registered class."""
         convert = self._converters.get(event.type)
         if convert is None:
             return TypedEvent(event, event.data, known=False)
@@ -149,10 +139,10 @@ class EventSchema:
         self.bad += 1
         self.last_bad = BadPayload(event, problem)
         _log.warning(
-            "the payload of event %s does not fit its type %s: %s",
+            "the payload of event %s is invalid for type %s: %s",
             event.id,
             ascii(event.type),
-            ascii(problem[:_SHOWN]),
+            ascii(problem[:_PREVIEW_CHARS]),
         )
         if self._on_bad is not None:
             self._on_bad(self.last_bad)
@@ -169,7 +159,7 @@ def _converter(payload_class: type) -> Callable[[Any], Any]:
         return cast("Callable[[Any], Any]", validate)
     if isinstance(msgspec.inspect.type_info(payload_class), msgspec.inspect.CustomType):
         raise TypeError(
-            f"{payload_class!r} does not say what its fields are; take a msgspec.Struct, "
-            "a dataclass or a pydantic model"
+            f"{payload_class!r} does not declare its fields; use a msgspec.Struct, a "
+            "dataclass or a pydantic model"
         )
     return lambda data: msgspec.convert(data, payload_class)

@@ -1,4 +1,4 @@
-"""What streams and views tell about themselves: phases, counts, outcomes. Pure."""
+"""Connection states, counters and results reported by streams and views."""
 
 from __future__ import annotations
 
@@ -21,24 +21,26 @@ __all__ = [
 _log = logging.getLogger("tidegate.client")
 
 Phase = Literal["connecting", "open", "waiting", "finished"]
-"""Where a stream is."""
+"""The connection phase of a stream."""
 
 EndReason = Literal["session_closed", "no_content", "refused", "unavailable", "limit", "closed"]
-"""Why a stream does not come back: the session is over; the server answered 204; it refused; too
-many attempts failed; a frame was over the decoder's bound; the client closed it."""
+"""Why a stream ended permanently.
+
+In order: the session closed, the server returned 204, the server rejected the request, too many
+attempts failed, a frame was too large, or the client closed the stream.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamState:
-    """A phase that a stream enters. A publisher tells its waits alone.
+    """A change of connection phase. Publishers report only ``waiting``.
 
     Attributes:
-        phase: ``connecting`` (a request goes out), ``open`` (the server has let it in: its answer
-            names the stream, or has brought a frame that is no refusal), ``waiting`` (before the
-            next request) or ``finished``.
-        attempt: how often in a row it has had to wait, from 1; 0 where all is well.
-        delay: seconds that it waits; 0.0 in other phases.
-        cause: why it waits or has finished; ``""`` in other phases.
+        phase: ``connecting``, ``open`` (the headers or first frame confirmed admission),
+            ``waiting`` (before a retry) or ``finished``.
+        attempt: the number of consecutive retries; 0 if there were none.
+        delay: seconds until the retry; 0.0 in other phases.
+        cause: the reason for ``waiting`` or ``finished``; otherwise empty.
     """
 
     phase: Phase
@@ -48,11 +50,11 @@ class StreamState:
 
 
 StateCallback = Callable[[StreamState], None]
-"""Called with each phase, in the stream's task. What it raises is logged and changes nothing."""
+"""Called in the stream's task on each phase change. Exceptions are logged and ignored."""
 
 
 def report(callback: StateCallback | None, state: StreamState) -> None:
-    """Tell the callback, if there is one, and let nothing out of it."""
+    """Call `callback`, if any, and log its exceptions instead of raising them."""
     if callback is None:
         return
     try:
@@ -63,16 +65,16 @@ def report(callback: StateCallback | None, state: StreamState) -> None:
 
 @dataclass(frozen=True, slots=True)
 class StreamStatistics:
-    """Counts of one stream since it was made.
+    """Counters over the lifetime of a stream.
 
     Attributes:
-        connects: how often it was open.
-        retries: how often it waited before it came back.
-        events: frames handed to the consumer, control frames included.
-        malformed: frames whose data was no envelope; they were passed over.
-        bytes_received: of all responses' bodies, after HTTP's own encodings.
-        last_status: of the last answer, 0 before the first.
-        last_problem: why it last had to come back, ``""`` if it never had to.
+        connects: successful connections.
+        retries: waits before a reconnect.
+        events: frames delivered, including control frames.
+        malformed: frames skipped because their envelope was invalid.
+        bytes_received: body bytes of all responses, after HTTP decoding.
+        last_status: the latest HTTP status; 0 before the first response.
+        last_problem: the reason for the latest reconnect, or ``""``.
     """
 
     connects: int
@@ -85,16 +87,16 @@ class StreamStatistics:
 
 
 class Applied(enum.Enum):
-    """What a frame did to a view."""
+    """The effect of a frame on a view."""
 
     CHANGED = "changed"
-    """The state is a new one."""
+    """The state was updated."""
 
     CAUGHT_UP = "caught_up"
-    """All that was missed has been replayed."""
+    """All missed events have been replayed."""
 
     NOTHING = "nothing"
-    """The state stays."""
+    """The state is unchanged."""
 
     RESYNC = "resync"
-    """The state no longer links to the stream: load it, and open the stream at its place."""
+    """Events are missing: reload the state and reopen the stream at its cursor."""

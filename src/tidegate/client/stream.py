@@ -8,8 +8,8 @@ import inspect
 import random as random_module
 from typing import TYPE_CHECKING, Final, Self
 
-from tidegate.client.core import Step, StreamCore, StreamFace
-from tidegate.client.http import checked_url, failed, httpx, problem_of, read_body, timeouts
+from tidegate.client.core import BaseStream, Step, StreamCore
+from tidegate.client.http import checked_url, describe_error, failed, httpx, read_body, timeouts
 from tidegate.client.reconnect import DEFAULT_RETRY, Verdict
 from tidegate.client.target import Selection
 from tidegate.errors import ChainBroken, ConcurrentConsumers
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 __all__ = ["STALL_TIMEOUT", "ClientStream", "connect"]
 
 STALL_TIMEOUT: Final = 45.0
-"""Seconds without a byte, after which a stream is dead: the server writes some every 15 s."""
+"""Seconds of silence after which a connection is dead. Servers send a heartbeat every 15 s."""
 
 _NOT_ENTERED: Final = (
     "the stream was not entered, so nothing would close it; write: "
@@ -55,7 +55,7 @@ def connect(
     on_state: StateCallback | None = None,
     random: Callable[[], float] = random_module.random,
 ) -> ClientStream:
-    """Follow a session's events for as long as it lives, over any number of connections.
+    """Subscribe to a session or to channels, reconnecting and resuming automatically.
 
     ::
 
@@ -63,60 +63,57 @@ def connect(
             async for event in stream:
                 print(event.id, event.type, event.data)
 
-    Entering opens the stream, and goes on trying where that may help: no connection, 5xx, 408, 429.
-    Servers may refuse in the form of a stream that only says ``stream_error``, as browsers need it;
-    that counts like the status, and is not handed out. If such an answer does not tell its length,
-    it is the first event that goes on trying.
-    A stream that breaks off or ends is opened again where it was, after the server's ``retry`` plus
-    a random time up to 1 s, 2 s, 4 s, … 30 s. 204 and the end of the session end the iteration.
-    What is final raises, at entering or at a later event: `StreamRefused` (401 after one new token,
-    other 4xx), `NotAnEventStream`.
+    Entering opens the stream and retries connection errors, 5xx, 408 and 429. A rejection sent as a
+    lone ``stream_error`` frame (for browsers) is retried too, and is not yielded. If that response
+    has no ``Content-Length``, the retries happen during the first iteration instead.
 
-    With ``channels`` it follows channels of a gateway, in one stream::
+    A dropped stream resumes after the server's ``retry`` plus a random delay of up to 1 s, 2 s, 4
+    s, … 30 s. Iteration ends on 204 or when the session closes. Permanent failures raise on entry
+    or during iteration: `StreamRefused` (401 after one token refresh, or another 4xx) and
+    `NotAnEventStream`.
+
+    Pass `channels` to receive a gateway's channels over one connection::
 
         async with connect("http://127.0.0.1:8765", channels=["room:1", "user:7"]) as stream:
             async for event in stream:
                 print(event.channel, event.type, event.data)
 
-    Each of their events names its predecessor (``prev``), and what does not link, where the server
-    does not skip events on purpose, raises `ChainBroken`: once, and whoever asks for the next event
-    then goes on from the place before the gap, over a new connection. An event that comes again is
-    not handed out again.
+    Each channel event carries its predecessor's position in ``prev``. An unexpected gap raises
+    `ChainBroken` once; iterating again reconnects from before the gap. Duplicates are skipped.
 
-    Without ``last_event_id`` a new stream is live only, from where the server says that it begins.
-    If it does not say so, what comes between the opening and a cut before the first event is lost.
-    0 asks for everything there is in a session.
+    Without `last_event_id`, only live events are received. If the server sends no starting cursor,
+    a disconnect before the first event can lose events.
 
     Args:
-        url: ``http://HOST/session/ID``, with or without ``/events``; with ``channels`` the
-            server's base URL, with the path that a gateway is mounted below; or the URL of any
-            other route that answers with a stream, taken as it is. Its query is kept.
-        channels: names of channels; not needed where the URL is ``…/v1/stream?channel=…``.
-        tail: a new stream of channels begins before the last so many events of each.
-        from_beginning: a new stream of channels begins with the oldest events there are. Neither
-            counts once there is a cursor.
-        tags: of channels, only events that have all of these.
+        url: ``http://HOST/session/ID`` (``/events`` is optional), the server's base URL with any
+            mount path when using `channels`, or any other SSE endpoint. The query is preserved.
+        channels: channel names, unless the URL is ``…/v1/stream?channel=…``.
+        tail: start with this many recent events per channel. Ignored once there is a cursor.
+        from_beginning: start with each channel's oldest retained event. Ignored once there is a
+            cursor.
+        tags: receive only channel events that have all of these tags.
         token: sent as ``Authorization: Bearer``, never in the URL.
-        get_token: called for a token when there is none, and once more after a 401; may be async.
-            What it raises comes out here; the next event that is asked for calls it again.
-        last_event_id: resume after this event: a number, or a cursor's text (``stream.cursor``);
-            of channels always the latter.
-        epoch: the epoch that goes with a number, so that a restart of the server is noticed.
-        max_queued: how many events may wait on the server for this client. It is asked for only if
-            the server's ``/capabilities`` name it; else a warning is logged.
-        headers: more headers. ``Tidegate-Client-Id`` may be one.
-        client: whose connections to use; it is not closed. Otherwise the stream has its own.
-        stall_timeout: seconds without a byte, heartbeats included, before it is opened again.
-        retry: seconds to wait, as long as the server has not named its own time.
-        max_attempts: give up with `StreamUnavailable` after so many failed attempts in a row.
+        get_token: called when there is no token, and once after a 401; may be async. Its exceptions
+            propagate, and the next iteration calls it again.
+        last_event_id: resume after this ``stream.cursor``. Sessions also accept an event number,
+            where 0 requests all retained events.
+        epoch: the epoch of a numeric `last_event_id`, used to detect a server restart.
+        max_queued: the server-side backlog limit, in events. If ``/capabilities`` does not
+            advertise support, it is omitted with a warning.
+        headers: extra request headers, such as ``Tidegate-Client-Id``.
+        client: an httpx client to reuse; the caller closes it.
+        stall_timeout: reconnect after this many seconds without data or heartbeats.
+        retry: reconnection delay in seconds, until the server sends its own.
+        max_attempts: raise `StreamUnavailable` after this many consecutive failures.
         max_event_bytes: the largest frame to accept, including its envelope.
-        plain: the stream is not Tidegate's: frames are handed over with their data as text.
-        on_state: called with each `StreamState`, for a display.
-        random: gives numbers from 0 up to 1.
+        plain: read generic SSE without Tidegate envelopes; data is yielded as a string.
+        on_state: called with a `StreamState` on each phase change.
+        random: returns a number in [0, 1), for jitter.
 
     Raises:
-        TypeError: an argument is of the wrong type.
-        ValueError: one is out of range; for ``max_queued`` that is known only at entering.
+        TypeError: an argument has the wrong type.
+        ValueError: an argument is out of range. The server's `max_queued` range is checked on
+            entry.
     """
     selection = Selection.given(channels, tags, tail, from_beginning)
     core = StreamCore(
@@ -126,7 +123,7 @@ def connect(
         token=token,
         refreshable=get_token is not None,
         max_queued=max_queued,
-        selection=selection if selection.says_anything else None,
+        selection=selection if selection.has_options else None,
         headers=headers,
         plain=plain,
         retry=retry,
@@ -138,18 +135,18 @@ def connect(
     return ClientStream(core, get_token=get_token, client=client, stall_timeout=stall_timeout)
 
 
-class ClientStream(StreamFace):
-    """One logical stream: an async context manager, and its own iterator. Made by `connect`.
+class ClientStream(BaseStream):
+    """The async context manager and iterator returned by `connect`.
 
-    Leaving a loop does not close it: a later ``async for`` goes on with the next event. The cursor
-    moves when the consumer comes back for the next event, so an event that was being handled when
-    the process died is sent again: at least once, and exactly once in one process.
+    Leaving a loop does not close the stream; a later ``async for`` continues it. The cursor
+    advances when the next event is requested. Delivery is therefore exactly once within a process,
+    and at least once across a crash.
 
-    A cancelled ``anext`` loses nothing: what was under way goes on, on the same connection, and the
-    next ``anext`` has it. So ``asyncio.timeout`` around it is a way to poll. Leaving the context
-    stops all that is under way and closes the response at once. Only one task may iterate.
+    Cancelling ``anext`` keeps the connection and loses no events, so ``asyncio.timeout`` can be
+    used to poll. Leaving the context cancels pending work and closes the response. Only one task
+    may iterate.
 
-    Nothing is read while nobody asks for an event; the server sees a slow client.
+    There is no read-ahead: a consumer that stops iterating is a slow client to the server.
     """
 
     def __init__(
@@ -167,14 +164,14 @@ class ClientStream(StreamFace):
         self._timeouts = timeouts(stall_timeout)
         self._response: httpx.Response | None = None
         self._chunks: AsyncIterator[bytes] | None = None
-        # The step that is under way. It is a task so that a cancelled consumer does not tear down
-        # the connection; it is made by the consumer, seen by it, and ended by aclose().
+        # The current step runs as a task so that cancelling the consumer keeps the connection. The
+        # consumer creates and awaits it; aclose() cancels it.
         self._work: asyncio.Task[None] | None = None
         self._consuming = False
 
     async def __aenter__(self) -> Self:
         if self._entered:
-            raise RuntimeError("a stream is entered once; call connect() again")
+            raise RuntimeError("a stream can only be entered once; call connect() again")
         self._entered = True
         try:
             while self._core.opening:
@@ -210,8 +207,8 @@ class ClientStream(StreamFace):
                     raise StopAsyncIteration
                 await self._advance()
         except ChainBroken:
-            # Nothing waits here, so that a cancel cannot take the error's place. What was under
-            # way had to be over before it was seen.
+            # Do not await here: a cancellation would replace the error. The previous step has
+            # already finished.
             self._work = asyncio.create_task(self._drop())
             raise
         finally:
@@ -220,16 +217,16 @@ class ClientStream(StreamFace):
     async def reopen(
         self, last_event_id: int | str | None = None, epoch: str | None = None
     ) -> None:
-        """Go on at another place, without a wait; what has come and was not handed out is dropped.
+        """Discard buffered events and resume from another cursor, without a retry delay.
 
-        The request goes out when the next event is asked for. Before the context is entered, this
-        only sets where to begin.
+        The request is sent on the next iteration. Before the context is entered, this only sets the
+        starting cursor.
 
         Raises:
-            ConcurrentConsumers: another task waits for the next event.
+            ConcurrentConsumers: another consumer is waiting for an event.
             RuntimeError: the stream is closed.
-            TypeError: ``last_event_id`` is of the wrong type.
-            ValueError: it is out of range.
+            TypeError: `last_event_id` has the wrong type.
+            ValueError: `last_event_id` is invalid.
         """
         if self._consuming:
             raise ConcurrentConsumers
@@ -240,10 +237,7 @@ class ClientStream(StreamFace):
         self._core.reopen(cursor)
 
     async def aclose(self) -> None:
-        """Stop what is under way, close the response, end the iteration. Idempotent.
-
-        A task that waits for the next event gets the end of the iteration.
-        """
+        """Cancel pending work, close the response and end any waiting iteration. Idempotent."""
         self._core.close()
         try:
             await self._stop()
@@ -258,7 +252,7 @@ class ClientStream(StreamFace):
         await asyncio.wait({work})
         if self._work is work:
             self._work = None
-        if not work.cancelled():  # else aclose() took it away, and the step says what now
+        if not work.cancelled():  # if aclose() cancelled it, the caller rechecks the step
             work.result()
 
     async def _take_step(self) -> None:
@@ -329,7 +323,7 @@ class ClientStream(StreamFace):
             else:
                 core.feed(chunk)
         except httpx.RequestError as error:
-            core.failed(problem_of(error))
+            core.failed(describe_error(error))
         finally:
             if core.step is not Step.READ:
                 await self._drop()
@@ -341,7 +335,7 @@ class ClientStream(StreamFace):
                 work.cancel()
                 await asyncio.wait({work})
                 if not work.cancelled():
-                    work.exception()  # seen; whoever closes does not want it any more
+                    work.exception()  # mark it retrieved; it no longer matters
         finally:
             await self._drop()
 

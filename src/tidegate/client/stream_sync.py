@@ -8,12 +8,12 @@ import socket
 import threading
 from typing import TYPE_CHECKING, Final, Self
 
-from tidegate.client.core import Step, StreamCore, StreamFace
+from tidegate.client.core import BaseStream, Step, StreamCore
 from tidegate.client.http import (
     checked_url,
+    describe_error,
     failed,
     httpx,
-    problem_of,
     read_body_sync,
     send_sync,
     timeouts,
@@ -61,7 +61,7 @@ def connect_sync(
     on_state: StateCallback | None = None,
     random: Callable[[], float] = random_module.random,
 ) -> SyncClientStream:
-    """Follow a session's events as `connect` does, without an event loop.
+    """Blocking version of `connect`.
 
     ::
 
@@ -69,9 +69,9 @@ def connect_sync(
             for event in stream:
                 print(event.id, event.type, event.data)
 
-    The arguments, and what is raised, are those of `connect`; ``get_token`` is a plain function and
-    ``client`` an ``httpx.Client``. Nothing bounds how long entering goes on trying but
-    ``max_attempts``, and `SyncClientStream.close` from another thread.
+    The arguments and errors are the same, except that `get_token` is synchronous and `client` is an
+    ``httpx.Client``. Entering retries until `max_attempts` is reached or another thread calls
+    `SyncClientStream.close`.
     """
     selection = Selection.given(channels, tags, tail, from_beginning)
     core = StreamCore(
@@ -81,7 +81,7 @@ def connect_sync(
         token=token,
         refreshable=get_token is not None,
         max_queued=max_queued,
-        selection=selection if selection.says_anything else None,
+        selection=selection if selection.has_options else None,
         headers=headers,
         plain=plain,
         retry=retry,
@@ -93,11 +93,10 @@ def connect_sync(
     return SyncClientStream(core, get_token=get_token, client=client, stall_timeout=stall_timeout)
 
 
-class SyncClientStream(StreamFace):
-    """One logical stream: a context manager, and its own iterator. Made by `connect_sync`.
+class SyncClientStream(BaseStream):
+    """Blocking version of `ClientStream`, returned by `connect_sync`.
 
-    It does what `ClientStream` does. One thread iterates; any thread may `close`. It holds no
-    thread and reads nothing while nobody asks for an event.
+    One thread iterates; any thread may call `close`. There is no background thread or read-ahead.
     """
 
     def __init__(
@@ -115,16 +114,16 @@ class SyncClientStream(StreamFace):
         self._timeouts = timeouts(stall_timeout)
         self._response: httpx.Response | None = None
         self._chunks: Iterator[bytes] | None = None
-        # Held by the thread that iterates, and by the one that cleans up after it.
-        self._turn = threading.Lock()
+        # Held while iterating or cleaning up.
+        self._lock = threading.Lock()
         self._closing = threading.Event()
 
     def __enter__(self) -> Self:
         if self._entered:
-            raise RuntimeError("a stream is entered once; call connect_sync() again")
+            raise RuntimeError("a stream can only be entered once; call connect_sync() again")
         self._entered = True
         try:
-            with self._my_turn():
+            with self._exclusive():
                 while self._core.opening and not self._closing.is_set():
                     self._take_step()
         except BaseException:
@@ -146,7 +145,7 @@ class SyncClientStream(StreamFace):
     def __next__(self) -> StreamEvent:
         if not self._entered:
             raise RuntimeError(_NOT_ENTERED)
-        with self._my_turn():
+        with self._exclusive():
             while not self._closing.is_set():
                 try:
                     event = self._core.take()
@@ -161,18 +160,18 @@ class SyncClientStream(StreamFace):
         raise StopIteration
 
     def reopen(self, last_event_id: int | str | None = None, epoch: str | None = None) -> None:
-        """Go on at another place, without a wait; what has come and was not handed out is dropped.
+        """Discard buffered events and resume from another cursor, without a retry delay.
 
-        The request goes out when the next event is asked for. Before the context is entered, this
-        only sets where to begin.
+        The request is sent on the next iteration. Before the context is entered, this only sets the
+        starting cursor.
 
         Raises:
-            ConcurrentConsumers: another thread waits for the next event.
+            ConcurrentConsumers: another consumer is waiting for an event.
             RuntimeError: the stream is closed.
-            TypeError: ``last_event_id`` is of the wrong type.
-            ValueError: it is out of range.
+            TypeError: `last_event_id` has the wrong type.
+            ValueError: `last_event_id` is invalid.
         """
-        with self._my_turn():
+        with self._exclusive():
             if self._closing.is_set():
                 raise RuntimeError("the stream is closed")
             cursor = self._core.given(last_event_id, epoch)
@@ -182,30 +181,30 @@ class SyncClientStream(StreamFace):
     def close(self) -> None:
         """Close the response and end the iteration. Idempotent, and safe from any thread.
 
-        Where another thread waits for the next event, its connection is shut down, and that thread
-        ends its iteration. One that is just connecting does so when the attempt is over.
+        A thread that is waiting for an event stops immediately. One that is connecting stops after
+        that attempt.
         """
         self._closing.set()
-        if self._turn.acquire(blocking=False):
+        if self._lock.acquire(blocking=False):
             try:
                 self._clean_up()
             finally:
-                self._turn.release()
+                self._lock.release()
         else:
             self._shut_down()
 
     @contextlib.contextmanager
-    def _my_turn(self) -> Iterator[None]:
-        if not self._turn.acquire(blocking=False):
+    def _exclusive(self) -> Iterator[None]:
+        if not self._lock.acquire(blocking=False):
             if not self._closing.is_set():
                 raise ConcurrentConsumers
-            # Held by a thread that ends its iteration or cleans up; it is soon free.
-            self._turn.acquire()
+            # The holder is finishing or cleaning up, so this wait is short.
+            self._lock.acquire()
         try:
             yield
         finally:
-            self._turn.release()
-            # After the release: whoever set this before it could not clean up himself.
+            self._lock.release()
+            # Check after releasing: a close() that found the lock held could not clean up.
             if self._closing.is_set():
                 self.close()
 
@@ -218,7 +217,7 @@ class SyncClientStream(StreamFace):
                 self._client.close()
 
     def _shut_down(self) -> None:
-        """Wake the thread that reads: what it waits for is then the end of the connection."""
+        """Shut down the socket to wake a thread blocked in a read."""
         response = self._response
         stream = None if response is None else response.extensions.get("network_stream")
         raw = None if stream is None else stream.get_extra_info("socket")
@@ -294,7 +293,7 @@ class SyncClientStream(StreamFace):
                 core.feed(chunk)
         except httpx.RequestError as error:
             if not self._closing.is_set():
-                core.failed(problem_of(error))
+                core.failed(describe_error(error))
         finally:
             if core.step is not Step.READ:
                 self._drop()

@@ -1,4 +1,4 @@
-"""What a view of a session and one of channels have in common. Pure, but for `follow`."""
+"""The I/O-free base class of `SessionView` and `ChannelView`."""
 
 from __future__ import annotations
 
@@ -19,21 +19,20 @@ __all__ = ["StreamView"]
 
 S = TypeVar("S")
 
-# What speaks of the stream and not of the state; reduce never sees it.
-_ABOUT_THE_STREAM: Final = CONTROL_PAYLOADS.keys() - {"event_unserializable"}
+# Control frames that are never passed to `reduce`.
+_CONTROL_TYPES: Final = CONTROL_PAYLOADS.keys() - {"event_unserializable"}
 
 
 class StreamView(Generic[S]):
-    """A state that follows a stream's events and starts anew where they do not link.
+    """Reduces a stream's events into a state, and requests a reload after a gap.
 
     Attributes:
-        state: the state now.
-        resyncs: how often it did not link to the stream, and had to be loaded.
-        last_resync: the last frame that said so.
-        terminal_event: the first frame that ended the session or the stream; the session's end
-            takes the place of a stream's.
-        place: what the state contains: where to open the stream.
-        reopen_at: where the stream has to be opened after a load; ``None``: it goes on as it is.
+        state: the current state.
+        resyncs: the number of resyncs so far.
+        last_resync: the latest ``state_resync_required`` frame.
+        terminal_event: the first frame that ended the stream; ``session_closed`` replaces it.
+        place: the cursor matching the state.
+        reopen_at: where to reopen the stream after a load; ``None`` to keep it open.
     """
 
     def __init__(self, reduce: Callable[[S, StreamEvent], S], initial: S | None) -> None:
@@ -45,30 +44,29 @@ class StreamView(Generic[S]):
         self.terminal_event: StreamEvent | None = None
         self.place: Cursor | None = None
         self.reopen_at: Cursor | None = None
-        # The channels whose part of the state has to be loaded; a session has no name here.
+        # Channels awaiting a reload, oldest first. A session uses the key "".
         self._awaiting: dict[str, None] = {}
 
     @property
     def awaiting_resync(self) -> bool:
-        """Whether the state does not link to the stream, and has to be loaded."""
+        """Whether events were missed and the state must be replaced."""
         return bool(self._awaiting)
 
     @property
     def awaiting_load(self) -> bool:
-        """Whether the state has to be loaded, and does not come in the stream."""
+        """Whether ``load`` must be called, because no snapshot will arrive in the stream."""
         return self.awaiting_resync
 
     @property
     def ended(self) -> bool:
-        """Whether the session is over."""
+        """Whether the session has closed."""
         return self.terminal_event is not None and self.terminal_event.type in SESSION_TERMINAL
 
     def apply(self, event: StreamEvent) -> Applied:
-        """Take the next frame of the stream.
+        """Apply the next frame.
 
-        Returns:
-            What it did; at `Applied.RESYNC` the caller loads a state and, if `reopen_at` says so,
-            reopens the stream there.
+        On `Applied.RESYNC`, the caller loads the state, then reopens the stream at `reopen_at` if
+        that is set.
         """
         if event.type == "state_resync_required":
             return self._resync(event)
@@ -81,13 +79,13 @@ class StreamView(Generic[S]):
         if event.type == "replay_complete":
             self._caught_up(event)
             return Applied.CAUGHT_UP
-        if event.type in _ABOUT_THE_STREAM:
-            self._told(event)
+        if event.type in _CONTROL_TYPES:
+            self._on_control(event)
             return Applied.NOTHING
         last = event.type in SESSION_TERMINAL
         waits = (event.channel or "") in self._awaiting
         if waits and not last:
-            self._passed_by(event)
+            self._on_skipped(event)
             return Applied.NOTHING
         if not self._is_new(event):
             return Applied.NOTHING
@@ -100,15 +98,15 @@ class StreamView(Generic[S]):
 
     @abstractmethod
     def wants_load(self, channels: tuple[str, ...]) -> bool:
-        """Tell whether a view that is at no place begins with a load, and not with the stream."""
+        """Return whether a view without a cursor loads its state before connecting."""
 
     @abstractmethod
     def ask(self) -> Any:
-        """Call the user's ``load`` for what is awaited."""
+        """Call ``load`` for the pending resync."""
 
     @abstractmethod
     def loaded(self, answer: Any) -> None:
-        """Begin anew with a state that was loaded."""
+        """Reset the view to a loaded state."""
 
     @abstractmethod
     def _resync(self, event: StreamEvent) -> Applied: ...
@@ -120,10 +118,10 @@ class StreamView(Generic[S]):
     def _caught_up(self, event: StreamEvent) -> None: ...
 
     @abstractmethod
-    def _told(self, event: StreamEvent) -> None: ...
+    def _on_control(self, event: StreamEvent) -> None: ...
 
-    def _passed_by(self, event: StreamEvent) -> None:
-        """An event was not applied, since its state is awaited."""
+    def _on_skipped(self, event: StreamEvent) -> None:
+        """Handle an event that was skipped during a resync."""
 
     @abstractmethod
     def _is_new(self, event: StreamEvent) -> bool: ...
@@ -132,17 +130,17 @@ class StreamView(Generic[S]):
     def _applied(self, event: StreamEvent) -> None: ...
 
     def _first_state(self) -> S:
-        state: Any = copy.deepcopy(self._initial)  # S may well be Optional; the caller knows
+        state: Any = copy.deepcopy(self._initial)  # None is valid if the caller's S allows it
         return state  # type: ignore[no-any-return]
 
-    def _await(self, name: str, event: StreamEvent) -> Applied:
-        """Apply nothing more of a channel, or of the session, until its state was loaded."""
+    def _start_resync(self, name: str, event: StreamEvent) -> Applied:
+        """Stop applying a channel's or session's events until its state is loaded."""
         self._awaiting[name] = None
         self.resyncs += 1
         self.last_resync = event
         return Applied.RESYNC
 
-    def _begun_anew(self) -> None:
-        """A state was loaded: how a stream ended does not matter any more."""
+    def _clear_terminal_event(self) -> None:
+        """Clear a stream's terminal event after a load; keep ``session_closed``."""
         if not self.ended:
             self.terminal_event = None

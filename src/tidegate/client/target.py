@@ -1,4 +1,4 @@
-"""The URLs and headers of the routes that a client asks. Pure."""
+"""URLs, headers and channel selection for client requests."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ __all__ = [
     "bearer",
     "checked_channel",
     "gateway_url",
-    "over",
-    "shown_url",
+    "merge_headers",
+    "redact_url",
 ]
 
-# As the gateway has it; the client stands alone and checks before it asks.
+# Repeats the gateway's rule, because the client must not import the gateway.
 _NAME = re.compile(r"[A-Za-z0-9._~:@|+=-]{1,200}", re.ASCII)
 
 MAX_URL: Final = 8000
-"""The longest URL that channels are named in; beyond it they go into a ``POST``."""
+"""Maximum URL length. Longer channel lists are sent in a ``POST`` body."""
 
 _VERSION: Final = "v1"
 _MOUNT: Final = "session"
@@ -39,12 +39,7 @@ _ROUTES: Final = frozenset({"events", "load", "snapshot"})
 
 
 def checked_channel(name: object) -> str:
-    """Return ``name`` if it is that of a channel.
-
-    Raises:
-        InvalidChannelName: it is not 1 to 200 of ``A-Z a-z 0-9 . _ ~ : @ | + = -``,
-            or it is ``.`` or ``..``.
-    """
+    """Return `name` if it is a valid channel name; otherwise raise `InvalidChannelName`."""
     if not isinstance(name, str) or _NAME.fullmatch(name) is None or name in {".", ".."}:
         raise InvalidChannelName(name)
     return name
@@ -52,13 +47,9 @@ def checked_channel(name: object) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """What a request for a stream of channels says beside its URL and its cursor.
+    """The channels, filter and starting point of a stream request.
 
-    Attributes:
-        channels: their names; none if the URL has them already.
-        tags: only events that have all of these.
-        tail: a new stream begins before the last so many events of each channel.
-        from_beginning: a new stream begins with the oldest event there is.
+    See `connect` for the fields. `channels` is empty if the URL already lists them.
     """
 
     channels: tuple[str, ...] = ()
@@ -74,37 +65,37 @@ class Selection:
         tail: int | None = None,
         from_beginning: bool = False,
     ) -> Self:
-        """Check what a caller gives; a channel that is named twice counts once.
+        """Validate the caller's arguments and remove duplicate channels.
 
         Raises:
-            InvalidChannelName: a name is none; a ``ValueError``.
-            TypeError: an argument is of the wrong type.
-            ValueError: no channel is named, one is out of range, or two exclude each other.
+            InvalidChannelName: a channel name is invalid.
+            TypeError: an argument has the wrong type.
+            ValueError: `channels` is empty, a value is out of range, or options conflict.
         """
         if isinstance(channels, str) or not isinstance(channels, Iterable | None):
-            raise TypeError("channels is a list of names")
+            raise TypeError("channels must be a list of names")
         names = tuple(dict.fromkeys(checked_channel(name) for name in channels or ()))
         if channels is not None and not names:
-            raise ValueError("a stream has at least one channel")
+            raise ValueError("channels must contain at least one channel")
         if tail is not None and (isinstance(tail, bool) or not isinstance(tail, int)):
-            raise TypeError(f"tail is an int, not {type(tail).__name__}")
+            raise TypeError(f"tail must be an int, not {type(tail).__name__}")
         if tail is not None and tail < 0:
-            raise ValueError(f"tail is 0 or more, not {tail}")
+            raise ValueError(f"tail must be 0 or more, not {tail}")
         if tail is not None and from_beginning:
-            raise ValueError("a stream begins with its tail or from the beginning, not both")
+            raise ValueError("pass tail or from_beginning, not both")
         return cls(names, _checked_tags(tags), tail, bool(from_beginning))
 
     @property
-    def says_anything(self) -> bool:
-        """Whether it is more than a URL says alone."""
+    def has_options(self) -> bool:
+        """Whether any field differs from its default."""
         return self != Selection()
 
     def resumed(self) -> Selection:
-        """Return what is said beside a cursor, which alone tells where to begin."""
+        """Return a copy without a starting point, for use with a cursor."""
         return replace(self, tail=None, from_beginning=False)
 
     def query(self) -> list[tuple[str, str]]:
-        """Return it as parameters of a URL: names, and values that need no more escapes."""
+        """Return query parameters with percent-encoded values."""
         items = [("channel", quote(name, safe=":@")) for name in self.channels]
         if self.from_beginning:
             items.append(("from", "beginning"))
@@ -114,7 +105,7 @@ class Selection:
         return items
 
     def body(self) -> dict[str, Any]:
-        """Return it as the body of a ``POST``."""
+        """Return the equivalent ``POST`` body."""
         body: dict[str, Any] = {"channels": list(self.channels)}
         if self.from_beginning:
             body["from"] = "beginning"
@@ -127,29 +118,25 @@ class Selection:
 
 def _checked_tags(tags: Mapping[str, str] | None) -> dict[str, str]:
     if not isinstance(tags, Mapping | None):
-        raise TypeError(f"tags is a mapping of str to str, not {type(tags).__name__}")
+        raise TypeError(f"tags must be a mapping of str to str, not {type(tags).__name__}")
     for key, value in (tags or {}).items():
         if not all(isinstance(text, str) for text in (key, value)):
-            raise TypeError("tags is a mapping of str to str")
+            raise TypeError("tags must be a mapping of str to str")
         if not key or ":" in key:
-            raise ValueError(f"a tag's name is not empty and has no colon: {ascii(key)[:80]}")
+            raise ValueError(
+                f"a tag name must be non-empty and contain no colon: {ascii(key)[:80]}"
+            )
         try:
             f"{key}:{value}".encode()
         except UnicodeEncodeError:
             tag = ascii(f"{key}:{value}")[:80]
-            raise ValueError(f"a tag has half a surrogate pair in it: {tag}") from None
+            raise ValueError(f"a tag contains a lone surrogate: {tag}") from None
     return dict(tags or {})
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request to make.
-
-    Attributes:
-        url: where.
-        headers: all of them.
-        body: what a ``POST`` carries; ``None`` for a ``GET``.
-    """
+    """An HTTP request, independent of the library that sends it."""
 
     url: str
     headers: Mapping[str, str]
@@ -157,20 +144,20 @@ class Request:
 
     @property
     def method(self) -> str:
-        """``GET``, or ``POST``."""
+        """``POST`` if there is a body, otherwise ``GET``."""
         return "GET" if self.body is None else "POST"
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where a stream is, and what belongs to it.
+    """A stream's URL and related endpoints.
 
     Attributes:
         events: the stream's URL.
-        load: the URL to load a session's state from; ``None`` for a stream that is no session's.
-        capabilities: the URL where the server says what it can do; ``None`` likewise.
-        channels: the names of a stream of channels; ``None`` for any other stream.
-        selection: what the request says beside the URL.
+        load: the state endpoint; sessions only.
+        capabilities: the capabilities endpoint; sessions only.
+        channels: the channel names; ``None`` unless this is a channel stream.
+        selection: parameters to add to the request.
     """
 
     events: str
@@ -181,25 +168,24 @@ class Target:
 
     @classmethod
     def read(cls, url: str) -> Self:
-        """Read the URL of a stream.
+        """Parse a stream URL.
 
-        ``…/session/ID`` and what stands below it name a session, ``…/v1/stream`` a stream of the
-        channels in its query; any other URL is taken as it is. A query is kept for the stream and
-        belongs to nothing else.
+        ``…/session/ID`` and its routes identify a session; ``…/v1/stream`` identifies the channels
+        in its query. Other URLs are used unchanged. The query applies to the stream request only.
 
         Raises:
-            TypeError: ``url`` is no ``str``.
-            ValueError: it is not ``http://`` or ``https://`` with a host.
+            TypeError: `url` is not a string.
+            ValueError: `url` is not an HTTP or HTTPS URL with a host.
         """
         if not isinstance(url, str):
-            raise TypeError(f"a URL is a str, not {type(url).__name__}")
+            raise TypeError(f"a URL must be a str, not {type(url).__name__}")
         try:
             parts = urlsplit(url.strip())
             usable = parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0
         except ValueError:
             usable = False
         if not usable:
-            raise ValueError("the URL of a stream is http://HOST… or https://HOST…")
+            raise ValueError("the URL must start with http://HOST or https://HOST")
         parts = parts._replace(fragment="")
         path = parts.path.rstrip("/").split("/")
         if path[-1] in _ROUTES and path[-3:-2] == [_MOUNT]:
@@ -218,30 +204,26 @@ class Target:
 
     @classmethod
     def of_channels(cls, url: str, selection: Selection) -> Self:
-        """Read the URL of a stream of channels.
-
-        Args:
-            url: a server's base URL, with the path that a gateway is mounted below, or
-                ``…/v1/stream``, which may have the channels in its query.
-            selection: the channels, unless they stand in the URL, and where the stream begins.
+        """Build a channel target from a base URL, including any mount path, or ``…/v1/stream``.
 
         Raises:
-            InvalidChannelName: the URL names a channel that is none; a ``ValueError``.
-            TypeError: ``url`` is no ``str``.
-            ValueError: it is no URL, or a session's; the channels stand nowhere, or twice.
+            InvalidChannelName: the URL contains an invalid channel name.
+            TypeError: `url` is not a string.
+            ValueError: `url` is invalid or a session URL, or channels are listed in both or neither
+                of `url` and `selection`.
         """
         target = cls.read(url)
         if target.load is not None:
             raise ValueError(
-                "channels, tail, from_beginning and tags go with a server's base URL or "
-                "…/v1/stream, not with a session's"
+                "channels, tail, from_beginning and tags require a server's base URL or "
+                "…/v1/stream, not a session URL"
             )
         named = target.channels or ()
         if named and selection.channels:
-            raise ValueError("the URL names its channels already")
+            raise ValueError("the URL already lists channels; omit channels=")
         channels = tuple(checked_channel(name) for name in named) or selection.channels
         if not channels:
-            raise ValueError("a stream of channels names them: channels=[…], or ?channel= in a URL")
+            raise ValueError("no channels given; pass channels=[…] or add ?channel= to the URL")
         if target.channels is None:
             events = gateway_url(target.events, "stream")
             return replace(target, events=events, channels=channels, selection=selection)
@@ -253,7 +235,7 @@ class Target:
         return cls.read(f"{base_url.rstrip('/')}/{_MOUNT}/{quote(session_id, safe='')}")
 
     def live_only(self) -> Target:
-        """Return the same, but that a new stream begins with what comes next."""
+        """Return a copy that starts with live events."""
         return replace(self, selection=self.selection.resumed())
 
     def stream(
@@ -264,13 +246,10 @@ class Target:
         headers: Mapping[str, str],
         parameters: Mapping[str, str],
     ) -> Request:
-        """Return the request that opens the stream.
+        """Build the request that opens the stream.
 
-        Args:
-            cursor: where to resume; ``None`` for live only.
-            token: goes into a header, never into the URL.
-            headers: the caller's own; ours stand above them.
-            parameters: added to the query, unless they stand there already.
+        The token is sent in a header, never in the URL. Protocol headers override `headers`, and
+        the URL's own query overrides `parameters`.
         """
         own = {
             "Accept": "text/event-stream",
@@ -290,34 +269,24 @@ class Target:
             url = _with_query(self.events, parameters.items())
             body = msgspec.json.encode(selection.body())
             own["Content-Type"] = "application/json"
-        return Request(url, over(headers, own), body)
+        return Request(url, merge_headers(headers, own), body)
 
     def preflight(self, *, token: str | None, headers: Mapping[str, str]) -> Request:
-        """Return the request that asks what the server can do.
-
-        Raises:
-            ValueError: this is no session's stream, so nothing says where to ask.
-        """
+        """Build the ``/capabilities`` request. Raises `ValueError` unless this is a session."""
         if self.capabilities is None:
             raise ValueError(
-                "max_queued asks the server's /capabilities first, and so needs a URL of the form "
-                "…/session/ID/events"
+                "max_queued requires a URL of the form …/session/ID/events, to locate the "
+                "server's /capabilities"
             )
         own = {"Accept": "application/json", "Accept-Encoding": "identity", **bearer(token)}
-        return Request(self.capabilities, over(headers, own))
+        return Request(self.capabilities, merge_headers(headers, own))
 
 
 def gateway_url(url: str, *path: str) -> str:
-    """Return the URL of a gateway's route.
+    """Return the URL of the route ``/v1/<path>``, percent-encoding each segment.
 
-    Args:
-        url: a server's base URL, with the path that a gateway is mounted below, or that of its
-            stream or publish route. A query is kept for the stream alone.
-        path: what follows ``/v1``, its parts as they are to be read.
-
-    Raises:
-        TypeError: ``url`` is no ``str``.
-        ValueError: it is not ``http://`` or ``https://`` with a host.
+    `url` is the gateway's base, stream or publish URL, validated by `Target.read`. Its query is
+    kept only for the stream route.
     """
     parts = urlsplit(Target.read(url).events)
     base = parts.path.rstrip("/").split("/")
@@ -329,28 +298,28 @@ def gateway_url(url: str, *path: str) -> str:
 
 
 def bearer(token: str | None) -> dict[str, str]:
-    """Return the header that carries a token; empty without one.
+    """Return the ``Authorization`` header, or no header if `token` is ``None``.
 
     Raises:
-        TypeError: ``token`` is no ``str``.
-        ValueError: it is empty or has characters that no header carries. It is not shown.
+        TypeError: the token is not a string.
+        ValueError: the token is empty or invalid in a header. The message omits it.
     """
     if token is None:
         return {}
     if not isinstance(token, str):
-        raise TypeError(f"a token is a str, not {type(token).__name__}")
+        raise TypeError(f"a token must be a str, not {type(token).__name__}")
     if not token or not all("!" <= character <= "~" for character in token):
-        raise ValueError("a token is one or more visible ASCII characters, without spaces")
+        raise ValueError("a token must be one or more visible ASCII characters, without spaces")
     return {"Authorization": f"Bearer {token}"}
 
 
 def _named(query: str) -> tuple[str, ...]:
-    """Return the channels that stand in a query, each once."""
+    """Return the distinct channels in a query string."""
     return tuple(dict.fromkeys(parse_qs(query, keep_blank_values=True).get("channel", ())))
 
 
 def _with_query(url: str, items: Iterable[tuple[str, str]]) -> str:
-    """Add parameters to a URL, but those that stand there already."""
+    """Add the query parameters that the URL does not already have."""
     parts = urlsplit(url)
     present = {item.partition("=")[0] for item in parts.query.split("&")}
     query = [parts.query] if parts.query else []
@@ -358,14 +327,14 @@ def _with_query(url: str, items: Iterable[tuple[str, str]]) -> str:
     return urlunsplit(parts._replace(query="&".join(query)))
 
 
-def shown_url(url: str) -> str:
-    """Return a URL as a log may have it: no password, no query (a ticket may stand there)."""
+def redact_url(url: str) -> str:
+    """Return a URL that is safe to log: no credentials, and no query, which may hold a ticket."""
     parts = urlsplit(url)
     host = parts.netloc.rpartition("@")[2]
     return ascii(urlunsplit((parts.scheme, host, parts.path, "", "")))[1:-1]
 
 
-def over(headers: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
-    """Return ``headers`` with those of ``own`` in place of theirs, whatever the letters' case."""
+def merge_headers(headers: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+    """Merge headers case-insensitively; `own` takes precedence."""
     taken = {name.lower() for name in own}
     return {**{n: v for n, v in headers.items() if n.lower() not in taken}, **own}

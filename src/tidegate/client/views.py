@@ -1,4 +1,4 @@
-"""A session's state, kept by reducing its events: `SessionView`."""
+"""State derived from the events of a session."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ S = TypeVar("S")
 
 
 class SessionView(StreamView[S]):
-    """A state that follows a session's events and starts anew where they do not link.
+    """Reduces session events into a state, and reloads the state after a gap.
 
     ::
 
@@ -32,32 +32,30 @@ class SessionView(StreamView[S]):
             async for state in states:
                 show(state)
 
-    Each event goes through ``reduce`` once, in order: one that comes again is skipped. After
-    ``state_resync_required`` nothing is applied (`awaiting_resync`) until a state was loaded, but
-    for what does not need a state: the ends of the session and of the stream. Reason
-    ``replay_budget_exceeded`` loses nothing and asks for nothing. Nothing in a stream ends the
-    waiting, except a ``channel_snapshot``, which brings a state.
+    Each event passes through `reduce` once, in order; duplicates are skipped. After
+    ``state_resync_required``, only terminal events are applied (`awaiting_resync`) until a state is
+    loaded or arrives as a ``channel_snapshot``. The reason ``replay_budget_exceeded`` loses no
+    events and needs no reload.
 
-    `apply` and `loaded` are the whole of it, without I/O, for whoever has a loop of his own;
-    `follow` and `follow_sync` are such loops. Not for two threads or tasks at once.
+    `follow` and `follow_sync` drive the view. For a custom loop, call `apply` and `loaded`, which
+    do no I/O. Not safe for concurrent use by threads or tasks.
 
     Args:
-        load: gives a `Loaded`, or what the ``/load`` route answers; async for `follow`.
-        reduce: makes the next state of a state and a `StreamEvent`. It sees the session's events,
-            ``session_closed`` and ``event_unserializable`` included, and no other control frame.
-            What it raises comes out of `apply`; the event is then not applied.
-        initial: the state to begin with, and where ``load`` gives ``None``; copied each time.
+        load: returns a `Loaded` or the ``/load`` route's JSON; may be async with `follow`.
+        reduce: computes the next state from the current one and an event. It receives
+            ``session_closed`` and ``event_unserializable``, but no other control frames. Its
+            exceptions propagate from `apply`, leaving the event unapplied.
+        initial: the starting state, also used when the loaded state is ``None``; deep-copied on
+            each use.
 
     Attributes:
-        state: the state now.
-        awaiting_resync: it does not link to the stream, and has to be loaded.
-        resyncs: how often that was so.
-        last_resync: the last frame that said so.
-        terminal_event: the first frame that ended the session or the stream; the session's end
-            takes the place of a stream's.
-        complete: no event before `place` is missing, as far as the last load knows.
-        place: what the state contains: where to open the stream. ``None`` before the first event.
-        reopen_at: after a load the same; ``None`` before the first.
+        state: the current state.
+        resyncs: the number of resyncs so far.
+        last_resync: the latest ``state_resync_required`` frame.
+        terminal_event: the first frame that ended the stream; ``session_closed`` replaces it.
+        complete: the last load reported no missing events.
+        place: the cursor matching the state; ``None`` before the first event or load.
+        reopen_at: the cursor of the last load, if any.
     """
 
     def __init__(
@@ -70,14 +68,14 @@ class SessionView(StreamView[S]):
         super().__init__(reduce, initial)
         self.load = load
         self.complete = True
-        # A load has said that events are gone for good: hearing so again brings nothing new.
+        # The last load reported a permanent gap, so a resync for that gap needs no reload.
         self._gap_known = False
 
     def loaded(self, answer: Loaded | Mapping[str, Any]) -> None:
-        """Begin anew with a state that was loaded. The stream is then opened at `place`.
+        """Reset the view to a loaded state. The caller then reopens the stream at `place`.
 
         Raises:
-            LoadFailed: it is no state.
+            LoadFailed: the value is not a session state.
         """
         loaded = Loaded.read(answer)
         self.place = self.reopen_at = Cursor.given(loaded.last_event_id, loaded.epoch)
@@ -85,27 +83,27 @@ class SessionView(StreamView[S]):
         self.complete = loaded.complete
         self._awaiting.clear()
         self._gap_known = not loaded.complete
-        self._begun_anew()
+        self._clear_terminal_event()
 
     def follow(self, source: str | ClientStream) -> Following[S]:
-        """Follow a session: connect, reduce, and on a resync load and reopen.
+        """Connect and reduce events, reloading the state on each resync.
 
         Args:
-            source: a session's URL, or a stream made by `connect`, entered or not. One that is not
-                entered is entered here, and closed at the end.
+            source: a session URL or a stream from `connect`. A stream that is not yet entered is
+                entered and closed here.
 
         Returns:
-            An async iterator of states, one for each event and each load. Use it with ``async
-            with``, so that the stream is closed also if the loop is left early.
+            An async iterator with one state per event or load. Use ``async with`` to close the
+            stream even if the loop exits early.
         """
         return Following(self, source)
 
     def follow_sync(self, source: str | SyncClientStream) -> SyncFollowing[S]:
-        """Do as `follow` does, without an event loop; ``load`` is then a plain function."""
+        """Blocking version of `follow`. ``load`` must be synchronous."""
         return SyncFollowing(self, source)
 
     def wants_load(self, channels: tuple[str, ...]) -> bool:  # noqa: ARG002 - a session has none
-        """Begin with a load, as ever."""
+        """Always load before connecting."""
         return True
 
     def ask(self) -> Awaitable[Loaded | Mapping[str, Any]] | Loaded | Mapping[str, Any]:
@@ -116,7 +114,7 @@ class SessionView(StreamView[S]):
         reason = event.data.get("reason") if isinstance(event.data, dict) else None
         if reason == "replay_budget_exceeded" or (reason == "ring_evicted" and self._gap_known):
             return Applied.NOTHING
-        return self._await("", event)
+        return self._start_resync("", event)
 
     def _snapshot(self, event: StreamEvent) -> Applied:
         data = event.data
@@ -131,8 +129,8 @@ class SessionView(StreamView[S]):
     def _caught_up(self, event: StreamEvent) -> None:  # noqa: ARG002 - see the base
         self._gap_known = False
 
-    def _told(self, event: StreamEvent) -> None:
-        """What else is said of a stream means nothing to a session's state."""
+    def _on_control(self, event: StreamEvent) -> None:
+        """Ignore other control frames; they do not affect a session's state."""
 
     def _is_new(self, event: StreamEvent) -> bool:
         cursor = Cursor.read(event.cursor or "", event.epoch)

@@ -1,4 +1,4 @@
-"""Bytes to Server-Sent Events and back, as WHATWG HTML 9.2 has them. No I/O, no clock."""
+"""I/O-free encoding and decoding of Server-Sent Events (WHATWG HTML 9.2)."""
 
 from tidegate.sse.decoder import Decoder, ServerSentEvent
 from tidegate.sse.encoder import encode

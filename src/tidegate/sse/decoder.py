@@ -1,4 +1,4 @@
-"""Read an event stream by the rules of WHATWG HTML 9.2.6, from bytes as they arrive."""
+"""Incremental SSE parser (WHATWG HTML 9.2.6)."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tidegate.errors import SseDecoderClosed, SseLimitExceeded
 __all__ = ["DEFAULT_MAX_BYTES", "MAX_RETRY_DIGITS", "Decoder", "ServerSentEvent"]
 
 DEFAULT_MAX_BYTES: Final = 16 * 1024 * 1024
-"""The bound of a line, and of an event, unless another one is asked for."""
+"""Default size limit for a line and for an event."""
 
 MAX_RETRY_DIGITS: Final = 300
-"""A longer number is no time to wait, and must not reach int(), which refuses very long ones.
+"""Longer ``retry`` values are ignored.
 
-Every number up to this length also fits a float, so that whoever divides it by 1000 is safe.
+int() rejects very long strings, and any number up to this length also fits in a float.
 """
 
 _BOM: Final = b"\xef\xbb\xbf"
@@ -24,12 +24,12 @@ _LF: Final = 0x0A
 
 
 class ServerSentEvent(NamedTuple):
-    """One event, as a listener of a browser's ``EventSource`` would get it.
+    """An event as ``EventSource`` would dispatch it.
 
     Attributes:
         type: the event's type, never empty.
         data: the payload, its lines joined by LF.
-        id: the last event id in force, of this event or an earlier one; ``""`` if there is none.
+        id: the most recent id, from this or an earlier event; ``""`` if there is none.
     """
 
     type: str = "message"
@@ -42,25 +42,22 @@ _new_event: Final = tuple.__new__
 
 
 class Decoder:
-    """Bytes of one event stream in, events out, at the first byte that completes them.
+    """Decodes one SSE response, returning each event as soon as it is complete.
 
-    Any bytes are an event stream: what is not UTF-8 becomes U+FFFD, unknown lines are ignored. How
-    the bytes are cut into chunks changes nothing. A decoder serves one response; a client that
-    reconnects makes a new one, with the ``last_event_id`` of the old.
+    Invalid UTF-8 becomes U+FFFD, unknown lines are ignored, and chunk boundaries do not matter.
+    After a reconnect, create a new decoder with the old one's `last_event_id`.
 
-    It never waits and holds nothing but the unfinished event: at most one line and the data of one
-    event. Not safe for two threads at once.
+    It buffers at most one line and one event's data. Not thread-safe.
 
     Args:
-        last_event_id: the id in force before the first event: that which the request resumes from.
-        max_line_bytes: the longest line, in bytes as received, without its end. ``None`` is no
-            bound, and then an endless line takes memory without end.
-        max_event_bytes: the longest data of one event, in bytes as received: the values of its
-            ``data`` lines and an LF between each two. ``None`` is no bound. Its type and id are
-            bounded as lines are; comments and unknown fields are not kept and do not count.
+        last_event_id: the id from which the request resumes.
+        max_line_bytes: limit on a line as received, excluding its ending. With ``None``, memory use
+            is unbounded.
+        max_event_bytes: limit on an event's ``data`` values as received, joined by LF; ``None``
+            disables it. Other fields and comments are subject only to the line limit.
 
     Raises:
-        ValueError: a bound is less than 1.
+        ValueError: a limit is less than 1.
     """
 
     __slots__ = (
@@ -87,69 +84,69 @@ class Decoder:
     ) -> None:
         for bound in (max_line_bytes, max_event_bytes):
             if bound is not None and bound < 1:
-                raise ValueError(f"a bound is at least 1 byte, or None for no bound, not {bound}")
+                raise ValueError(
+                    f"a size limit must be at least 1 byte, or None for no limit, not {bound}"
+                )
         self._max_line_bytes = sys.maxsize if max_line_bytes is None else max_line_bytes
         self._max_event_bytes = sys.maxsize if max_event_bytes is None else max_event_bytes
         self._last_event_id = last_event_id
         self._retry: int | None = None
-        self._unfinished = bytearray()  # the line whose end has not come
-        self._at_start = True  # a BOM may still stand before the first line
-        self._after_cr = False  # an LF would belong to the CR that ended the line
+        self._unfinished = bytearray()  # the unterminated line
+        self._at_start = True  # a BOM may precede the first line
+        self._after_cr = False  # a following LF completes a CRLF
         self._data: bytes | bytearray | None = None  # without the last LF; None: no data line yet
         self._type = ""
-        # Becomes last_event_id at the blank line. The standard's text starts it empty, and an event
-        # without an id would erase the cursor the stream was resumed from; browsers keep it, too.
+        # Becomes last_event_id at the blank line. The standard initializes it empty, so an event
+        # without an id would erase the resume cursor. Like browsers, we keep the cursor.
         self._id = last_event_id
         self._failure: tuple[str, int] | None = None
         self._closed = False
 
     @property
     def last_event_id(self) -> str:
-        """The last event id in force: what a reconnect has to ask for.
+        """The id to send in ``Last-Event-ID`` when reconnecting.
 
-        It moves at a blank line, also when the lines before it had no data and make no event, and
-        not before: an event that was cut off is asked for again.
+        It advances only at a blank line, even one that dispatches no event, so a truncated event is
+        requested again.
         """
         return self._last_event_id
 
     @property
     def retry(self) -> int | None:
-        """The last reconnection time the stream asked for, in milliseconds; ``None`` if none did.
+        """The latest ``retry`` value in milliseconds, if any.
 
-        Any size up to 300 digits: whoever waits puts a cap on it.
+        It can have up to 300 digits, so cap it before sleeping.
         """
         return self._retry
 
     def feed(self, chunk: bytes | bytearray | memoryview) -> list[ServerSentEvent]:
-        """Take the next bytes, and return the events they complete, oldest first.
+        """Return the events that `chunk` completes, oldest first.
 
-        A CR that ends a chunk ends its line at once; the LF that may follow is then no line of its
-        own. Where a bound is passed behind events that are complete, these are returned and the
-        next call raises; without such events this call does. So no event is lost, however the bytes
-        were cut. What follows that place is not read. ``feed(b"")`` asks whether it was passed.
+        A trailing CR ends its line immediately, and a following LF is skipped.
 
-        Args:
-            chunk: any number of bytes, also none.
+        Parsing stops when a limit is exceeded. If complete events precede that point, they are
+        returned and the next call raises, so none is lost. Use ``feed(b"")`` to check for a pending
+        error.
 
         Raises:
-            SseLimitExceeded: a line or an event is over its bound; again at each later call.
-            SseDecoderClosed: ``close()`` was called before.
+            SseLimitExceeded: a line or event is too large. Every later call raises too.
+            SseDecoderClosed: the decoder is closed.
             TypeError: ``chunk`` is not bytes-like.
         """
         self._raise_failure()
         if self._closed:
             raise SseDecoderClosed
         if not isinstance(chunk, bytes):
-            chunk = bytes(memoryview(chunk))  # refuses a number, of which bytes() makes zeros
+            chunk = bytes(memoryview(chunk))  # rejects an int, which bytes() would accept
         events = self._interpret(self._split(chunk))
         if not events:
             self._raise_failure()
         return events
 
     def close(self) -> None:
-        """Say that the stream has ended: an unfinished event is dropped, its id too.
+        """Discard any incomplete event and its id. Idempotent.
 
-        ``last_event_id`` and ``retry`` stay readable. Closing twice is closing once.
+        `last_event_id` and `retry` remain readable.
         """
         self._closed = True
         self._unfinished = bytearray()
@@ -160,7 +157,7 @@ class Decoder:
             raise SseLimitExceeded(*self._failure)
 
     def _split(self, chunk: bytes) -> list[bytes]:
-        """The lines that end in this chunk, as far as they keep to the bound."""
+        """Return the lines that `chunk` completes, stopping at an oversized one."""
         if self._after_cr and chunk:
             self._after_cr = False
             if chunk[0] == _LF:
@@ -169,7 +166,7 @@ class Decoder:
             return []
         unfinished = self._unfinished
         longest = len(unfinished) + len(chunk)
-        lines = chunk.splitlines()  # of bytes: at CRLF, CR and LF, and nowhere else
+        lines = chunk.splitlines()  # bytes split only at CRLF, CR and LF
         end = chunk[-1]
         self._after_cr = end == _CR
         rest = b"" if end in (_LF, _CR) else lines.pop()
@@ -197,9 +194,9 @@ class Decoder:
         return lines
 
     def _interpret(self, lines: list[bytes]) -> list[ServerSentEvent]:
-        """Follow the lines, up to the first that takes the event over its bound."""
-        # Cutting at line ends before decoding is the same as decoding first: in UTF-8 an ASCII byte
-        # ends whatever was begun before it. Locals, since this loop is the decoder's whole cost.
+        """Parse lines into events, stopping at an oversized event."""
+        # Splitting before decoding is safe: an ASCII byte is never part of a UTF-8 sequence. This
+        # is the hot loop, so its state is kept in locals.
         events: list[ServerSentEvent] = []
         data, type_, id_ = self._data, self._type, self._id
         bound = self._max_event_bytes
@@ -220,12 +217,12 @@ class Decoder:
                     data = value
                 else:
                     if isinstance(data, bytes):
-                        data = bytearray(data)  # so that many lines do not copy the first ones
+                        data = bytearray(data)  # avoids quadratic copying
                     data += b"\n"
                     data += value
                 if len(data) > bound:
                     self._failure = ("event", bound)
-                    break  # before a line that was too long, if one was: it came later
+                    break  # takes precedence over an oversized line later in the chunk
             elif name == b"id" and b"\0" not in value:
                 id_ = value.decode("utf-8", "replace")
             elif name == b"event":
@@ -236,7 +233,7 @@ class Decoder:
         return events
 
     def _take_retry(self, value: bytes) -> None:
-        if value.isdigit():  # of bytes: ASCII digits, at least one
+        if value.isdigit():  # for bytes, this accepts only ASCII digits
             digits = value.lstrip(b"0") or b"0"
             if len(digits) <= MAX_RETRY_DIGITS:
                 self._retry = int(digits)

@@ -1,4 +1,4 @@
-"""Write one frame of an event stream."""
+"""SSE frame encoder."""
 
 from __future__ import annotations
 
@@ -15,33 +15,32 @@ def encode(
     *,
     event: str | None = None,
     data: str | None = None,
-    id: str | None = None,  # noqa: A002 - the wire's own name
+    id: str | None = None,  # noqa: A002 - the SSE field name
     retry: int | None = None,
     comment: str | None = None,
 ) -> bytes:
-    """Encode one frame: what is given, then one blank line.
+    """Encode one frame, terminated by a blank line. Thread-safe.
 
-    The order is ``retry``, ``comment``, ``id``, ``event``, ``data``; lines end with LF. Nothing is
-    ever deleted or replaced: what a reader would not get back is refused, with one exception, the
-    line ends of ``data``. A pure function, safe from any thread.
+    Fields are written in the order ``retry``, ``comment``, ``id``, ``event``, ``data``, with LF
+    line endings. Values that would not survive decoding are rejected, except that line endings in
+    `data` are normalized.
 
     Args:
-        event: the event's type. ``""`` is written, and means ``message`` to a reader.
-        data: the payload, one ``data: `` line for each of its lines. They end at CRLF, CR or LF and
-            nowhere else, and a reader gets LF for each of the three. ``""`` is one line.
-        id: the last event id from here on. ``""`` is written, and makes a reader forget its id.
-        retry: how long a reader waits before it reconnects, in milliseconds.
-        comment: text that a reader ignores, split into lines as ``data`` is.
+        event: the event type. Clients treat ``""`` as ``message``.
+        data: the payload, split into ``data:`` lines at CRLF, CR and LF only. ``""`` is one line.
+        id: the new last event id. ``""`` clears the client's id.
+        retry: the reconnection delay in milliseconds.
+        comment: text that clients ignore, split like `data`.
 
     Returns:
-        The frame in UTF-8, to be written whole; ``b""`` if nothing was given.
+        The UTF-8 frame, to be written in full; ``b""`` if no field was given.
 
     Raises:
-        SseEncodeError: CR, LF or NUL in ``id``, CR or LF in ``event``, a lone surrogate anywhere,
-            or a ``retry`` that is no non-negative integer of at most 300 digits (a bool is none).
-        TypeError: another argument is neither ``str`` nor ``None``. Bytes are not text either.
+        SseEncodeError: CR, LF or NUL in `id`, CR or LF in `event`, a lone surrogate, or a `retry`
+            that is a bool or not a non-negative integer of at most 300 digits.
+        TypeError: another argument is not ``str`` or ``None``.
     """
-    # Put together with + and not by formatting, which writes a str-Enum's member as Class.NAME.
+    # Concatenate, because formatting would render a str-based Enum member as Class.NAME.
     frame = ""
     if retry is not None:
         frame += "retry: " + _digits(retry) + "\n"
@@ -62,12 +61,14 @@ def encode(
         line = frame[: error.start].rpartition("\n")[2]
         field = line.partition(":")[0] or "comment"
         code = ord(frame[error.start])
-        raise SseEncodeError(field, f"U+{code:04X}, a lone surrogate, has no UTF-8") from None
+        raise SseEncodeError(
+            field, f"U+{code:04X} is a lone surrogate and cannot be encoded as UTF-8"
+        ) from None
 
 
 def _text(field: str, value: object) -> str:
     if not isinstance(value, str):
-        raise TypeError(f"SSE field {field!r} takes a str, not {type(value).__name__}")
+        raise TypeError(f"SSE field {field!r} must be a str, not {type(value).__name__}")
     return value
 
 
@@ -75,7 +76,7 @@ def _one_line(field: str, value: str, forbidden: str) -> str:
     text = _text(field, value)
     for character in forbidden:
         if character in text:
-            raise SseEncodeError(field, f"{_NAMES[character]} cannot stand in it")
+            raise SseEncodeError(field, f"must not contain {_NAMES[character]}")
     return text
 
 
@@ -89,9 +90,9 @@ def _lines(field: str, value: str, joint: str) -> str:
 
 def _digits(retry: object) -> str:
     if isinstance(retry, bool) or not isinstance(retry, int):
-        raise SseEncodeError("retry", f"it takes an int, not {type(retry).__name__}")
+        raise SseEncodeError("retry", f"must be an int, not {type(retry).__name__}")
     if retry < 0:
-        raise SseEncodeError("retry", "it cannot be negative")
+        raise SseEncodeError("retry", "must not be negative")
     if retry >= _RETRY_END:
-        raise SseEncodeError("retry", f"it has more than {MAX_RETRY_DIGITS} digits")
+        raise SseEncodeError("retry", f"must not have more than {MAX_RETRY_DIGITS} digits")
     return str(int(retry))
