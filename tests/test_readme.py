@@ -67,7 +67,7 @@ SCRIPTS = [
     and not following.before
 ]
 # tests/browser/test_order_examples.py runs place_order.py.
-APPS = {"place_order.py", "app.py", "chat.py", "shop.py"}
+APPS = {"place_order.py", "app.py", "billing.py", "chat.py", "shop.py"}
 TESTS = [
     pytest.param(fence, following.text, id=str(fence))
     for fence, following in FOLLOWED

@@ -15,7 +15,7 @@ from tidegate.events.patterns import Pattern, is_pattern
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from tidegate.events.transports.base import Capabilities
+    from tidegate.events.capabilities import Capabilities
 
 __all__ = ["Route", "Router", "Way"]
 

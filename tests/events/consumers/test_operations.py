@@ -140,7 +140,7 @@ async def test_the_documented_worker(redis, sqlite_url, tmp_path):
         await bus.publish(RawEvent("order.paid", {"order_id": 7}))
     env = environment(DATABASE_URL=sqlite_url, REDIS_URL=redis.server.url)
     worker = await asyncio.create_subprocess_exec(
-        *COMMAND, "worker", "app:bus", cwd=tmp_path, env=env
+        *COMMAND, "worker", "billing:bus", cwd=tmp_path, env=env
     )
     try:
         assert await until(lambda: sql(sqlite_url, "SELECT * FROM invoice")) == [(7,)]
