@@ -57,7 +57,7 @@ test: venv-test ## test every feature on SQLite, Redis, PostgreSQL and Chromium
 	$(PY) $(PYTEST) $(DEFAULT_TIER) $(ARGS)
 
 .PHONY: test-backends
-test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, proxies and other ASGI servers
+test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, NATS, proxies and other ASGI servers
 	$(PY) $(PYTEST) -m "backends and not long" $(ARGS)
 
 .PHONY: test-long
@@ -94,7 +94,7 @@ bench-quick: venv-bench ## smoke-test all benchmarks
 	$(PY) -m bench.run --quick $(ARGS)
 
 .PHONY: chaos
-chaos: venv-databases ## inject faults into real nodes and Redis servers (ARGS="--seed 2")
+chaos: venv-brokers ## inject faults into real nodes, Redis and NATS (ARGS="--seed 2")
 	$(PY) -m tests.chaos.cluster_chaos $(ARGS)
 
 .PHONY: storm
@@ -162,7 +162,7 @@ clean: ## remove .venv, caches and build output
 	rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench/results bench/streams/build
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: venv venv-npm venv-databases venv-test venv-backends venv-proxies venv-bench
+.PHONY: venv venv-npm venv-databases venv-brokers venv-test venv-backends venv-proxies venv-bench
 venv:
 	@scripts/bootstrap.sh
 
@@ -175,8 +175,11 @@ venv-databases:
 venv-test:
 	@scripts/bootstrap.sh compiler browser curl databases npm
 
+venv-brokers:
+	@scripts/bootstrap.sh databases nats
+
 venv-backends:
-	@scripts/bootstrap.sh compiler browser curl databases backends proxies npm
+	@scripts/bootstrap.sh compiler browser curl databases backends nats proxies npm
 
 venv-proxies:
 	@scripts/bootstrap.sh proxies

@@ -8,6 +8,7 @@
 #   curl        curl
 #   databases   PostgreSQL and Redis
 #   backends    MariaDB and PgBouncer
+#   nats        nats-server 2.12 or later from the PATH, otherwise built into .tools with Go
 #   proxies     nginx and Caddy
 #   npm         the npm packages pinned in js/ and tests/interop/
 #   bench       taskset, and where available iproute2 and nginx with nchan
@@ -112,6 +113,18 @@ need_servers() { # PROGRAM:PACKAGE...
     say "apt may start these as system services, which the tests do not use:$wanted"
     # shellcheck disable=SC2086 # a list of words
     apt_install $wanted
+}
+
+# Debian 12's package is too old.
+need_nats() {
+    for program in .tools/nats-server nats-server; do
+        "$program" --version 2>/dev/null | grep -Eq 'v(2\.(1[2-9]|[2-9][0-9])|[3-9])\.' && return 0
+    done
+    command -v go >/dev/null 2>&1 ||
+        die "missing: nats-server 2.12 or later; put it on the PATH, or install Go 1.26 to build it"
+    say "building $NATS_MODULE into .tools"
+    CGO_ENABLED=0 GOBIN="$(pwd -P)/.tools" go install "$NATS_MODULE" >&2 ||
+        die "go could not build nats-server (see above)"
 }
 
 # nchan is only a comparison, so the benchmarks also run without it.
@@ -272,6 +285,7 @@ for need in "$@"; do
         curl) need_curl ;;
         databases) need_servers initdb:postgresql redis-server:redis-server ;;
         backends) need_servers mariadbd:mariadb-server pgbouncer:pgbouncer ;;
+        nats) need_nats ;;
         proxies) need_servers nginx:nginx caddy:caddy ;;
         npm) NPM=1 ;;
         bench) need_bench ;;

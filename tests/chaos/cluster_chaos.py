@@ -1,4 +1,4 @@
-"""Inject faults into real nodes and Redis servers, and check what SSE clients receive.
+"""Inject faults into real nodes and brokers, and check what SSE clients receive.
 
 The seed fixes the sequence of faults; their timing depends on the machine. Three checks find a
 silent gap: an event does not name the client's last one as ``prev``; an acknowledged event lies
@@ -22,25 +22,40 @@ from contextlib import ExitStack, suppress
 import httpx
 
 from tests.multinode.support import NODE_ENV, Follower, http_client
+from tests.nats_servers import nats_cluster
 from tests.redis_servers import free_port, redis_cluster, redis_sentinel, redis_server
 from tests.servers import eventually, serve_command
 
 CHANNELS = [f"room:{n}" for n in range(6)]
 CLIENTS = 12
-COMMON_FAULTS = {
+REDIS_FAULTS = {
     "drop_pubsub": 6,
     "drop_commands": 4,
-    "freeze_redis": 3,
+    "freeze_server": 3,
     "freeze_node": 2,
     "kill_node": 2,
     "flush_all": 1,
     "flush_scripts": 1,
     "evict": 2,
 }
+NATS_STREAM = "tidegate_channels"
+NATS_FAULTS = {
+    "drop_pubsub": 5,
+    "freeze_server": 4,
+    "freeze_node": 2,
+    "kill_node": 1,
+    "kill_leader": 1,
+    "move_leader": 2,
+    "purge_stream": 1,
+    "trim_stream": 2,
+    "delete_stream": 1,
+    "restore_stores": 1,
+}
 DEPLOYMENTS = {
-    "standalone": (redis_server, COMMON_FAULTS | {"restore_backup": 2}),
-    "sentinel": (redis_sentinel, COMMON_FAULTS | {"fail_over": 2}),
-    "cluster": (redis_cluster, COMMON_FAULTS | {"migrate_slot": 4}),
+    "standalone": (redis_server, REDIS_FAULTS | {"restore_backup": 2}),
+    "sentinel": (redis_sentinel, REDIS_FAULTS | {"fail_over": 2}),
+    "cluster": (redis_cluster, REDIS_FAULTS | {"migrate_slot": 4}),
+    "nats": (nats_cluster, NATS_FAULTS),
 }
 
 NODE_WITHOUT_CONTINUITY_CHECK = """
@@ -88,8 +103,8 @@ class Client(Follower):
 class Chaos:
     """One deployment with two nodes, publishers and clients. Public methods are the faults."""
 
-    def __init__(self, redis, stack, seed, *, check_continuity):
-        self.redis = redis
+    def __init__(self, broker, stack, seed, *, check_continuity):
+        self.broker = broker
         self.stack = stack
         self.rng = random.Random(seed)
         self.traffic_rng = random.Random(seed)
@@ -104,18 +119,18 @@ class Chaos:
         self.publishing = self.reading = True
 
     def _start_node(self, port):
-        arguments = ["serve", "--dev", "--port", str(port), "--broker", self.redis.url]
+        arguments = ["serve", "--dev", "--port", str(port), "--broker", self.broker.url]
         node = serve_command(sys.executable, *self.program, *arguments, port=port, env=NODE_ENV)
         return self.stack.enter_context(node)
 
     async def drop_pubsub(self):
-        self.redis.drop_connections("pubsub")
+        self.broker.drop_connections("pubsub")
 
     async def drop_commands(self):
-        self.redis.drop_connections("normal")
+        self.broker.drop_connections("normal")
 
-    async def freeze_redis(self):
-        server = self.rng.choice(self.redis.primaries)
+    async def freeze_server(self):
+        server = self.rng.choice(self.broker.primaries)
         server.freeze()
         # Some freezes outlast the broker's timeout.
         await asyncio.sleep(7 if self.rng.random() < 0.1 else self.rng.uniform(0.1, 0.6))
@@ -124,7 +139,7 @@ class Chaos:
     async def freeze_node(self):
         process = self.rng.choice(self.nodes).process
         process.send_signal(signal.SIGSTOP)
-        self.redis.drop_connections("pubsub")
+        self.broker.drop_connections("pubsub")
         await asyncio.sleep(self.rng.uniform(0.1, 0.6))
         process.send_signal(signal.SIGCONT)
 
@@ -136,14 +151,14 @@ class Chaos:
         self.nodes[index] = await asyncio.to_thread(self._start_node, node.address[1])
 
     async def flush_all(self):
-        self.rng.choice(self.redis.primaries).command("FLUSHALL")
+        self.rng.choice(self.broker.primaries).command("FLUSHALL")
 
     async def flush_scripts(self):
-        self.rng.choice(self.redis.primaries).command("SCRIPT", "FLUSH")
+        self.rng.choice(self.broker.primaries).command("SCRIPT", "FLUSH")
 
     async def evict(self):
         """Lower maxmemory until Redis has evicted some of its keys."""
-        server = self.rng.choice(self.redis.primaries)
+        server = self.rng.choice(self.broker.primaries)
         evicted = read_info(server, "evicted_keys")
         limit = read_info(server, "used_memory") - read_info(server, "mem_not_counted_for_evict")
         while read_info(server, "evicted_keys") == evicted and server.command("DBSIZE"):
@@ -155,17 +170,17 @@ class Chaos:
         server.command("CONFIG", "SET", "maxmemory-policy", "noeviction", "maxmemory", 0)
 
     async def restore_backup(self):
-        await self._lose_writes(lambda: self.redis.command("SAVE"), self.redis.restart)
+        await self._lose_writes(lambda: self.broker.command("SAVE"), self.broker.restart)
 
     async def fail_over(self):
-        await self._lose_writes(self.redis.stop_replication, self.redis.failover)
+        await self._lose_writes(self.broker.stop_replication, self.broker.failover)
 
     async def _lose_writes(self, checkpoint, roll_back):
         # A client that never saw a discarded event has no gap: the event no longer exists.
         safe = set(self.acknowledged)
         await asyncio.to_thread(checkpoint)
         await asyncio.sleep(0.3)
-        self.redis.kill()
+        self.broker.kill()
         self.discarded |= set(range(next(self.serial))) - safe
         await asyncio.to_thread(roll_back)
 
@@ -173,10 +188,42 @@ class Chaos:
         pattern = f"*:meta:{self.rng.choice(CHANNELS)}"
 
         def find_keys():
-            return [key for each in self.redis.primaries for key in each.command("KEYS", pattern)]
+            return [key for each in self.broker.primaries for key in each.command("KEYS", pattern)]
 
         await eventually(find_keys)
-        await asyncio.to_thread(self.redis.migrate, find_keys()[0])
+        await asyncio.to_thread(self.broker.migrate, find_keys()[0])
+
+    async def kill_leader(self):
+        leader = await asyncio.to_thread(self.broker.find_leader, NATS_STREAM)
+        leader.kill()
+        await asyncio.to_thread(self.broker.find_leader, NATS_STREAM)
+        await asyncio.to_thread(leader.start)
+        await self._wait_for_traffic()
+
+    async def move_leader(self):
+        await self._call_jetstream("LEADER.STEPDOWN")
+
+    async def purge_stream(self):
+        await self._call_jetstream("PURGE")
+
+    async def trim_stream(self):
+        await self._call_jetstream("PURGE", keep=20)
+
+    async def delete_stream(self):
+        await self._call_jetstream("DELETE")
+
+    async def restore_stores(self):
+        await self._lose_writes(self.broker.back_up, self.broker.restore)
+        await self._wait_for_traffic()
+
+    async def _call_jetstream(self, operation, **body):
+        await asyncio.to_thread(self.broker.api, f"STREAM.{operation}.{NATS_STREAM}", **body)
+        await self._wait_for_traffic()
+
+    async def _wait_for_traffic(self):
+        """Keep the next faults from falling into one long election."""
+        goal = len(self.acknowledged) + 10
+        await eventually(lambda: len(self.acknowledged) > goal, 90)
 
     async def _publish(self, http, channel):
         """Publish unique numbers without retries, and return the last acknowledged one."""
@@ -258,8 +305,8 @@ def read_info(server, field):
 
 
 def run_chaos(deployment, faults, seed, *, check_continuity=True):
-    with DEPLOYMENTS[deployment][0]() as redis, ExitStack() as stack:
-        return asyncio.run(Chaos(redis, stack, seed, check_continuity=check_continuity)(faults))
+    with DEPLOYMENTS[deployment][0]() as broker, ExitStack() as stack:
+        return asyncio.run(Chaos(broker, stack, seed, check_continuity=check_continuity)(faults))
 
 
 def plan_faults(deployment, count, seed):
@@ -276,7 +323,7 @@ def describe(counts):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--faults", type=int, default=70, help="per deployment")
+    parser.add_argument("--faults", type=int, default=100, help="per deployment")
     parser.add_argument("--only", choices=DEPLOYMENTS, action="append")
     parser.add_argument("--without-continuity-check", action="store_true", help="must fail")
     options = parser.parse_args()

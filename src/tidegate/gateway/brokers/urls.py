@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 __all__ = ["broker_from_url"]
 
-_FORMS = "memory:, sqlite:///PATH or redis://HOST:PORT"
+_FORMS = "memory:, sqlite:///PATH, redis://HOST:PORT or nats://HOST:PORT"
 
 
 def broker_from_url(url: str) -> Broker:
@@ -23,6 +23,7 @@ def broker_from_url(url: str) -> Broker:
     - ``sqlite:///PATH``, or ``sqlite:////PATH`` for an absolute path, optionally with
       ``?synchronous=normal``
     - ``redis://HOST:PORT`` and the other forms of `tidegate.backends.redis.RedisUrl.parse`
+    - ``nats://HOST:PORT`` and the other forms of `tidegate.backends.nats.NatsUrl.parse`
 
     Raises:
         ConfigError: the URL is invalid. The message never contains a password.
@@ -41,7 +42,9 @@ def broker_from_url(url: str) -> Broker:
 
         return RedisBroker(url)
     if scheme in {"nats", "tls"}:
-        raise ConfigError(f"this version of Tidegate has no broker for {scheme} URLs; use {_FORMS}")
+        from tidegate.gateway.brokers.nats import NatsBroker  # noqa: PLC0415 - optional extra
+
+        return NatsBroker(url)
     raise ConfigError(f"the broker URL must be {_FORMS}")
 
 

@@ -1,0 +1,327 @@
+"""One JetStream stream: creation, compare-and-set writes and reads from its leader."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import math
+import secrets
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from tidegate.backends.nats import NotExecuted, Outgoing
+from tidegate.errors import BrokerUnavailable, ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+
+    from tidegate.backends.nats import Connection, Incoming
+
+__all__ = [
+    "EXPECTED",
+    "ROLLUP",
+    "ApiError",
+    "Conflict",
+    "Stored",
+    "Stream",
+    "digest",
+    "escape",
+    "expire_after",
+    "map_concurrently",
+    "open_bucket",
+]
+
+_log = logging.getLogger("tidegate.nats")
+
+EXPECTED: Final = "Nats-Expected-Last-Subject-Sequence"
+ROLLUP: Final = {"Nats-Rollup": "sub"}
+"""Makes a message replace all earlier ones on its subject."""
+
+_FORMAT: Final = "1"
+_MAX_TTL: Final = 50 * 365 * 86_400
+_CONCURRENCY: Final = 64
+_CONCURRENT_BATCHES: Final = 8  # a server allows 50 per stream, over all clients
+_RETRY_PAUSE: Final = 0.05
+_REPLICA_TIMEOUT: Final = 1.0
+
+# Error codes from the server's errors.json.
+_NO_MESSAGE: Final = 10037
+_NAME_IN_USE: Final = 10058
+_NO_STREAM: Final = 10059
+_OTHER_STREAM: Final = 10060
+_WRONG_SEQUENCE: Final = {10071, 10164}
+_DISABLED: Final = {10039, 10076}
+_TRANSIENT: Final = {10008, 10009, 10118, 10158, 10176, 10210}  # no leader, or a write in progress
+
+_T = TypeVar("_T")
+_R = TypeVar("_R")
+
+
+class ApiError(BrokerUnavailable):
+    """JetStream responded with the error ``number``."""
+
+    number = 0
+
+
+class Conflict(NotExecuted):
+    """A subject's last sequence was not the expected one."""
+
+
+class Stored(msgspec.Struct):
+    """A message read from a stream."""
+
+    seq: int
+    subject: str = ""
+    data: bytes = b""
+    time: str = ""
+
+
+def escape(text: str) -> str:
+    """Percent-encode a non-empty string as one subject token."""
+    return quote(text, safe=":@|+=,").replace(".", "%2E")
+
+
+def digest(text: str) -> str:
+    """Hash a string of any length to a subject token."""
+    return hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=16).hexdigest()
+
+
+def expire_after(seconds: float) -> dict[str, str]:
+    """Return the header that deletes a message after at least ``seconds``."""
+    return {"Nats-TTL": str(math.ceil(max(1, min(seconds, _MAX_TTL))))}
+
+
+async def map_concurrently(call: Callable[[_T], Awaitable[_R]], items: Iterable[_T]) -> list[_R]:
+    """Map with bounded concurrency. After a failure, finish the running calls and raise it."""
+    pending, results = list(items), []
+    if len(pending) == 1:
+        return [await call(pending[0])]
+    for start in range(0, len(pending), _CONCURRENCY):
+        calls = map(call, pending[start : start + _CONCURRENCY])
+        for result in await asyncio.gather(*calls, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            results.append(result)
+    return results
+
+
+class Stream:
+    """A stream of all subjects below ``root``. It is created again if it was deleted.
+
+    Methods raise `BrokerUnavailable`. Within the connection's timeout they retry only requests
+    that are known to have had no effect.
+    """
+
+    def __init__(self, connection: Connection, name: str, root: str, **config: Any) -> None:
+        self.connection = connection
+        self.name = name
+        self.root = root
+        self._config = {
+            "name": name,
+            "subjects": [f"{root}.>"],
+            "num_replicas": connection.url.replicas,
+            "storage": "file",
+            "allow_msg_ttl": True,
+            "metadata": {"tidegate_format": _FORMAT},
+            **config,
+        }
+        self._create_at = 0.0
+        self._batches = asyncio.Semaphore(_CONCURRENT_BATCHES)
+
+    async def open(self) -> None:
+        """Create the stream or check the existing one. Raises `ConfigError` if it is unsuitable."""
+        url = self.connection.url
+        try:
+            await self._check_enabled()
+            config = (await self.api("STREAM.INFO"))["config"]
+            self._check_config(config)
+            await self.probe()
+        except ApiError as error:
+            raise ConfigError(
+                f"{error}. Check the account's limits, and replicas={url.replicas} and "
+                f"prefix={url.prefix} in the URL."
+            ) from None
+        except BrokerUnavailable:
+            if not self.connection.denied:
+                raise
+        if self.connection.denied:
+            raise ConfigError(
+                f"NATS at {url} denied access ({self.connection.denied}). Allow the user to "
+                f"publish and subscribe to {url.prefix}.>, $KV.>, $JS.> and _INBOX.>"
+            )
+
+    async def api(self, operation: str, consumer: str = "", /, **body: Any) -> Any:
+        """Call ``$JS.API.<operation>`` on this stream or one of its consumers."""
+        subject = f"$JS.API.{operation}.{self.name}.{consumer}".removesuffix(".")
+        return await self._call([Outgoing(subject, msgspec.json.encode(body) if body else b"")])
+
+    async def write(self, *messages: Outgoing, retry: bool = True) -> int:
+        """Store all messages or none, and return the last one's sequence. May raise `Conflict`."""
+        if len(messages) == 1:
+            return int((await self._call(messages, retry=retry))["seq"])
+        try:
+            async with asyncio.timeout(self.connection.timeout), self._batches:
+                return int((await self._call(messages, retry=retry))["seq"])
+        except TimeoutError:
+            raise BrokerUnavailable(f"NATS at {self.connection.url} did not respond") from None
+
+    async def probe(self) -> None:
+        """Reach the leader without storing anything. It then knows all earlier subscriptions."""
+        try:
+            await self.write(Outgoing(f"{self.root}.probe", b"", {"Nats-Expected-Stream": "-"}))
+        except ApiError as error:
+            # A full stream rejects the probe for its size, but can still be read.
+            if error.number != _OTHER_STREAM:
+                await self.get(seq=1)
+
+    async def get(self, **query: str | int) -> Stored | None:
+        """Read a message by ``seq``, ``last_by_subj``, or ``next_by_subj`` from ``seq`` on."""
+        try:
+            return msgspec.convert((await self.api("STREAM.MSG.GET", **query))["message"], Stored)
+        except ApiError as error:
+            if error.number != _NO_MESSAGE:
+                raise
+            return None
+
+    async def scan(self, pattern: str, after: int = 0) -> AsyncIterator[Stored]:
+        """Yield the matching messages that follow a sequence."""
+        while message := await self.get(next_by_subj=pattern, seq=after + 1):
+            after = message.seq
+            yield message
+
+    async def read_replica(self, subject: str, seq: int, count: int, size: int) -> list[Stored]:
+        """Read up to ``count`` messages or ``size`` bytes from any replica. Some may be missing."""
+        found: list[Stored] = []
+        connection, done = self.connection, asyncio.Event()
+
+        async def collect(message: Incoming) -> None:
+            if message.status:
+                done.set()
+            else:
+                found.append(Stored(int(message.header(b"Nats-Sequence")), data=message.data))
+
+        inbox = f"{connection.inbox}.read.{secrets.token_hex(6)}"
+        query = {"next_by_subj": subject, "seq": seq, "batch": count, "max_bytes": size}
+        request = Outgoing(f"$JS.API.DIRECT.GET.{self.name}", msgspec.json.encode(query))
+        await connection.subscribe(inbox, collect)
+        try:
+            with suppress(TimeoutError, NotExecuted):
+                async with asyncio.timeout(_REPLICA_TIMEOUT):
+                    await connection.send(request, inbox)
+                    await done.wait()
+        finally:
+            await connection.unsubscribe(inbox)
+        return found
+
+    async def list_subjects(self, pattern: str) -> dict[str, int]:
+        """Return the matching subjects and their message counts."""
+        found: dict[str, int] = {}
+        offset = 0
+        while True:
+            info = await self.api("STREAM.INFO", subjects_filter=pattern, offset=offset)
+            found |= info["state"].get("subjects", {})
+            offset += info["limit"]
+            if offset >= info["total"]:
+                return found
+
+    async def count_subjects(self, pattern: str) -> int:
+        """Count the matching subjects without transferring them."""
+        return int((await self.api("STREAM.INFO", subjects_filter=pattern, offset=2**30))["total"])
+
+    async def purge(self, pattern: str, before: int = 0) -> int:
+        """Delete the matching messages, or those below a sequence. Return their number."""
+        return int((await self.api("STREAM.PURGE", filter=pattern, seq=before))["purged"])
+
+    async def _check_enabled(self) -> None:
+        deadline = asyncio.get_running_loop().time() + self.connection.timeout
+        response = await self.connection.request([Outgoing("$JS.API.INFO")], deadline)
+        error = msgspec.json.decode(response.data or b"{}").get("error", {})
+        if response.status or error.get("err_code") in _DISABLED:
+            raise ConfigError(
+                f"NATS at {self.connection.url} has JetStream disabled. "
+                "Start it with --jetstream, and enable JetStream for the account."
+            )
+
+    def _check_config(self, config: dict[str, Any]) -> None:
+        url, found = self.connection.url, config.get("metadata", {}).get("tidegate_format")
+        if found != _FORMAT:
+            raise ConfigError(
+                f"The stream {self.name} at {url} has storage format {found!a}, but this version "
+                f"reads format {_FORMAT}. Upgrade Tidegate or use another ?prefix=."
+            )
+        if config["num_replicas"] < url.replicas:
+            _log.warning(
+                "The stream %s has %d replicas, not %d. Change it with `nats stream edit`.",
+                self.name,
+                config["num_replicas"],
+                url.replicas,
+            )
+
+    async def _call(self, messages: Sequence[Outgoing], *, retry: bool = True) -> Any:
+        now = asyncio.get_running_loop().time
+        deadline = now() + self.connection.timeout
+        while True:
+            try:
+                return await self._call_once(messages, deadline)
+            except NotExecuted as error:
+                final = isinstance(error, Conflict) or self.connection.closed or not retry
+                if final or now() + 2 * _RETRY_PAUSE > deadline:
+                    raise
+            await asyncio.sleep(_RETRY_PAUSE)
+
+    async def _call_once(self, messages: Sequence[Outgoing], deadline: float) -> Any:
+        batch = _as_atomic_batch(messages) if len(messages) > 1 else messages
+        response = await self.connection.request(batch, deadline)
+        if response.data:
+            result = msgspec.json.decode(response.data)
+            if "error" not in result:
+                return result
+            number, description = result["error"].get("err_code"), result["error"]["description"]
+        else:
+            number, description = _NO_STREAM, "it has no leader"
+        problem = f"Cannot use the stream {self.name} at {self.connection.url}: {description}"
+        if number in _WRONG_SEQUENCE:
+            raise Conflict(problem)
+        if number == _NO_STREAM:
+            await self._create(deadline)
+        if number == _NO_STREAM or number in _TRANSIENT:
+            raise NotExecuted(problem)
+        error = ApiError(problem)
+        error.number = number
+        raise error
+
+    async def _create(self, deadline: float) -> None:
+        now = asyncio.get_running_loop().time()
+        if now < self._create_at:
+            return
+        self._create_at = now + 1
+        request = Outgoing(f"$JS.API.STREAM.CREATE.{self.name}", msgspec.json.encode(self._config))
+        try:
+            await self._call_once([request], min(deadline, self._create_at))
+        except BrokerUnavailable as error:
+            if isinstance(error, ApiError) and error.number != _NAME_IN_USE:
+                raise
+
+
+async def open_bucket(connection: Connection, purpose: str) -> Stream:
+    """Open a key-value bucket. Keys are the subjects below its ``root``."""
+    name = f"{connection.url.prefix}_{purpose}"
+    bucket = Stream(
+        connection, f"KV_{name}", f"$KV.{name}", max_msgs_per_subject=1, allow_rollup_hdrs=True
+    )
+    await bucket.open()
+    return bucket
+
+
+def _as_atomic_batch(messages: Sequence[Outgoing]) -> list[Outgoing]:
+    batch, batch_id = [], secrets.token_hex(8)
+    for number, (subject, data, own) in enumerate(messages, 1):
+        headers = {**(own or {}), "Nats-Batch-Id": batch_id, "Nats-Batch-Sequence": str(number)}
+        if number == len(messages):
+            headers["Nats-Batch-Commit"] = "1"
+        batch.append(Outgoing(subject, data, headers))
+    return batch

@@ -1,0 +1,388 @@
+"""NATS URLs and a supervised connection."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import random
+import re
+import secrets
+import ssl
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra
+
+try:
+    from nats import errors
+    from nats.aio.client import Client
+except ImportError as error:
+    raise MissingExtra("nats", "nats") from error
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Sequence
+
+__all__ = ["Connection", "Incoming", "NatsUrl", "NotExecuted", "Outgoing"]
+
+_log = logging.getLogger("tidegate.nats")
+
+_OPTIONS: Final = ("prefix", "replicas", "creds", "nkey", "tls_ca", "tls_cert", "tls_key")
+_MIN_VERSION: Final = (2, 12)
+_MIN_PAYLOAD: Final = 1024 * 1024
+_HEADER_BYTES: Final = 512
+_PING_INTERVAL: Final = 1.0
+_RECONNECT_PAUSE: Final = 0.1
+
+
+@dataclass(frozen=True, kw_only=True)
+class NatsUrl:
+    """A parsed URL. Its string form omits credentials."""
+
+    scheme: str
+    servers: tuple[str, ...]
+    prefix: str
+    replicas: int
+    files: dict[str, str]
+    credentials: dict[str, str] = field(repr=False)
+
+    def __str__(self) -> str:
+        return f"{self.scheme}://{','.join(self.servers)}"
+
+    @classmethod
+    def parse(cls, url: str) -> Self:
+        """Parse ``nats://[USER:PASSWORD@|TOKEN@]HOST[:PORT][,HOST...][?OPTIONS]``, or ``tls://``.
+
+        Raises:
+            ConfigError: the URL is invalid. The message quotes no part that could be a password.
+        """
+        match = re.fullmatch(r"(?i)(nats|tls)://(?:([^/?#]*)@)?([^/?#]+)/?(?:\?([^#@]*))?", url)
+        servers = [_parse_server(host) for host in match[3].split(",")] if match else []
+        if match is None or not all(servers):
+            raise ConfigError(
+                "The NATS URL is invalid. Use nats://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]] "
+                "or tls://..., and percent-encode special characters."
+            )
+        options = dict(parse_qsl(match[4] or "", keep_blank_values=True))
+        if unknown := options.keys() - _OPTIONS:
+            raise ConfigError(
+                f"The NATS URL has the unknown option {min(unknown)!a}. Use {', '.join(_OPTIONS)}."
+            )
+        prefix, replicas = options.pop("prefix", "tidegate"), options.pop("replicas", "1")
+        if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", prefix):
+            raise ConfigError(f"NATS prefix {prefix!a} is invalid. Use 1 to 64 of A-Z a-z 0-9 _ -")
+        if not re.fullmatch(r"[1-5]", replicas):
+            raise ConfigError(f"NATS replicas {replicas!a} is invalid. Use 1 to 5.")
+        if "tls_key" in options and "tls_cert" not in options:
+            raise ConfigError("The NATS URL has tls_key without tls_cert. Add tls_cert.")
+        user, colon, password = map(unquote, (match[2] or "").partition(":"))
+        credentials = {"user": user, "password": password} if colon else {"token": user}
+        return cls(
+            scheme=match[1].lower(),
+            servers=tuple(servers),
+            prefix=prefix,
+            replicas=int(replicas),
+            files=options,
+            credentials=credentials if user else {},
+        )
+
+    def load_options(self) -> dict[str, Any]:
+        """Return nats-py's authentication and TLS options, reading the files they name."""
+        files = self.files
+        options: dict[str, Any] = {**self.credentials, "user_credentials": files.get("creds")}
+        try:
+            contents = {name: Path(path).read_bytes() for name, path in files.items()}
+            if "nkey" in files:
+                options["nkeys_seed_str"] = contents["nkey"].decode().strip()
+            if self.scheme == "tls" or any(name.startswith("tls_") for name in files):
+                options["tls"] = ssl.create_default_context(cafile=files.get("tls_ca"))
+            if "tls_cert" in files:
+                options["tls"].load_cert_chain(files["tls_cert"], files.get("tls_key"))
+        except (OSError, ValueError) as error:
+            raise ConfigError(
+                f"Cannot load a file for NATS at {self}: {error}. Check {', '.join(files)}."
+            ) from None
+        return options
+
+
+def _parse_server(text: str) -> str:
+    """Return ``HOST:PORT``, or an empty string if the address is invalid."""
+    with suppress(ValueError):
+        parts = urlsplit(f"//{text}")
+        if (host := parts.hostname) and parts.port != 0:
+            return f"{f'[{host}]' if ':' in host else host}:{parts.port or 4222}"
+    return ""
+
+
+class NotExecuted(BrokerUnavailable):
+    """A request failed and is known to have had no effect."""
+
+
+class Outgoing(NamedTuple):
+    """A message to send."""
+
+    subject: str
+    data: bytes = b""
+    headers: dict[str, str] | None = None
+
+
+class Incoming(NamedTuple):
+    """A received message. Headers are parsed on demand."""
+
+    subject: bytes
+    reply: bytes
+    data: bytes
+    headers: bytes
+
+    @property
+    def status(self) -> int:
+        """The status code of a control message from the server, otherwise 0."""
+        return int(self.headers[9:12]) if self.headers[9:12].isdigit() else 0
+
+    def header(self, name: bytes) -> bytes:
+        """Return a header's value, or an empty one."""
+        return self.headers.partition(b"\r\n%b:" % name)[2].partition(b"\r\n")[0].strip()
+
+
+_Handler = Callable[[Incoming], Awaitable[None]]
+
+
+class _Client(Client):
+    """nats-py's client without its task and queue per subscription.
+
+    A node may subscribe to one channel per user. All use of nats-py's internals is in this class.
+    """
+
+    def __init__(self, handlers: dict[int, _Handler]) -> None:
+        super().__init__()
+        self._handlers = handlers
+
+    async def send_line(self, line: str) -> None:
+        """Buffer a protocol line until the next publish or ping."""
+        await self._send_command(f"{line}\r\n".encode())
+
+    async def abort(self) -> None:
+        """Close without waiting for an unresponsive server."""
+        self._pending_data_size = 0
+        if writer := getattr(self._transport, "_io_writer", None):
+            with suppress(AttributeError):  # a TLS transport that is already closed
+                writer.transport.abort()
+            await self.close()
+
+    async def _process_msg(
+        self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
+    ) -> None:
+        if handler := self._handlers.get(sid):
+            try:
+                await handler(Incoming(subject, reply, data, headers or b""))
+            except Exception:
+                _log.exception("Ignored a NATS message on %a", subject)
+
+
+class Connection:
+    """Reconnects and resubscribes. Unlike nats-py's reconnect, it never resends a message.
+
+    Attributes:
+        generation: the number of successful connects.
+        max_data: the largest message body that the server accepts.
+        denied: the server's last permission error.
+    """
+
+    def __init__(self, url: NatsUrl, timeout: float) -> None:
+        self.url = url
+        self.timeout = timeout
+        self.generation = self.max_data = 0
+        self.denied = ""
+        self.closed = False
+        self.inbox = f"_INBOX.{secrets.token_hex(8)}"
+        self._servers = itertools.cycle(random.sample(url.servers, len(url.servers)))
+        self._ids = itertools.count(1)
+        self._subjects = {f"{self.inbox}.*": 0}
+        self._handlers: dict[int, _Handler] = {0: self._on_reply}
+        self._client = _Client(self._handlers)
+        self._replies: dict[bytes, asyncio.Future[Incoming | None]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._lost = asyncio.Event()
+
+    async def open(self) -> None:
+        """Connect to any of the servers. Raises `BrokerUnavailable` or `ConfigError`."""
+        for remaining in reversed(range(len(self.url.servers))):
+            try:
+                await self._connect()
+                break
+            except BrokerUnavailable:
+                if not remaining:
+                    raise
+        self.spawn(self._supervise())
+
+    async def close(self) -> None:
+        """Cancel spawned tasks, disconnect and fail pending requests."""
+        self.closed = True
+        while tasks := [task for task in self._tasks if task.cancel()]:
+            await asyncio.wait(tasks, timeout=0.05)  # nats-py can swallow a cancellation
+        await self._disconnect()
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task that `close` cancels."""
+        task = asyncio.create_task(work, name="tidegate nats")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def subscribe(self, subject: str, handler: _Handler) -> None:
+        """Subscribe, effective before the next message sent. The handler runs in the read loop."""
+        if subject not in self._subjects:
+            sid = self._subjects[subject] = next(self._ids)
+            self._handlers[sid] = handler
+            if self._client.is_connected:
+                await self._client.send_line(f"SUB {subject} {sid}")
+
+    async def unsubscribe(self, subject: str) -> None:
+        """Remove a subscription if it exists."""
+        if sid := self._subjects.pop(subject, None):
+            del self._handlers[sid]
+            if self._client.is_connected:
+                await self._client.send_line(f"UNSUB {sid}")
+
+    async def send(self, message: Outgoing, reply: str = "") -> None:
+        """Send a message without suspending. Raises `NotExecuted` while disconnected."""
+        if not self._client.is_connected:
+            raise NotExecuted(f"NATS at {self.url} is not connected")
+        if len(message.data) > self.max_data:
+            raise BrokerUnavailable(self.describe_oversize(len(message.data)))
+        await self._client.publish(message.subject, message.data, reply, message.headers)
+
+    async def request(self, messages: Sequence[Outgoing], deadline: float) -> Incoming:
+        """Send messages, and return the response to the last one or the rejection of the first."""
+        loop, reply = asyncio.get_running_loop(), f"{self.inbox}.{next(self._ids)}"
+        future = self._replies[reply.encode()] = loop.create_future()
+        timer = loop.call_at(deadline, _resolve, future, None)
+        try:
+            for index, message in enumerate(messages[:-1]):
+                await self.send(message, "" if index else f"{reply}-")
+            await self.send(messages[-1], reply)
+            response: Incoming | None = await future
+        finally:
+            timer.cancel()
+            del self._replies[reply.encode()]
+        if response is None:
+            raise BrokerUnavailable(f"NATS at {self.url} did not respond")
+        return response
+
+    def describe_oversize(self, size: int) -> str:
+        """Explain that a message is too large."""
+        return (
+            f"A message of {size} bytes exceeds the {self.max_data} that NATS at {self.url} "
+            "accepts. Raise max_payload in the server's configuration."
+        )
+
+    async def _on_reply(self, message: Incoming) -> None:
+        if message.subject.endswith(b"-") and not message.data:
+            return  # the start of a batch was accepted
+        if future := self._replies.get(bytes(message.subject.removesuffix(b"-"))):
+            _resolve(future, message)
+
+    async def _connect(self) -> None:
+        options, client, lost = self.url.load_options(), _Client(self._handlers), asyncio.Event()
+
+        async def on_closed() -> None:
+            lost.set()
+            if client is self._client:
+                self._fail_requests()
+
+        try:
+            await client.connect(
+                f"{self.url.scheme}://{next(self._servers)}",
+                name="tidegate",
+                allow_reconnect=False,
+                max_reconnect_attempts=1,
+                reconnect_time_wait=0,
+                connect_timeout=max(1, round(self.timeout)),
+                pending_size=0,
+                skip_subject_validation=True,
+                error_cb=self._on_error,
+                closed_cb=on_closed,
+                **options,
+            )
+            self._check_server(client)
+        except BaseException as error:
+            await client.abort()
+            if isinstance(error, ConfigError) or not isinstance(error, Exception):
+                raise
+            raise self._explain(error) from None
+        for subject, sid in self._subjects.items():
+            await client.send_line(f"SUB {subject} {sid}")
+        self._client, self._lost = client, lost
+        self.max_data = client.max_payload - _HEADER_BYTES
+        self.generation += 1
+
+    def _check_server(self, client: Client) -> None:
+        version = client.connected_server_version
+        if (version.major, version.minor) < _MIN_VERSION:
+            raise ConfigError(
+                f"NATS at {self.url} is version {version.major}.{version.minor}, which lacks "
+                "atomic publishing. Upgrade to 2.12 or later."
+            )
+        if client.max_payload < _MIN_PAYLOAD:
+            raise ConfigError(
+                f"NATS at {self.url} has max_payload {client.max_payload}, which is too small. "
+                "Set it to 1MB or more."
+            )
+
+    def _explain(self, error: Exception) -> Exception:
+        problem = f"Cannot connect to NATS at {self.url} ({str(error) or type(error).__name__})."
+        if isinstance(error, ssl.SSLCertVerificationError | errors.SecureConnWantedError):
+            return ConfigError(f"{problem} Check the server's TLS settings and tls_ca in the URL.")
+        if "authorization" in str(error).lower() or not isinstance(error, OSError | errors.Error):
+            return ConfigError(f"{problem} Check the credentials in the URL.")
+        return BrokerUnavailable(f"{problem} Check the address and that the server is running.")
+
+    async def _on_error(self, error: Exception) -> None:
+        if "permissions violation" in str(error):
+            if not self.denied:
+                _log.error("NATS at %s denied access: %s", self.url, error)
+            self.denied = str(error)
+
+    async def _supervise(self) -> None:
+        while True:
+            with suppress(errors.Error, OSError):
+                while not self._lost.is_set():
+                    await self._ping()
+            await self._disconnect()
+            for attempt in itertools.count():
+                try:
+                    await self._connect()
+                    break
+                except (BrokerUnavailable, ConfigError) as error:
+                    if attempt == len(self.url.servers):
+                        _log.warning("%s Retrying.", error)
+                await asyncio.sleep(_RECONNECT_PAUSE * min(attempt, 10))
+
+    async def _ping(self) -> None:
+        # A message to this connection's own inbox. Unlike flush(), it fails on a disconnect.
+        deadline = asyncio.get_running_loop().time() + self.timeout
+        subject = f"{self.inbox}.ping"
+        future = self._replies[subject.encode()] = asyncio.get_running_loop().create_future()
+        await self._client.publish(subject)
+        async with asyncio.timeout_at(deadline):
+            await future
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_PING_INTERVAL):
+                await self._lost.wait()
+
+    async def _disconnect(self) -> None:
+        await self._client.abort()
+        self._fail_requests()
+
+    def _fail_requests(self) -> None:
+        for future in self._replies.values():
+            _resolve(future, None)
+
+
+def _resolve(future: asyncio.Future[Incoming | None], response: Incoming | None) -> None:
+    if not future.done():
+        future.set_result(response)

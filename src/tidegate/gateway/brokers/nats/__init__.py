@@ -1,0 +1,5 @@
+"""The NATS JetStream broker."""
+
+from tidegate.gateway.brokers.nats.broker import NatsBroker
+
+__all__ = ["NatsBroker"]

@@ -1,0 +1,216 @@
+"""`NatsBroker`: the `Broker` protocol on NATS JetStream."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import unquote
+
+from tidegate.backends.jetstream import escape, map_concurrently
+from tidegate.backends.nats import Connection, NatsUrl
+from tidegate.errors import BrokerUnavailable, ConfigError
+from tidegate.gateway.brokers.base import (
+    HISTORY_LIMIT,
+    BrokerCapabilities,
+    HistoryPolicy,
+    lookup_policy,
+)
+from tidegate.gateway.brokers.nats.history import read_page
+from tidegate.gateway.brokers.nats.publisher import BatchPublisher, build_error
+from tidegate.gateway.brokers.nats.records import decode_record
+from tidegate.gateway.brokers.nats.store import ChannelStore
+from tidegate.gateway.cluster.nats import open_nats_stores
+from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    from tidegate.backends.nats import Incoming
+    from tidegate.gateway.brokers.base import (
+        BrokerSink,
+        Head,
+        HistoryPage,
+        PublishError,
+        PublishRequest,
+        PublishResult,
+        Snapshot,
+    )
+    from tidegate.gateway.cluster.base import ClusterStores
+
+__all__ = ["NatsBroker"]
+
+_log = logging.getLogger("tidegate.gateway")
+
+_NOT_RUNNING: Final = "the broker is not running"
+_PROBE_INTERVAL: Final = 0.5
+_CONCURRENT_PAGES: Final = 32
+"""Keeps the responses in flight below the 64 MiB at which NATS disconnects a client."""
+
+
+class _Running(NamedTuple):
+    sink: BrokerSink
+    store: ChannelStore
+    publisher: BatchPublisher
+    pages: asyncio.Semaphore
+
+
+class NatsBroker:
+    """A broker that any number of nodes share. Needs NATS 2.12 or later with JetStream.
+
+    Args:
+        url: see `tidegate.backends.nats.NatsUrl.parse`.
+        timeout: seconds without a response after which a server is considered unavailable.
+
+    Raises:
+        ConfigError: the URL or the timeout is invalid.
+    """
+
+    capabilities: Final = BrokerCapabilities(durable=True, shared=True)
+
+    def __init__(self, url: str, *, timeout: float = 5.0) -> None:
+        if not timeout > 0:
+            raise ConfigError(f"timeout must be a positive number of seconds, not {timeout!r}")
+        self.url = NatsUrl.parse(url)
+        self._timeout = timeout
+        self._state: _Running | None = None
+        self._turn_events = self._turn_bytes = 0
+
+    @property
+    def _running(self) -> _Running:
+        if self._state is None:
+            raise BrokerUnavailable(_NOT_RUNNING)
+        return self._state
+
+    async def start(self, sink: BrokerSink) -> None:
+        """Check the server, connect and create the stream.
+
+        Raises:
+            BrokerUnavailable: NATS does not respond.
+            ConfigError: the credentials, server settings or stored format are unsuitable.
+            RuntimeError: the broker is already running.
+        """
+        if self._state is not None:
+            raise RuntimeError("the broker is already running")
+        connection = Connection(self.url, self._timeout)
+        store, pages = ChannelStore(connection), asyncio.Semaphore(_CONCURRENT_PAGES)
+        self._state = _Running(sink, store, BatchPublisher(store), pages)
+        try:
+            await connection.open()
+            await store.open()
+            connection.spawn(_supervise(self._running))
+        except BaseException:
+            await self.stop()
+            await connection.close()  # A concurrent stop() may have preceded open().
+            raise
+
+    async def stop(self) -> None:
+        """Close the connection and fail pending calls. Idempotent."""
+        state, self._state = self._state, None
+        if state is not None:
+            state.publisher.fail_waiting("the broker has stopped")
+            await state.store.connection.close()
+
+    def open_cluster_stores(self) -> AbstractAsyncContextManager[ClusterStores]:
+        """Open the node registry, presence and revocations on the same servers."""
+        return open_nats_stores(self.url, self._timeout)
+
+    async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
+        """Append and deliver events; see `Broker.publish`."""
+        if self._state is None:
+            return [build_error(request, _NOT_RUNNING) for request in batch]
+        results = list(map(self._state.publisher.submit, batch))
+        return [await result for result in results]
+
+    async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
+        """Subscribe first and read the heads second, so that no event falls in between."""
+        store, names, deliver = self._running.store, list(channels), self._deliver
+        for name in names:
+            await store.connection.subscribe(store.live_prefix + escape(name), deliver)
+        await store.stream.probe()
+        return await self.heads(names)
+
+    async def unsubscribe(self, channels: Iterable[str]) -> None:
+        """Stop delivery. Also succeeds while NATS is unavailable."""
+        store = self._running.store
+        for name in channels:
+            await store.connection.unsubscribe(store.live_prefix + escape(name))
+
+    async def heads(self, channels: Iterable[str]) -> dict[str, Head]:
+        """Return the channels' heads. Without channels, check that the leader responds."""
+        store, names = self._running.store, set(channels)
+
+        async def read(name: str) -> tuple[str, Head]:
+            return name, (await store.load_and_renew(name)).state.head
+
+        if not names:
+            await store.stream.probe()
+        return dict(await map_concurrently(read, names))
+
+    async def history(
+        self,
+        channel: str,
+        *,
+        after: str | None = None,
+        limit: int = HISTORY_LIMIT,
+        newest_first: bool = False,
+    ) -> HistoryPage:
+        """Read a page that is consistent with its head; see `Broker.history`."""
+        store = self._running.store
+        async with self._running.pages:
+            return await read_page(store, channel, after, limit, newest_first=newest_first)
+
+    async def remove_history(self, channel: str) -> Head:
+        """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
+        return await self._running.store.remove_history(channel)
+
+    async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
+        """Store the state at ``position``; see `Broker.put_snapshot`."""
+        policy = lookup_policy(self._running.sink, channel) or HistoryPolicy()
+        return await self._running.store.put_snapshot(channel, state, position, policy)
+
+    async def get_snapshot(self, channel: str) -> Snapshot | None:
+        """Return the stored state, if there is one."""
+        async with self._running.pages:
+            return await self._running.store.get_snapshot(channel)
+
+    async def _deliver(self, message: Incoming) -> None:
+        if self._state is None:
+            return
+        sink, record = self._state.sink, decode_record(0, message.data)
+        channel = unquote(message.subject.rpartition(b".")[2].decode())
+        if record.state.reset:
+            sink.on_reset(channel, record.state.head)
+        events, on_burst = record.decode_events(), getattr(sink, "on_burst", None)
+        for event in events:
+            if on_burst and (event is events[0] or not self._turn_events):
+                on_burst(channel, len(events))
+            sink.on_publication(channel, event)
+            self._turn_events += 1
+            self._turn_bytes += len(event.payload)
+            if self._turn_events >= TURN_EVENTS // 2 or self._turn_bytes >= TURN_BYTES // 2:
+                # Let streams write, or a burst would overflow the backlog of even a fast client.
+                self._turn_events = self._turn_bytes = 0
+                await asyncio.sleep(0)
+
+
+async def _supervise(running: _Running) -> None:
+    """Notify the sink when the leader is unreachable, and when events may have been missed."""
+    connection = running.store.connection
+    confirmed: int | None = connection.generation
+    while True:
+        await asyncio.sleep(_PROBE_INTERVAL)
+        generation = connection.generation
+        try:
+            await running.store.stream.probe()
+        except BrokerUnavailable as error:
+            if confirmed is not None:
+                _log.warning("%s; reconnecting", error)
+                running.sink.on_disconnected()
+            confirmed = None
+        else:
+            if confirmed != generation:
+                _log.info("NATS subscriptions restored")
+                running.sink.on_reconnected()
+            confirmed = generation

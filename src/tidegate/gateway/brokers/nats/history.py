@@ -1,0 +1,99 @@
+"""Pages of history. The leader's last record fixes the head and which events are retained."""
+
+from __future__ import annotations
+
+import time
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from tidegate.gateway.brokers.base import PAGE_BYTES, HistoryPage
+from tidegate.gateway.brokers.nats.records import decode_record, first_sequence
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from tidegate.gateway.brokers.base import Publication
+    from tidegate.gateway.brokers.nats.records import Record
+    from tidegate.gateway.brokers.nats.store import ChannelStore
+
+__all__ = ["read_page"]
+
+_READ_RECORDS: Final = 256
+_READ_BYTES: Final = 256 * 1024
+
+
+async def read_page(
+    store: ChannelStore, channel: str, after: str | None, limit: int, *, newest_first: bool
+) -> HistoryPage:
+    """See `Broker.history`. A page ends early where records were deleted from the middle."""
+    last = await store.load_and_renew(channel)
+    head = last.state.head
+    dropped = last.state.count - last.state.count_kept(time.time())
+    page: list[Publication] = []
+    if dropped == last.state.count or (not newest_first and (after or "") >= head.position):
+        return HistoryPage(publications=page, head=head, complete=True)
+    walk, size = _walk_backward if newest_first else _walk_forward, 0
+    async with aclosing(walk(store, channel, last, after, dropped)) as records:
+        async for record in records:
+            if record.state.epoch != head.epoch or record.state.count <= dropped:
+                continue
+            events = record.decode_events()[dropped - record.state.count :]
+            for event in reversed(events) if newest_first else events:
+                if after is not None and (
+                    event.position >= after if newest_first else event.position <= after
+                ):
+                    continue
+                if len(page) >= limit or size >= PAGE_BYTES or not _continues(page, event):
+                    return HistoryPage(publications=page, head=head, complete=False)
+                page.append(event)
+                size += len(event.payload)
+    complete = newest_first or not page or page[-1].position == head.position
+    return HistoryPage(publications=page, head=head, complete=complete)
+
+
+def _continues(page: list[Publication], event: Publication) -> bool:
+    return not page or event.prev == page[-1].position or event.position == page[-1].prev
+
+
+async def _walk_forward(
+    store: ChannelStore, channel: str, last: Record, after: str | None, dropped: int
+) -> AsyncGenerator[Record]:
+    seq, subject = first_sequence(after or ""), store.subject("log", channel)
+    buffer: list[Record] = []
+    use_replicas = True
+    while seq <= last.state.previous:
+        if use_replicas and not buffer:
+            found = await store.stream.read_replica(subject, seq, _READ_RECORDS, _READ_BYTES)
+            with suppress(msgspec.DecodeError):
+                buffer = [decode_record(one.seq, one.data) for one in reversed(found)]
+            use_replicas = bool(buffer)
+        # A replica's record must link to the last one read. Only the leader can confirm a gap.
+        if buffer and buffer[-1].state.previous < seq:
+            record = buffer[-1]
+        else:
+            record = await store.read(channel, seq) or last
+        if record.seq >= last.seq:
+            break
+        yield record
+        seq = record.seq + 1
+        if record.state.count < dropped - _READ_RECORDS:
+            seq = max(seq, await store.seek(channel, last, dropped))
+        while buffer and buffer[-1].seq < seq:
+            buffer.pop()
+    yield last
+
+
+async def _walk_backward(
+    store: ChannelStore, channel: str, last: Record, before: str | None, dropped: int
+) -> AsyncGenerator[Record]:
+    record = last
+    if before is not None and first_sequence(before) <= last.state.previous:
+        record = await store.read(channel, first_sequence(before)) or last
+    while record.state.count > dropped and record.seq <= last.seq:
+        yield record
+        earlier = await store.read(channel, record.state.previous)
+        if earlier is None or earlier.seq >= record.seq:
+            return
+        record = earlier

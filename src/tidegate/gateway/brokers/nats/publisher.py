@@ -1,0 +1,174 @@
+"""Combines a channel's concurrent publishes into one record."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from tidegate.backends.jetstream import EXPECTED, digest, expire_after, map_concurrently
+from tidegate.backends.nats import NotExecuted, Outgoing
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.brokers.base import PublishError, PublishResult
+from tidegate.gateway.brokers.nats.records import encode_event
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from tidegate.gateway.brokers.base import PublishRequest
+    from tidegate.gateway.brokers.nats.store import ChannelStore
+
+__all__ = ["BatchPublisher", "build_error"]
+
+_BATCH_EVENTS: Final = 256
+_BATCH_BYTES: Final = 256 * 1024
+_MAX_QUEUED_BYTES: Final = 64 * 1024 * 1024
+_OVERHEAD: Final = 512
+_CONCURRENT_CHANNELS: Final = 256
+
+
+class _Event(msgspec.Struct):
+    request: PublishRequest
+    body: msgspec.Raw
+    key_subject: str | None
+    size: int
+    result: asyncio.Future[PublishResult | PublishError]
+
+
+class _Batch(msgspec.Struct):
+    events: list[_Event] = []
+    known: dict[str, PublishResult] = {}  # by key subject
+    previous: int = -1  # the sequence that the last attempt expected
+
+
+class BatchPublisher:
+    """Keeps one write per channel in flight."""
+
+    def __init__(self, store: ChannelStore) -> None:
+        self._store = store
+        self._loop = asyncio.get_running_loop()
+        self._queues: dict[str, deque[_Event]] = {}
+        self._ready: deque[str] = deque()
+        self._workers = self._queued_bytes = 0
+
+    def submit(self, request: PublishRequest) -> asyncio.Future[PublishResult | PublishError]:
+        """Queue an event and return its future result."""
+        result: asyncio.Future[PublishResult | PublishError] = self._loop.create_future()
+        if self._queued_bytes >= _MAX_QUEUED_BYTES:
+            result.set_result(build_error(request, "too many events are waiting for NATS"))
+            return result
+        try:
+            event = self._prepare(request, result)
+        except (ValueError, OverflowError) as error:
+            result.set_result(build_error(request, str(error), code="broker_error"))
+            return result
+        self._queued_bytes += event.size
+        if request.channel in self._queues:
+            self._queues[request.channel].append(event)
+            return result
+        self._queues[request.channel] = deque([event])
+        self._ready.append(request.channel)
+        if self._workers < _CONCURRENT_CHANNELS:
+            self._workers += 1
+            self._store.connection.spawn(self._work())
+        return result
+
+    def fail_waiting(self, problem: str) -> None:
+        """Fail the events of all channels that have no write in flight."""
+        while self._ready:
+            self._fail(self._queues.pop(self._ready.pop()), problem, certain=True)
+
+    def _prepare(
+        self, request: PublishRequest, result: asyncio.Future[PublishResult | PublishError]
+    ) -> _Event:
+        body, key, store = encode_event(request), request.idempotency_key, self._store
+        if (size := len(body) + _OVERHEAD) > store.connection.max_data:
+            raise ValueError(store.connection.describe_oversize(size))
+        subject = None if key is None else f"{store.subject('key', request.channel)}.{digest(key)}"
+        return _Event(request, body, subject, size, result)
+
+    async def _work(self) -> None:
+        try:
+            while self._ready:
+                await self._publish_next(self._ready.popleft())
+        finally:
+            self._workers -= 1
+
+    async def _publish_next(self, channel: str) -> None:
+        queue, batch, size = self._queues[channel], _Batch(), 0
+        for _ in range(min(len(queue), _BATCH_EVENTS)):
+            if size and size + queue[0].size > _BATCH_BYTES:
+                break
+            size += queue[0].size
+            batch.events.append(queue.popleft())
+        try:
+            results = await self._store.retry(channel, partial(self._append, channel, batch))
+        except BaseException as error:
+            problem = str(error) or "the publish was interrupted"
+            self._fail(batch.events, problem, certain=isinstance(error, NotExecuted))
+            # Otherwise each queued batch would wait for a timeout of its own.
+            self._fail(self._queues.pop(channel), problem, certain=True)
+            self.fail_waiting(problem)
+            if not isinstance(error, BrokerUnavailable):
+                raise
+            return
+        self._queued_bytes -= size
+        for event, result in zip(batch.events, results, strict=True):
+            if not event.result.done():
+                event.result.set_result(result)
+        if queue:
+            self._ready.append(channel)
+        else:
+            del self._queues[channel]
+
+    async def _append(self, channel: str, batch: _Batch, conflicts: int) -> list[PublishResult]:
+        store = self._store
+        cached = None if conflicts else await store.begin_cached(channel)
+        state = cached or await store.begin(channel)
+        # Keys are assumed to be new. If the log has not moved, a key caused the conflict.
+        if state.previous == batch.previous or conflicts % 4 == 3:
+            await self._load_keys(batch)
+        batch.previous = state.previous
+        known, results, keys = batch.known.copy(), [], []
+        events: list[tuple[str, str, msgspec.Raw]] = []
+        for event in batch.events:
+            if event.key_subject in known:
+                results.append(msgspec.structs.replace(known[event.key_subject], duplicate=True))
+                continue
+            result = state.append(event.request, len(events))
+            results.append(result)
+            if not result.suppressed:
+                events.append((result.position, result.prev, event.body))
+            if event.key_subject:
+                known[event.key_subject] = result
+                headers = expire_after(event.request.policy.idempotency_ttl) | {EXPECTED: "0"}
+                keys.append(Outgoing(event.key_subject, msgspec.msgpack.encode(result), headers))
+        if events or keys:
+            await store.commit(channel, state, events, keys)
+        elif cached:  # no write has confirmed the version that suppressed these events
+            return await self._append(channel, batch, 1)
+        return results
+
+    async def _load_keys(self, batch: _Batch) -> None:
+        async def load(subject: str) -> None:
+            if found := await self._store.stream.get(last_by_subj=subject):
+                batch.known[subject] = msgspec.msgpack.decode(found.data, type=PublishResult)
+
+        subjects = {event.key_subject for event in batch.events if event.key_subject}
+        await map_concurrently(load, subjects - batch.known.keys())
+
+    def _fail(self, events: Iterable[_Event], problem: str, *, certain: bool) -> None:
+        for event in events:
+            self._queued_bytes -= event.size
+            if not event.result.done():
+                event.result.set_result(build_error(event.request, problem, certain=certain))
+
+
+def build_error(
+    request: PublishRequest, problem: str, *, code: str = "broker_unavailable", certain: bool = True
+) -> PublishError:
+    """Build the result of a failed publish."""
+    return PublishError(channel=request.channel, code=code, error=problem, certain=certain)
