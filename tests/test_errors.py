@@ -36,8 +36,10 @@ CASES = [
     ),
     (
         errors.InvalidSessionId("a b\n"),
-        r"invalid session id 'a b\n'; use 1 to 128 characters from "
-        "A-Z a-z 0-9 . _ ~ -, other than . or ..",
+        (
+            r"invalid session id 'a b\n'; use 1 to 128 characters from "
+            "A-Z a-z 0-9 . _ ~ -, other than . or .."
+        ),
         {"session_id": "a b\n"},
     ),
     (
@@ -62,8 +64,10 @@ CASES = [
     ),
     (
         errors.InvalidChannelName("a b\n"),
-        r"invalid channel name 'a b\n'; use 1 to 200 characters from "
-        "A-Z a-z 0-9 . _ ~ : @ | + = -, other than . or ..",
+        (
+            r"invalid channel name 'a b\n'; use 1 to 200 characters from "
+            "A-Z a-z 0-9 . _ ~ : @ | + = -, other than . or .."
+        ),
         {"name": "a b\n"},
     ),
     (
@@ -149,8 +153,10 @@ CASES = [
     (errors.SchemaMismatch("no tables"), "no tables", {}),
     (
         errors.QueueFull("memory", 1024),
-        "a queue of transport memory is full (1024 events); "
-        "raise queue_size or the handler's concurrency",
+        (
+            "a queue of transport memory is full (1024 events); "
+            "raise queue_size or the handler's concurrency"
+        ),
         {"transport": "memory", "limit": 1024},
     ),
     (
@@ -307,12 +313,12 @@ def test_an_error_survives_the_way_to_another_process(error, text, facts):
 
 
 def test_what_a_user_sent_is_shown_escaped_and_short():
-    assert str(errors.InvalidSessionId("\x1b[2J" * 100)).endswith("...")
+    assert "...; use" in str(errors.InvalidSessionId("\x1b[2J" * 100))
     assert len(str(errors.InvalidSessionId("x" * 10_000))) < 200
     assert "\x1b" not in str(errors.InvalidSessionId("\x1b[2J"))
     assert "\x1b" not in str(errors.SessionNotFound("\x1b[2J"))
     assert "\x1b" not in str(errors.InvalidChannelName("\x1b[2J"))
-    assert str(errors.InvalidChannelName("\x1b[2J" * 100)).endswith("...")
+    assert "...; use" in str(errors.InvalidChannelName("\x1b[2J" * 100))
     assert len(str(errors.InvalidEventType("\x1b[2J" * 100))) < 200
     assert "\x1b" not in str(errors.InvalidEventType("\x1b[2J"))
 

@@ -85,7 +85,7 @@ def test_why_a_type_is_none_is_told_by_code_and_sentence():
     assert event_type_problem("a.b") is None
     assert event_type_problem("stream_open") == (
         "reserved_event_type",
-        "stream_open is reserved for Tidegate; choose another type",
+        "the event type stream_open is reserved for Tidegate; choose another type",
     )
     code, sentence = event_type_problem("open")
     assert code == "invalid_event_type"

@@ -49,7 +49,7 @@ def test_the_version(capfd):
         (["tail", "session/a", "--frob"], "No such option: --frob (see: tidegate tail --help)"),
         (["pipe", "session/a"], "Missing argument 'COMMAND'. (see: tidegate pipe --help)"),
         (["tail", "session/a", "--url", "nowhere"], "'nowhere' is not the URL of a server"),
-        (["tail", "room/1"], "'room/1' is no name"),
+        (["tail", "room/1"], "'room/1' is not a valid target"),
         (["tail", "room:1", "session/a"], "follow one session, or one or several channels"),
         (["tail", "session/a", "session/b"], "follow one session, or one or several channels"),
         (["tail", *(f"r:{n}" for n in range(101))], "at most 100 channels"),

@@ -100,7 +100,7 @@ def test_a_base_url_loses_only_its_last_slashes(text, url):
         ("http://[::1", "is not a valid URL"),
         (
             "http://example.org\r",
-            "'http://example.org.r' contains spaces or non-printable characters; remove them from the URL",
+            "'http://example.org.r' contains spaces or non-printable characters",
         ),
         ("http://exam ple.org", "non-printable characters"),
         ("http://example.org/?a=1", "has a query or a fragment"),

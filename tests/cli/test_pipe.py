@@ -12,9 +12,9 @@ from functools import partial
 
 import httpx
 import pytest
-from tests.cli.test_session import nowhere
 
 from tests.cli.commands import end_of, eventually, gone, process, redirected, wait_until
+from tests.cli.test_publisher_session import nowhere
 from tests.servers import serve_app, serve_process
 from tidegate.cli.names import SessionTarget
 from tidegate.cli.pipe import PipeSettings, exit_data, exit_status, run_pipe

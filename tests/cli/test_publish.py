@@ -9,9 +9,9 @@ from functools import partial
 
 import httpx
 import pytest
-from tests.cli.test_session import nowhere
 
 from tests.cli.commands import SECONDS, end_of, process, redirected, wait_until
+from tests.cli.test_publisher_session import nowhere
 from tests.servers import serve_app, serve_process
 from tidegate.cli.publish import publish_input
 from tidegate.cli.publisher import SessionTargetPublisher

@@ -5,8 +5,8 @@ import json
 import socket
 
 import pytest
-from tests.cli.test_session import nowhere
 
+from tests.cli.test_publisher_session import nowhere
 from tests.servers import serve_app
 from tidegate.cli.console import CommandFailed
 from tidegate.cli.publisher import ChannelTargetPublisher, RejectedError, RetryableError

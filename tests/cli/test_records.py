@@ -70,7 +70,8 @@ def test_an_event_of_a_channel_may_have_more():
     events, problem = read(b'{"type":"x","more":1}', ndjson=True, fields=CHANNEL_FIELDS)
     assert events == []
     assert str(problem) == (
-        "line 1 has an unknown field 'more'; the allowed fields are type, data, meta, tags, version and idempotencyKey"
+        "line 1 has an unknown field 'more'; "
+        "the allowed fields are type, data, meta, tags, version and idempotencyKey"
     )
 
 
@@ -143,7 +144,12 @@ def test_chunks_change_nothing(chunks, ndjson):
     assert (events, str(problem)) == (whole[0], str(whole[1]))
 
 
-@given(st.text().filter(lambda text: "\n" not in text and not text.endswith("\r")))
+# NUL is rejected and a byte order mark is stripped, both on purpose.
+@given(
+    st.text(st.characters(exclude_characters="\n\0\ufeff")).filter(
+        lambda text: not text.endswith("\r")
+    )
+)
 def test_every_line_of_text_survives_the_way_through_json(text):
     try:
         raw = text.encode()

@@ -71,7 +71,7 @@ def test_a_port_that_is_taken_is_one_sentence(cli):
         (["--host", "no.such.host.invalid", "--token", "x"], 1, "is no address of this machine"),
         (["--port", "70000"], 2, "'--port'"),
         (["--broker", "memory:", "--data", "d"], 2, "--broker and --data are mutually exclusive"),
-        (["--broker", "http://h"], 2, "a broker's URL is memory:"),
+        (["--broker", "http://h"], 2, "memory:"),
         (["--broker", "nonsense"], 2, "gateway.broker must be the URL of a broker"),
         (["--data", ""], 2, "gateway.data must be a folder"),
         (["--data", "/proc/x"], 2, "cannot be created"),

@@ -21,7 +21,7 @@ def test_within_the_range_it_is_sent(max_queued):
 
 @pytest.mark.parametrize("max_queued", [15, 2049])
 def test_out_of_the_range_names_the_range(max_queued):
-    with pytest.raises(ValueError, match=f"16 to 2048 here, not {max_queued}"):
+    with pytest.raises(ValueError, match=f"16 to 2048 on this server, not {max_queued}"):
         ask(max_queued, KNOWN)
 
 
@@ -39,7 +39,7 @@ def test_out_of_the_range_names_the_range(max_queued):
 )
 def test_a_server_that_does_not_know_it_is_not_asked(answer, status, caplog):
     assert ask(100, answer, status) is None
-    assert "max_queued=100 is not sent: the server does not name" in caplog.text
+    assert "max_queued=100 is not sent: the server does not list" in caplog.text
 
 
 @pytest.mark.parametrize(

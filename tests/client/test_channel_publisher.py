@@ -159,7 +159,7 @@ async def test_an_answer_to_something_else_is_none():
 async def test_what_is_no_event_is_refused_before_anything_is_sent():
     with scripted(stored) as server:
         async with publisher(server) as sender:
-            with pytest.raises(ValueError, match="a channel name is"):
+            with pytest.raises(ValueError, match="invalid channel name"):
                 await sender.publish("a b", "x")
             with pytest.raises(TypeError):
                 await sender.publish("a", "x", object())

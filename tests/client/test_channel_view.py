@@ -319,14 +319,14 @@ def test_a_snapshot_in_the_stream_is_merged():
 
 
 def test_several_channels_need_to_be_told_how_states_are_merged():
-    with pytest.raises(TypeError, match="takes merge="):
+    with pytest.raises(TypeError, match="requires merge="):
         make().wants_load(("a", "b"))
     view = make(load=None)
     view.apply(stream_open(0, "a", "b"))
     view.apply(event(1))
     view.apply(event(1, "b"))
     assert view.state == [1, 1], "events alone need no merge"
-    with pytest.raises(TypeError, match="takes merge="):
+    with pytest.raises(TypeError, match="requires merge="):
         view.apply(control("channel_snapshot", state=1, position="p05", epoch="e1"))
 
 

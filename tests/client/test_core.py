@@ -471,7 +471,7 @@ def test_max_queued_is_left_out_where_the_server_does_not_know_it(caplog):
 
 def test_max_queued_out_of_range_is_final():
     core = make(max_queued=5000)
-    with pytest.raises(ValueError, match="16 to 2048 here, not 5000"):
+    with pytest.raises(ValueError, match="16 to 2048 on this server, not 5000"):
         core.got_capabilities(200, {}, CAPABLE)
     assert core.end_reason == "refused"
 

@@ -301,7 +301,7 @@ async def test_a_load_that_is_final_is_not_tried_again():
     with scripted(lambda peer: peer.answer(404)) as server:
         view = SessionView(lambda: load_session(server.session), collect, initial=[])
         states = view.follow(server.session)
-        with pytest.raises(LoadFailed, match="answered 404"):
+        with pytest.raises(LoadFailed, match="returned 404"):
             await anext(states)
         assert len(server.requests) == 1
 

@@ -137,7 +137,7 @@ def test_an_encoding_that_was_not_asked_for_is_named(header, encoding):
 async def test_a_compressed_body_is_not_made_larger():
     sent = gzip.compress(b"x" * 10**6)
     with scripted(lambda peer: peer.answer(200, sent, content_encoding="gzip")) as server:
-        async with httpx.AsyncClient() as http, http.stream("GET", server.url) as response:
+        async with httpx.AsyncClient() as client, client.stream("GET", server.url) as response:
             assert await http.read_body(response, 5000) == sent[:5000]
         with httpx.stream("GET", server.url) as response:
             assert http.read_body_sync(response, 5000) == sent[:5000]
@@ -146,7 +146,7 @@ async def test_a_compressed_body_is_not_made_larger():
 @pytest.mark.parametrize("size", [0, 10, 100_000])
 async def test_no_more_of_a_body_is_read_than_its_bound(size):
     with scripted(lambda peer: peer.answer(200, b"x" * size)) as server:
-        async with httpx.AsyncClient() as http, http.stream("GET", server.url) as response:
+        async with httpx.AsyncClient() as client, client.stream("GET", server.url) as response:
             assert await http.read_body(response, 5000) == b"x" * min(size, 5000)
 
 

@@ -26,14 +26,14 @@ async def test_an_answer_is_decoded():
 async def test_a_404_of_a_known_code_is_an_answer_and_no_other_is():
     with scripted(lambda peer: peer.answer(404, {"error": "no", "code": "none"})) as server:
         assert await both(server, absent="none") == [None, None]
-        with pytest.raises(LoadFailed, match=r"answered 404 \(none\): no"):
+        with pytest.raises(LoadFailed, match=r"returned 404 \(none\): no"):
             await both(server, absent="other")
         with pytest.raises(LoadFailed):
             await both(server)
     no = {"error": "no", "code": "none"}
     with (
         scripted(lambda peer: peer.answer(403, no)) as server,
-        pytest.raises(LoadFailed, match="answered 403"),
+        pytest.raises(LoadFailed, match="returned 403"),
     ):
         await both(server, absent="none")
 
@@ -42,7 +42,7 @@ async def test_a_404_of_a_known_code_is_an_answer_and_no_other_is():
 async def test_what_may_pass_is_told_from_what_is_final(status):
     with scripted(lambda peer: peer.answer(status)) as server:
         question = StateRequest("GET", server.url, None, None)
-        with pytest.raises(ClientError, match=f"answered {status}") as raised:
+        with pytest.raises(ClientError, match=f"returned {status}") as raised:
             await fetch(question, None, 20.0)
         assert not isinstance(raised.value, LoadFailed)
 

@@ -116,7 +116,7 @@ async def test_a_wait_that_is_longer_than_the_deadline_is_not_begun():
 
 async def test_without_retries_the_first_failure_raises():
     with scripted(lambda peer: peer.answer(500)) as server:
-        with pytest.raises(ClientError, match="answered 500"):
+        with pytest.raises(ClientError, match="returned 500"):
             await post(server, retries=False)
         assert len(server.requests) == 1
 

@@ -86,7 +86,7 @@ async def test_a_refusal_is_final():
         error = await both(server.session)
         assert isinstance(error, LoadFailed)
         assert str(error).endswith(
-            "/session/a1/load answered 404 (session_not_found): no such session"
+            "/session/a1/load returned 404 (session_not_found): no such session"
         )
 
 
@@ -95,7 +95,7 @@ async def test_what_may_pass_is_no_final_failure(status):
     with scripted(lambda peer: peer.answer(status)) as server:
         error = await both(server.session)
         assert type(error) is ClientError
-        assert f"answered {status}" in str(error)
+        assert f"returned {status}" in str(error)
 
 
 @pytest.mark.parametrize("body", [b"<html>", json.dumps([1]).encode(), b'{"state": 1}'])
@@ -119,7 +119,7 @@ async def test_an_answer_longer_than_is_read_is_final_and_not_read_to_its_end(mo
         with scripted(script) as server:
             error = await both(server.session)
             assert isinstance(error, LoadFailed)
-            assert f"more than the {len(exact)} bytes" in str(error)
+            assert f"exceeds the limit of {len(exact)} bytes" in str(error)
 
 
 async def test_an_error_without_an_end_is_not_read_to_its_end():
@@ -131,7 +131,7 @@ async def test_an_error_without_an_end_is_not_read_to_its_end():
     with scripted(endless) as server:
         error = await both(server.session)
         assert isinstance(error, LoadFailed)
-        assert "answered 403: Whatever" in str(error)
+        assert "returned 403: Whatever" in str(error)
 
 
 async def test_a_compressed_answer_was_not_asked_for():

@@ -42,13 +42,13 @@ async def test_an_unknown_route_is_no_answer():
 
 async def test_a_broker_that_is_away_may_come_back():
     with scripted(lambda peer: peer.answer(503, {"error": "x", "code": "y"})) as server:
-        with pytest.raises(ClientError, match="answered 503") as raised:
+        with pytest.raises(ClientError, match="returned 503") as raised:
             await load_channel(server.url, "a")
         assert not isinstance(raised.value, LoadFailed)
 
 
 def test_what_is_no_name_or_url_is_refused_before_anything_is_asked():
-    with pytest.raises(ValueError, match="a channel name is"):
+    with pytest.raises(ValueError, match="invalid channel name"):
         load_channel_sync("http://h", "a/b")
     with pytest.raises(ValueError, match="http://HOST"):
         load_channel_sync("h", "a")

@@ -147,7 +147,7 @@ async def test_a_no_for_longer_than_the_deadline_is_told_at_once():
 async def test_an_error_of_which_nobody_knows_how_far_it_came_is_not_repeated(status):
     with scripted(lambda peer: peer.answer(status, {"error": "boom"})) as server:
         async with publisher(server) as sessions:
-            with pytest.raises(ClientError, match=f"answered {status}: boom"):
+            with pytest.raises(ClientError, match=f"returned {status}: boom"):
                 await sessions.publish("a1", [EVENT])
         assert len(server.requests) == 1
 
@@ -209,7 +209,7 @@ async def test_no_more_of_an_answer_is_read_than_its_bound():
     with scripted(in_turn(lambda peer: peer.answer(202, padded), endless)) as server:
         async with publisher(server) as sessions:
             assert await sessions.publish("a1", [EVENT]) == 3
-            with pytest.raises(ClientError, match=f"more than the {MAX_RESPONSE} bytes"):
+            with pytest.raises(ClientError, match=f"exceeds the limit of {MAX_RESPONSE} bytes"):
                 await sessions.publish("a1", [EVENT])
             await eventually(lambda: not server.open)
 

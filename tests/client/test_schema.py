@@ -166,7 +166,7 @@ def test_control_frames_have_their_structs():
 
 @pytest.mark.parametrize("kind", ["", "a b", "x" * 129, "error", "open", "stream_error", 5])
 def test_what_is_no_type_or_reserved_is_refused(kind):
-    with pytest.raises(ValueError, match="an event type is"):
+    with pytest.raises(ValueError, match="an event type must be"):
         EventSchema().register(kind, Struct)
 
 

@@ -24,7 +24,7 @@ def test_a_channels_name_is_what_the_gateway_says(name):
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a b", "a/b", "a\n", "é", "x" * 201])
 def test_what_is_no_name_is_a_value_error(name):
-    with pytest.raises(ValueError, match="a channel name is"):
+    with pytest.raises(ValueError, match="invalid channel name"):
         Selection.given(["ok", name])
 
 

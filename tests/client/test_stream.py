@@ -463,7 +463,7 @@ async def test_max_queued_is_asked_about_first():
             "/session/a1/events?ids=epoch&maxQueued=32",
         ]
         assert server.requests[0].headers["authorization"] == "Bearer t"
-        with pytest.raises(ValueError, match="16 to 2048 here, not 5"):
+        with pytest.raises(ValueError, match="16 to 2048 on this server, not 5"):
             await follow(server.session, max_queued=5).__aenter__()
 
 
@@ -694,7 +694,7 @@ async def test_a_real_server_is_asked_for_a_backlog_that_it_allows():
         url = f"{service.url}/session/a1"
         async with follow(url, max_queued=16):
             pass
-        with pytest.raises(ValueError, match="16 to 2048 here, not 15"):
+        with pytest.raises(ValueError, match="16 to 2048 on this server, not 15"):
             await follow(url, max_queued=15).__aenter__()
 
 
@@ -894,7 +894,7 @@ async def test_a_stream_left_at_a_gap_leaves_nothing_behind():
 
 
 def test_what_is_no_selection_of_channels_is_refused_at_once():
-    with pytest.raises(ValueError, match="a channel name is"):
+    with pytest.raises(ValueError, match="invalid channel name"):
         connect("http://h", channels=["a b"])
     with pytest.raises(TypeError, match="channels must be a list"):
         connect("http://h", channels="a")

@@ -214,7 +214,7 @@ def test_a_url_that_names_its_channels_is_never_made_a_body():
 
 @pytest.mark.parametrize("url", ["http://h", "http://h/v1/stream", "http://h/feed"])
 def test_channels_have_to_stand_somewhere(url):
-    with pytest.raises(ValueError, match=r"channels=\[…\], or \?channel="):
+    with pytest.raises(ValueError, match=r"channels=\[…\] or add \?channel="):
         Target.of_channels(url, Selection.given(None, tail=5))
 
 
@@ -223,7 +223,7 @@ def test_channels_stand_in_one_place():
         asks("http://h/v1/stream?channel=a", "b")
     with pytest.raises(ValueError, match="not a session URL"):
         asks("http://h/session/a", "b")
-    with pytest.raises(ValueError, match="a channel name is"):
+    with pytest.raises(ValueError, match="invalid channel name"):
         asks("http://h/v1/stream?channel=a%20b")
 
 

@@ -94,11 +94,11 @@ def test_enum_members_are_written_by_their_value():
 @pytest.mark.parametrize(
     ("field", "value", "problem"),
     [
-        ("id", "a\rb", "CR"),
-        ("id", "a\n", "LF"),
-        ("id", "\0", "NUL"),
-        ("event", "a\rb", "CR"),
-        ("event", "\na", "LF"),
+        ("id", "a\rb", "must not contain CR"),
+        ("id", "a\n", "must not contain LF"),
+        ("id", "\0", "must not contain NUL"),
+        ("event", "a\rb", "must not contain CR"),
+        ("event", "\na", "must not contain LF"),
         ("retry", -1, "must not be negative"),
         ("retry", True, "must be an int, not bool"),
         ("retry", False, "must be an int, not bool"),
@@ -129,7 +129,7 @@ def test_a_lone_surrogate_is_refused_and_its_field_is_named(field, code):
 
 
 def test_two_halves_of_a_pair_are_lone_surrogates_too():
-    with pytest.raises(SseEncodeError, match=r"^SSE field 'data': U\+D83D, a lone surrogate"):
+    with pytest.raises(SseEncodeError, match=r"^SSE field 'data': U\+D83D is a lone surrogate"):
         encode(data="first\nevent: x\n\ud83d\ude00")
 
 
