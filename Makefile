@@ -185,4 +185,4 @@ venv-proxies:
 	@scripts/bootstrap.sh proxies
 
 venv-bench:
-	@scripts/bootstrap.sh compiler databases bench
+	@scripts/bootstrap.sh compiler databases nats bench

@@ -28,7 +28,7 @@ from tidegate.testing import RecordingSink
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["BENCHMARK"]
+__all__ = ["BENCHMARK", "CALLERS", "DATA", "IDLE_STREAM", "PAYLOAD", "measure_nodes"]
 
 DATA = {"text": "x" * 150}
 PAYLOAD = json.dumps({"data": DATA, "_meta": {"serverTimestamp": 1_700_000_000_000}})
@@ -187,9 +187,10 @@ async def _measure_latency(gateway: Gateway, node: ServedProcess, count: int) ->
     return {f"cross-node latency p{p}, ms": quantiles(delays, n=100)[p - 1] for p in (50, 99)}
 
 
-async def _measure_nodes(
+async def measure_nodes(
     url: str, gateway: Gateway, count: int, *, shared: bool
 ) -> dict[str, float]:
+    """Measure latency, memory per stream, and the time to resume after a node is killed."""
     scenario = "100 shared channels" if shared else "one channel each"
     clients = [_Client(f"shared:{n % 100}" if shared else f"user:{n}") for n in range(count)]
     arguments = ("--dev", "--broker", url)
@@ -226,7 +227,7 @@ async def _measure(redis: RedisServer, options: Options) -> Report:
         figures = await _measure_redis(redis, gateway, count)
         publishing, goals = await _measure_publishing(redis, gateway, options)
         for shared in (True, False):
-            figures |= await _measure_nodes(redis.url, gateway, count, shared=shared)
+            figures |= await measure_nodes(redis.url, gateway, count, shared=shared)
     return Report(
         tables=[publishing, Table("Costs and failover", ["", "measured"], list(figures.items()))],
         goals=[*goals, Goal(IDLE_STREAM, figures[IDLE_STREAM], 1.25)],

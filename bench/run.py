@@ -19,6 +19,7 @@ from bench import (
     gateway_fanout,
     gateway_latency,
     gateway_publish,
+    nats_broker,
 )
 from bench.harness import Benchmark, Options, environment, render
 
@@ -35,6 +36,7 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     gateway_latency.BENCHMARK,
     gateway_fanout.BENCHMARK,
     cluster.BENCHMARK,
+    nats_broker.BENCHMARK,
     events_codec.BENCHMARK,
     events_memory.BENCHMARK,
 )

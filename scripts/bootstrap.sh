@@ -24,6 +24,7 @@ cd "$(dirname "$0")/.."
 VENV=.venv
 LOCK=requirements/dev.txt
 STAMP=$VENV/.tidegate-stamp
+NATS_MODULE=github.com/nats-io/nats-server/v2@v2.14.7
 C_PART=src/tidegate/stream/engine/_writes
 NPM_STAMP=node_modules/.tidegate-stamp
 
