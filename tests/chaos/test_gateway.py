@@ -11,7 +11,7 @@ import pytest
 
 from tests.chaos.gateway_chaos import KEPT, Chaos, bad_relay
 from tidegate.gateway import local
-from tidegate.gateway.consumer import Member
+from tidegate.gateway.consumer import ChannelConsumer
 from tidegate.gateway.continuity import Chain
 
 
@@ -96,7 +96,7 @@ def test_a_ring_that_is_kept_after_a_resync_is_caught(seed, monkeypatch):
 
 @pytest.mark.parametrize("seed", DETECTION_SEEDS)
 def test_a_join_that_checks_nothing_is_caught(seed, monkeypatch):
-    monkeypatch.setattr(Member, "_next", Member._join)
+    monkeypatch.setattr(ChannelConsumer, "_next", ChannelConsumer._go_live)
     assert any("a silent gap" in problem for problem in caught(seed))
 
 

@@ -171,7 +171,7 @@ def test_a_token_that_its_variable_does_not_give(tmp_path, environ, problem):
 @pytest.mark.parametrize("token", ["env:", "env:s3cret/x", "env:1s3cret"])
 def test_what_is_no_variable_is_not_shown(tmp_path, token):
     told = refusal(tmp_path, f'[server]\ntoken = "{token}"')
-    assert told.endswith("server.token: what follows env: is no variable's name")
+    assert told.endswith("server.token: env: must be followed by a variable name")
 
 
 def test_a_traceback_shows_no_secret_of_a_broken_file(tmp_path):
@@ -213,7 +213,7 @@ def test_namespaces_have_their_options_and_else_the_defaults(tmp_path):
 @pytest.mark.parametrize("name", ["", "a:b", "ä", "a b", "x" * 201])
 def test_a_namespace_that_no_channel_can_be_in_is_refused(tmp_path, name):
     told = refusal(tmp_path, f'[namespaces."{name}"]')
-    assert "a namespace's name is 1 to 200 of A-Z a-z 0-9 . _ ~ @" in told
+    assert "a namespace's name must be 1 to 200 of A-Z a-z 0-9 . _ ~ @" in told
     assert "tidegate.toml: namespaces." in told
     assert len(told) < len(str(tmp_path)) + 400
 

@@ -36,7 +36,7 @@ def test_a_file_is_read(tmp_path):
 @pytest.mark.parametrize(
     ("content", "problem"),
     [
-        (b"[server", "it is no TOML: Expected ']' at the end of a table declaration"),
+        (b"[server", "invalid TOML: Expected ']' at the end of a table declaration"),
         (b"[server]\nport 1\n", "line 2, column 6"),
         (b"a = 1\na = 2\n", "Cannot overwrite a value"),
         (b"[server]\n\n# \xff\n", "line 3 is not UTF-8"),
@@ -63,7 +63,7 @@ def test_a_message_about_a_file_has_none_of_its_content(tmp_path):
 def test_a_file_that_cannot_be_read(tmp_path):
     assert refusal(read_file, tmp_path / "none").endswith("there is no such file")
     assert "directory" in refusal(read_file, tmp_path)
-    assert "that is no path" in refusal(read_file, tmp_path / "a\0b")
+    assert "invalid path" in refusal(read_file, tmp_path / "a\0b")
 
 
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() == 0, reason="root may read all")
@@ -116,17 +116,17 @@ def test_settings_of_tables():
         ({"gateway": {"a\nb": 1}}, "gateway: there is no key a\\nb; the keys"),
         (
             {"server": {"port": "1"}},
-            'server.port must be a whole number from 0 to 65535, not "1"',
+            'server.port must be an integer from 0 to 65535, not "1"',
         ),
         ({"server": {"port": True}}, "from 0 to 65535, not true"),
         ({"server": {"port": -1}}, "from 0 to 65535, not -1"),
         ({"server": {"port": 1.5}}, "from 0 to 65535, not 1.5"),
         ({"server": {"port": 16**4000}}, "from 0 to 65535, not a number of that size"),
-        ({"server": {"port": [1]}}, "from 0 to 65535, not such a list"),
+        ({"server": {"port": [1]}}, "from 0 to 65535, not the given list"),
         ({"server": {"port": {"a": 1}}}, "from 0 to 65535, not a table"),
         (
             {"server": {"max_sessions": 0}},
-            "server.max_sessions must be a whole number of at least 1",
+            "server.max_sessions must be an integer of at least 1",
         ),
         ({"server": {"host": ""}}, 'server.host must be an address or a host name, not ""'),
         ({"server": {"host": "a b"}}, 'server.host must be an address or a host name, not "a b"'),
@@ -138,13 +138,13 @@ def test_settings_of_tables():
         ({"server": {"dev": 1}}, "server.dev must be true or false, not 1"),
         (
             {"server": {"idle_seconds": "1 week"}},
-            'seconds, or a text such as "15s", "10m", "1h" or "2d", more than 0, not "1 week"',
+            'seconds, or a string such as "15s", "10m", "1h" or "2d", more than 0, not "1 week"',
         ),
         (
             {"server": {"refusal": "never"}},
             'server.refusal must be "auto" or "status", not "never"',
         ),
-        ({"gateway": {"max_channels": 201}}, "a whole number from 1 to 200, not 201"),
+        ({"gateway": {"max_channels": 201}}, "an integer from 1 to 200, not 201"),
         ({"gateway": {"node": "a b"}}, "gateway.node must be 1 to 128 of A-Z a-z 0-9 . _ ~ -"),
         ({"namespaces": 5}, "namespaces must be a table"),
         ({"namespaces": {"room": 5}}, "namespaces.room must be a table"),
@@ -153,8 +153,8 @@ def test_settings_of_tables():
             "namespaces.room: there is no key histroy_size; did you mean history_size?",
         ),
         (
-            {"namespaces": {"room": {"presence": True}}},
-            "namespaces.room: there is no key presence; the keys are history_size",
+            {"namespaces": {"room": {"colour": True}}},
+            "namespaces.room: there is no key colour; the keys are history_size",
         ),
         (
             {"namespaces": {"room": {"recovery": "some"}}},
@@ -166,7 +166,7 @@ def test_settings_of_tables():
         ),
         (
             {"namespaces": {"room": {"history_size": 10_000_001}}},
-            "namespaces.room.history_size must be a whole number from 0 to 10000000",
+            "namespaces.room.history_size must be an integer from 0 to 10000000",
         ),
     ],
 )
@@ -237,7 +237,7 @@ def test_a_known_namespace_keeps_its_case():
         ("TIDEGATE__SERVER__A__PORT", "1", "a setting is written TIDEGATE__SECTION__KEY"),
         ("TIDEGATE__SERVR__PORT", "1", "there is no section servr; did you mean server?"),
         ("TIDEGATE__SERVER__PROT", "1", "there is no key prot; did you mean port?"),
-        ("TIDEGATE__SERVER__PORT", "", 'must be a whole number from 0 to 65535, not ""'),
+        ("TIDEGATE__SERVER__PORT", "", 'must be an integer from 0 to 65535, not ""'),
         ("TIDEGATE__SERVER__PORT", "80 ", 'from 0 to 65535, not "80 "'),
         ("TIDEGATE__SERVER__DEV", "on", 'must be true or false, not "on"'),
         ("TIDEGATE__GATEWAY__HEARTBEAT", "soon", 'more than 0, not "soon"'),
@@ -256,14 +256,14 @@ def test_what_is_refused_in_the_environment(variable, value, message):
 def test_a_variable_that_may_mean_two_namespaces_is_refused():
     environ = {"TIDEGATE__NAMESPACES__ROOM__SLOW": "evict"}
     told = refusal(from_environ, environ, ["room", "Room"])
-    assert "that may be room or Room; use the file" in told
+    assert "may be room or Room; use the file" in told
 
 
 def test_two_variables_for_one_setting_are_refused():
     environ = {"TIDEGATE__SERVER__PORT": "1", "TIDEGATE__server__port": "2"}
     told = refusal(from_environ, environ)
     assert told == (
-        "TIDEGATE__server__port: TIDEGATE__SERVER__PORT is the same setting; leave one away"
+        "TIDEGATE__server__port: TIDEGATE__SERVER__PORT is the same setting; remove one"
     )
 
 

@@ -56,7 +56,7 @@ async def test_it_starts_and_stops_its_broker():
     broker = HeldBroker()
     async with Gateway(broker) as gateway:
         await gateway.publish("a", "m")
-    with pytest.raises(RuntimeError, match="has been left"):
+    with pytest.raises(RuntimeError, match="has been stopped"):
         await gateway.publish("a", "m")
     with pytest.raises(BrokerUnavailable):
         await broker.history("a")

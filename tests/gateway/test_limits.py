@@ -20,7 +20,7 @@ def test_the_defaults_are_those_that_are_documented():
 
 @pytest.mark.parametrize("name", ["per_user", "per_address", "per_second"])
 def test_a_limit_lets_somebody_in(name):
-    with pytest.raises(ValueError, match=f"{name} is at least 1"):
+    with pytest.raises(ValueError, match=f"{name} must be at least 1"):
         StreamLimits(**{name: 0})
 
 

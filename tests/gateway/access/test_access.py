@@ -430,7 +430,7 @@ def test_who_is_revoked_is_told_for_good(served, named):
         assert answer.status_code == 204
     finally:
         revocations.revoke(**named, until=0)
-        revocations._ends.clear()
+        revocations._expiry.clear()
 
 
 # -- what else clients send ------------------------------------------------------------------
@@ -561,7 +561,7 @@ def test_a_callable_of_the_application_s_says_what_clients_may_do(caplog):
         refused(served.get("/v1/channels/user:ada", x_user="bob"), 403, "access_denied")
         refused(served.get("/v1/channels/user:ada", x_user="banned"), 403, "banned")
         refused(served.get("/v1/channels/user:ada", x_user="broken"), 503, "access_unavailable")
-        assert "authorize returned neither a Grant nor None, but str" in caplog.text
+        assert "authorize must return a Grant or None, not str" in caplog.text
         body = {"channel": "user:x", "type": "m"}
         answer = client.post("/v1/publish", json=body, headers={"x-user": "ada"})
         assert answer.json()["results"][0]["id"]

@@ -16,7 +16,7 @@ def _direct(monkeypatch):
 
 async def refusal(fetcher, *arguments):
     with pytest.raises(FetchFailed) as caught:
-        await fetcher.ask(*arguments)
+        await fetcher.request(*arguments)
     await fetcher.aclose()
     return str(caught.value)
 
@@ -37,7 +37,7 @@ async def test_another_status_is_none_unless_it_was_named():
     with serve_app(there.app) as url:
         fetcher = Fetcher(f"{url}/", seconds=10)
         assert (await fetcher.request("GET", statuses=(403,)))[0] == 403
-        assert await refusal(fetcher, "GET") == "the answer has status 403"
+        assert await refusal(fetcher, "GET") == "the response has status 403"
 
 
 async def test_a_redirect_is_not_followed():
@@ -50,7 +50,7 @@ async def test_an_answer_is_bounded():
     there = Answering(lambda request, body: Response(b"x" * 1001))
     with serve_app(there.app) as url:
         told = await refusal(Fetcher(f"{url}/", seconds=10, max_bytes=1000), "GET")
-        assert told == "the answer has more than 1000 bytes"
+        assert told == "the response has more than 1000 bytes"
 
 
 async def test_nobody_is_waited_for_longer_than_that():
@@ -58,14 +58,14 @@ async def test_nobody_is_waited_for_longer_than_that():
         url = f"http://u:s3cret@127.0.0.1:{silent.getsockname()[1]}/"
         async with asyncio.timeout(20):
             told = await refusal(Fetcher(url, seconds=0.1), "GET")
-    assert "no answer" in told
+    assert "no response" in told
 
 
 async def test_who_is_not_there_is_told_without_the_url():
     with socket.create_server(("127.0.0.1", 0)) as gone:
         port = gone.getsockname()[1]
     told = await refusal(Fetcher(f"http://u:s3cret@127.0.0.1:{port}/", seconds=10), "GET")
-    assert told == "no answer: ConnectError"
+    assert told == "no response: ConnectError"
 
 
 async def test_cookies_are_not_replayed():

@@ -27,12 +27,12 @@ class Issuer:
         self.closed = False
         self.set = KeySet(self, now=lambda: self.now)
 
-    async def ask(self, method):
+    async def request(self, method):
         assert method == "GET"
         self.asked += 1
         await self.gate.wait()
         if self.away:
-            raise FetchFailed("no answer")
+            raise FetchFailed("no response")
         return 200, self.body or msgspec.json.encode({"keys": self.keys})
 
     async def aclose(self):
@@ -136,7 +136,7 @@ async def test_a_url_that_never_answered_is_no_fault_of_the_client_s(caplog):
     assert await refusal(issuer.set, "a") == (503, "access_unavailable")
     assert await refusal(issuer.set, "a") == (503, "access_unavailable")
     assert issuer.asked == 1
-    assert "jwks_url could not be fetched: no answer" in caplog.text
+    assert "cannot fetch keys from access.jwks_url: no answer" in caplog.text
     issuer.now += 10
     for _ in range(100):
         assert await refusal(issuer.set, "a") == (503, "access_unavailable")
@@ -203,7 +203,7 @@ async def test_a_cached_token_is_refused_once_its_key_is_withdrawn():
     issuer.now += 600
     await verifier.grant(signed)
     await settle(issuer)
-    with pytest.raises(AccessDenied, match="no key of the issuer"):
+    with pytest.raises(AccessDenied, match="not signed by any of the issuer"):
         await verifier.grant(signed)
 
 

@@ -40,9 +40,9 @@ def test_a_secret_is_for_those_that_it_is_long_enough_for(length, algorithms):
     ("text", "problem"),
     [
         ("s3cret", "has 6 bytes; a shared secret needs 32"),
-        ("-----BEGIN PUBLIC KEY-----\ns3cret\n-----END PUBLIC KEY-----", "no PEM"),
-        ("-----BEGIN PRIVATE KEY-----\ns3cret\n-----END PRIVATE KEY-----", "no PEM"),
-        ("-----BEGIN CERTIFICATE-----\ns3cret", "no PEM"),
+        ("-----BEGIN PUBLIC KEY-----\ns3cret\n-----END PUBLIC KEY-----", "in PEM format"),
+        ("-----BEGIN PRIVATE KEY-----\ns3cret\n-----END PRIVATE KEY-----", "in PEM format"),
+        ("-----BEGIN CERTIFICATE-----\ns3cret", "in PEM format"),
     ],
 )
 def test_what_is_no_key_is_refused_without_being_shown(text, problem):
@@ -55,7 +55,7 @@ def test_what_is_no_key_is_refused_without_being_shown(text, problem):
 def test_keys_that_are_too_weak_or_of_other_kinds_are_refused():
     with pytest.raises(ConfigError, match="1024 bits; it needs 2048"):
         parse_key(public_pem(private_key("short RSA")))
-    with pytest.raises(ConfigError, match="no PEM"):
+    with pytest.raises(ConfigError, match="in PEM format"):
         parse_key(public_pem(private_key("SECP224R1")))
     locked = private_key().private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")

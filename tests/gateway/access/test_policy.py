@@ -53,9 +53,9 @@ def test_an_anonymous_default_namespace_opens_no_session():
 
 
 def test_what_may_not_be_done_is_named():
-    with pytest.raises(AccessDenied, match="do not allow to publish to doc:2"):
+    with pytest.raises(AccessDenied, match="no permission to publish to doc:2"):
         DOOR.check(ADA, "publish", ["doc:1", "doc:2"])
-    with pytest.raises(AccessDenied, match="not those of an admin"):
+    with pytest.raises(AccessDenied, match="requires the admin permission"):
         DOOR.check_admin(ADA)
     DOOR.check_admin(Grant(admin=True))
 
@@ -73,13 +73,13 @@ def test_the_tags_of_a_grant_are_added_to_those_that_are_asked_for():
     asked = StreamRequest(channels=("a",), tags={"kind": "goal"})
     assert DOOR.restrict_stream(asked, red).tags == {"kind": "goal", "team": "red"}
     assert DOOR.restrict_stream(StreamRequest(channels=("a",)), red).tags == {"team": "red"}
-    with pytest.raises(AccessDenied, match="other tags"):
+    with pytest.raises(AccessDenied, match="tags conflict"):
         DOOR.restrict_stream(StreamRequest(channels=("a",), tags={"team": "blue"}), red)
 
 
 def test_who_may_see_a_part_gets_no_state_of_all():
     red = Grant(subscribe=("**",), tags={"team": "red"})
     assert DOOR.restrict_stream(StreamRequest(channels=("doc:1", "a")), red).channels == ("a",)
-    with pytest.raises(AccessDenied, match="only a part"):
+    with pytest.raises(AccessDenied, match="tag-restricted"):
         DOOR.check_unfiltered(red, "a")
     DOOR.check_unfiltered(ADA, "a")

@@ -79,7 +79,7 @@ def test_a_public_key_is_no_shared_secret():
         signed = f"{part({'alg': 'HS256', 'typ': 'JWT'})}.{part({'sub': 'eve'})}"
         digest = hmac.digest(secret.encode(), signed.encode(), "sha256")
         forged = f"{signed}.{base64.urlsafe_b64encode(digest).rstrip(b'=').decode()}"
-        assert "its algorithm is not that of the key" in refusal(verifier(pem), forged).error
+        assert "its algorithm does not match the key" in refusal(verifier(pem), forged).error
 
 
 @pytest.mark.parametrize("algorithm", ["none", "None", "", None, "HS256x", ["HS256"]])
@@ -102,8 +102,8 @@ def test_who_signed_with_another_key_is_refused():
 @pytest.mark.parametrize(
     ("claims", "problem"),
     [
-        ({}, "does not say for whom"),
-        ({"aud": "live"}, "does not say for whom"),
+        ({}, "aud or iss claim is missing"),
+        ({"aud": "live"}, "aud or iss claim is missing"),
         ({"aud": "other", "iss": "me"}, "another audience"),
         ({"aud": ["live", 5], "iss": "me"}, "another audience"),
         ({"aud": "live", "iss": "you"}, "another issuer"),

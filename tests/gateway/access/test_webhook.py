@@ -18,7 +18,7 @@ class Other:
         self.asked = []
         self.webhook = Webhook(self, ttl=10, clock=lambda: self.now)
 
-    async def ask(self, method, body, *, statuses):
+    async def request(self, method, body, *, statuses):
         assert method == "POST"
         self.asked.append(body)
         if self.status not in statuses:
@@ -95,7 +95,7 @@ async def test_whatever_else_comes_lets_nobody_in(status, body, caplog):
     with refused(503, "access_unavailable"):
         await other.webhook.grant(scope(), [])
     assert other.webhook.grant_now(scope(), []) is None
-    assert "webhook cannot say" in caplog.text
+    assert "access.webhook failed" in caplog.text
 
 
 async def test_claims_that_are_none_are_no_grant():
