@@ -73,7 +73,7 @@ def test_a_file_that_was_asked_for_is_written_there_or_is_an_error(tmp_path):
     with held_pid_file(URL, seconds=1, path=path):
         assert path.read_text().splitlines()[0] == str(os.getpid())
         with (
-            pytest.raises(FileExistsError, match="belongs to a server that runs"),
+            pytest.raises(FileExistsError, match="belongs to a running server"),
             held_pid_file(URL, seconds=1, path=path),
         ):
             pass

@@ -114,7 +114,7 @@ async def test_one_that_cannot_be_waited_for_is_closed_and_those_beside_it_are_s
     for at in (0, 2):
         assert b"alive" in await streams[at][0].readuntil(b"alive")
     assert await streams[1][0].read() == b""
-    assert "could not be watched" in caplog.text
+    assert "with epoll" in caplog.text
     for _, writer in streams:
         writer.close()
 

@@ -299,7 +299,7 @@ async def test_a_call_that_outlasts_the_shutdown_is_told_that_nobody_knows(serve
     raw = await reader.read()
     assert raw.startswith(b"HTTP/1.1 503")
     assert json.loads(raw.partition(b"\r\n\r\n")[2])["code"] == "draining"
-    assert "did not end before the shutdown" in caplog.text
+    assert "shutdown interrupted a request" in caplog.text
 
 
 async def test_an_endpoint_that_fails_is_logged_and_answered_with_500(served, caplog):

@@ -83,7 +83,7 @@ def test_a_message_is_written_ten_times_a_minute_and_then_counted():
     clock.now = 60
     handler.emit(record("client %d", 25))
     assert written.getvalue().split("\n")[11:] == [
-        "said 15 times more in the last minute: client %d",
+        "repeated 15 more times in the last minute: client %d",
         "client 25",
         "",
     ]
@@ -108,8 +108,8 @@ def test_what_is_for_debugging_is_written_always():
 def test_of_others_nothing_is_shown_but_trouble(level, seen):
     code = f"""
 import logging, sys
-from tidegate.server.logs import SparingHandler, log_to
-log_to(SparingHandler(sys.stdout), "text", {level!r})
+from tidegate.server.logs import RateLimitedHandler, log_to
+log_to(RateLimitedHandler(sys.stdout), "text", {level!r})
 for name in ("tidegate", "uvicorn.error"):
     for level in ("debug", "info", "error"):
         getattr(logging.getLogger(name), level)("%s", level)

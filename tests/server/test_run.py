@@ -140,7 +140,7 @@ def test_an_address_of_another_machine_is_refused_with_advice():
 
 
 def test_a_name_that_means_nothing_is_refused():
-    with pytest.raises(ServeError, match=r"--host 'no\.such\.invalid' is no address"):
+    with pytest.raises(ServeError, match=r"--host 'no\.such\.invalid' cannot be resolved"):
         serve(ServerSettings(host="no.such.invalid", token="t"))
 
 

@@ -41,7 +41,7 @@ def test_what_makes_sense_is_taken(options):
     ("options", "advice"),
     [
         ({"host": ""}, "give an address"),
-        ({"tls_cert": "c.pem"}, "go together"),
+        ({"tls_cert": "c.pem"}, "must be used together"),
         ({"http2": True}, "needs --tls-cert and --tls-key"),
         ({"port": -1}, "0 to 65535"),
         ({"port": 65536}, "0 to 65535"),
@@ -54,14 +54,14 @@ def test_what_makes_sense_is_taken(options):
         ({"token": "a b"}, "visible ASCII"),
         ({"token": "é"}, "visible ASCII"),
         ({"token": "a\n"}, "visible ASCII"),
-        ({"host": "0.0.0.0"}, "give a --token"),
-        ({"host": "192.168.0.1"}, "give a --token"),
+        ({"host": "0.0.0.0"}, "set --token"),
+        ({"host": "192.168.0.1"}, "set --token"),
         ({"host": "0.0.0.0", "access": AccessConfig(ticket_key="k" * 32)}, "configure .access."),
-        ({"host": "0.0.0.0", "dev": True}, "--dev serves this machine only"),
-        ({"host": "0.0.0.0", "dev": True, "token": "t"}, "--dev serves this machine only"),
-        ({"allow_origins": ("*",)}, "give a --token"),
-        ({"allow_origins": ("a.example",)}, "write it as browsers do"),
-        ({"allow_origins": ("https://a.example/",)}, "write it as browsers do"),
+        ({"host": "0.0.0.0", "dev": True}, "--dev is for local use only"),
+        ({"host": "0.0.0.0", "dev": True, "token": "t"}, "--dev is for local use only"),
+        ({"allow_origins": ("*",)}, "set --token"),
+        ({"allow_origins": ("a.example",)}, "is not a valid origin"),
+        ({"allow_origins": ("https://a.example/",)}, "is not a valid origin"),
     ],
 )
 def test_what_makes_none_is_refused_with_advice(options, advice):
@@ -89,7 +89,7 @@ def test_a_configuration_says_it_all_and_flags_go_before_it():
 
 def test_a_configuration_that_makes_no_sense_is_refused_with_advice():
     config = load_config(environ={}, overrides={"server": {"host": "0.0.0.0"}})
-    with pytest.raises(ServeError, match="give a --token"):
+    with pytest.raises(ServeError, match="set --token"):
         ServerSettings.from_config(config)
 
 

@@ -28,7 +28,7 @@ def limited(code, limits="ulimit -n 300; ulimit -Sn 100"):
     return done.stdout.splitlines()
 
 
-ADVICE = "; each stream takes one: raise the hard limit"
+ADVICE = "; each stream needs one, so raise the hard limit"
 RAISE = "from tidegate.stream.descriptors import raise_limit\nprint(raise_limit(), flush=True)\n"
 
 
@@ -38,13 +38,13 @@ def test_the_soft_limit_becomes_the_hard_one_and_the_log_says_so():
     )
     assert returned == "300"
     assert then == "(300, 300)"
-    assert logged == f"open files: limited to 300, which was 100{ADVICE}"
+    assert logged == f"open files: limited to 300 (was 100){ADVICE}"
 
 
 def test_a_limit_that_is_high_already_stays():
     logged, returned = limited(RAISE, "ulimit -n 200")
     assert returned == "200"
-    assert logged == f"open files: limited to 200, which was 200{ADVICE}"
+    assert logged == f"open files: limited to 200 (was 200){ADVICE}"
 
 
 def test_a_limit_that_cannot_be_raised_is_told(monkeypatch, caplog):

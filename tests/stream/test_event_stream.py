@@ -177,7 +177,7 @@ async def test_a_cursor_that_is_none_leaves_one_breadcrumb(channel, caplog):
     channel.publish("a")
     assert await replayed(channel, headers=[(b"Last-Event-ID", "é\n".encode())]) == [("2", "end")]
     lines = [r.getMessage() for r in caplog.records if r.levelname == "WARNING"]
-    assert lines == [r"ignored a cursor that is none, live events only: '\xe9\n'"]
+    assert lines == [r"invalid cursor ignored; sending live events only: '\xe9\n'"]
 
 
 async def test_control_frames_carry_no_id_line(channel):

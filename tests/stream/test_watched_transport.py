@@ -29,7 +29,7 @@ class Recorder(asyncio.Transport):
         return call
 
 
-def disconnect(data, places):
+def cut(data, places):
     places = [0, *sorted(place % (len(data) + 1) for place in places), len(data)]
     return [data[start:end] for start, end in itertools.pairwise(places)]
 

@@ -29,4 +29,4 @@ async def test_one_that_fails_at_the_end_of_all_leaves_the_others_theirs(caplog)
         for number, client in enumerate(clients):
             await client.until(lambda c: c.over)
             assert number == 7 or client.raw.endswith(b"0\r\n\r\n")
-        assert caplog.text.count("told of the end of stream") == 1
+        assert caplog.text.count("an end callback of stream") == 1

@@ -25,7 +25,7 @@ def test_what_is_unsent_is_whole_pieces_and_the_rest_of_one(sizes, data):
 
 
 def test_all_sent_is_no_question():
-    with pytest.raises(ValueError, match="3 bytes are all"):
+    with pytest.raises(ValueError, match="3 bytes cover all"):
         unsent_from([1, 2], 3)
 
 

@@ -89,7 +89,7 @@ async def test_a_descriptor_that_somebody_else_has_closed_ends_its_own_stream_al
         cut, swept = clients[1].record, clients[3].record
         os.close(cut.fd)
         cut.disconnect()
-        assert "somebody else has closed descriptor" in caplog.text
+        assert "already closed by other code" in caplog.text
         # The next descriptors are the same numbers again.
         one, other = socket.socketpair()
         with one, other:

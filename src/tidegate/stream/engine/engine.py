@@ -95,7 +95,7 @@ class Engine:
         self._loop_ref = ref(loop)
         self.now = now
         self.clock = clock
-        self.pressure = Pressure(self)
+        self.pressure: Pressure = Pressure(self)
         self.sweeps = 0
         self.writes = 0
         self._records: dict[int, Connection] = {}

@@ -46,10 +46,10 @@ COMPILED: bool
 """Whether `write_each` is the C version, which saves about 10% per delivery."""
 
 try:
-    from tidegate.stream.engine import _writes
+    from tidegate.stream.engine._writes import write_each as _write_each_in_c
 except ImportError:
     write_each: Callable[[array[int], int, int, bytes], tuple[int, int, int]] = write_each_in_python
     COMPILED = False
 else:
-    write_each = _writes.write_each
+    write_each = _write_each_in_c
     COMPILED = True
