@@ -45,7 +45,7 @@ def test_a_server_with_a_file_of_its_own_is_found_by_that(cli, tmp_path, folder)
         assert (done.returncode, f"belongs to {url}, not to port 1" in done.stderr) == (2, True)
         second = cli("serve", "--port", 0, "--pid-file", path)
         assert second.returncode == 1
-        assert "belongs to a server that runs" in second.stderr
+        assert "belongs to a running server" in second.stderr
         assert cli("drain", "--pid-file", path).returncode == 0
         assert url.process.wait(20) == 0
     assert not path.exists()

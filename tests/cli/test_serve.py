@@ -61,14 +61,14 @@ def test_a_port_that_is_taken_is_one_sentence(cli):
 @pytest.mark.parametrize(
     ("options", "status", "words"),
     [
-        (["--host", "0.0.0.0"], 2, "give a --token"),
-        (["--host", "0.0.0.0", "--token", "x", "--dev"], 2, "--dev serves this machine only"),
-        (["--allow-origin", "nonsense"], 2, "is no origin"),
-        (["--allow-origin", "*"], 2, "give a --token"),
+        (["--host", "0.0.0.0"], 2, "set --token"),
+        (["--host", "0.0.0.0", "--token", "x", "--dev"], 2, "--dev is for local use only"),
+        (["--allow-origin", "nonsense"], 2, "is not a valid origin"),
+        (["--allow-origin", "*"], 2, "set --token"),
         (["--token", "a b"], 2, "--token must be"),
         (["--host", ""], 2, "--host is empty"),
         (["--host", "192.0.2.1", "--token", "x"], 1, "cannot be bound"),
-        (["--host", "no.such.host.invalid", "--token", "x"], 1, "is no address of this machine"),
+        (["--host", "no.such.host.invalid", "--token", "x"], 1, "cannot be resolved"),
         (["--port", "70000"], 2, "'--port'"),
         (["--broker", "memory:", "--data", "d"], 2, "--broker and --data are mutually exclusive"),
         (["--broker", "http://h"], 2, "memory:"),
@@ -167,7 +167,7 @@ def test_a_folder_that_cannot_be_used_is_one_sentence(cli, tmp_path, path, words
     [
         ("[server]\nprot = 1\n", "there is no key prot; did you mean port?"),
         ('[server]\nport = "x"\n', "server.port must be an integer from 0 to 65535"),
-        ('[server]\nhost = "0.0.0.0"\n', "give a --token"),
+        ('[server]\nhost = "0.0.0.0"\n', "set --token"),
         ('[gateway]\nbroker = "nosuch://127.0.0.1"\n', "memory:"),
         ("[server", "invalid TOML"),
         (None, "there is no such file"),

@@ -13,7 +13,7 @@ from tidegate.channel.frames import StreamErrorKind
 from tidegate.client.control import REFUSING_KINDS
 from tidegate.client.refusal import MAX_SHOWN, escape_text, parse_rejection_frame, refusal
 from tidegate.sse import Decoder
-from tidegate.stream.refusal import refuse
+from tidegate.stream.responses import refuse
 
 HOSTILE = "\x1b[2J\x07\x9b31m\x7f\u202eevil\u2066\u200b\u2028\r\n\ud800 é日"
 
