@@ -160,7 +160,7 @@ async def test_leaving_ends_streams_runs_and_channels():
     assert run.done
     assert session.channel.closed
     assert sessions.list() == []
-    with pytest.raises(RuntimeError, match="left"):
+    with pytest.raises(RuntimeError, match="is closed"):
         sessions.create("b")
 
 

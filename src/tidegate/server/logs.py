@@ -114,9 +114,6 @@ class RateLimitedHandler(logging.StreamHandler[TextIO]):
         super().emit(record)
 
 
-SparingHandler = RateLimitedHandler  # temporary alias
-
-
 def log_to(handler: logging.Handler, shape: LogFormat, level: LogLevel) -> None:
     """Install `handler` as the root handler, unless logging is already configured.
 
