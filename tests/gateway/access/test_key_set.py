@@ -136,7 +136,7 @@ async def test_a_url_that_never_answered_is_no_fault_of_the_client_s(caplog):
     assert await refusal(issuer.set, "a") == (503, "access_unavailable")
     assert await refusal(issuer.set, "a") == (503, "access_unavailable")
     assert issuer.asked == 1
-    assert "cannot fetch keys from access.jwks_url: no answer" in caplog.text
+    assert "cannot fetch keys from access.jwks_url: no response" in caplog.text
     issuer.now += 10
     for _ in range(100):
         assert await refusal(issuer.set, "a") == (503, "access_unavailable")
