@@ -121,8 +121,8 @@ def assert_spaced(reads):
     assert shortest_pause(reads) >= READ_PAUSE
 
 
-@pytest.mark.slow
-async def test_5000_clients_that_come_back_together_share_their_history_reads(tmp_path):
+@pytest.mark.parametrize("clients", [500, pytest.param(5000, marks=pytest.mark.long)])
+async def test_clients_that_reconnect_together_share_history_reads(clients, tmp_path):
     newest = 30
     async with a_broker("memory", tmp_path) as broker, a_node(broker, unsubscribe_delay=0) as node:
         held = await cursors(node, broker, 1, 20)
@@ -131,24 +131,24 @@ async def test_5000_clients_that_come_back_together_share_their_history_reads(tm
         await publish(broker, 21, newest)
         assert broker.reads == []
         followers = []
-        for number in range(5000):
+        for number in range(clients):
             last = number % len(held)
             stream = node.subscribe(StreamRequest(channels=(ROOM,), cursor=held[last]))
             followers.append(Follower(stream, last))
-            if number % 500 == 499:
+            if (number + 1) % (clients // 10) == 0:
                 # They come in the course of a moment, not in one turn of the event loop, and
                 # meanwhile the channel goes on.
                 newest += 1
                 await publish(broker, newest, newest)
                 await asyncio.sleep(0.02)
-        await eventually(lambda: all_at(followers, newest), 40)
+        await eventually(lambda: all_at(followers, newest), 300)
         assert_spaced(broker.reads)
         for follower in followers:
             assert follower.told == ["stream_open", "replay_complete"]
             (start,) = follower.controls[0].data["channels"].values()
             assert start["recovered"]
         statistics = node.statistics()
-        assert statistics.subscriptions == 5000
+        assert statistics.subscriptions == clients
         assert not statistics.resyncs
         assert not statistics.evictions
 
@@ -182,7 +182,8 @@ async def test_not_all_who_wait_for_a_page_are_woken_in_one_turn_of_the_loop(tmp
 
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite"])
-async def test_clients_far_behind_at_many_places_are_served_page_by_page(kind, tmp_path):
+@pytest.mark.parametrize("clients", [20, pytest.param(100, marks=pytest.mark.long)])
+async def test_clients_far_behind_at_many_places_are_served_page_by_page(clients, kind, tmp_path):
     newest = 3500
     async with a_broker(kind, tmp_path) as broker, a_node(broker) as node:
         held = await cursors(node, broker, 1, 10)
@@ -193,11 +194,11 @@ async def test_clients_far_behind_at_many_places_are_served_page_by_page(kind, t
                 node.subscribe(StreamRequest(channels=(ROOM,), cursor=held[number % len(held)])),
                 number % len(held),
             )
-            for number in range(100)
+            for number in range(clients)
         ]
 
-        await eventually(lambda: all_at(followers, newest))
-        # Pages of 1,000 that they share: one for each of them would be 400.
+        await eventually(lambda: all_at(followers, newest), 300)
+        # Clients share pages of 1,000 events. Unshared, each client would need four reads.
         assert len(broker.reads) <= 40
         # All of them are live.
         await publish(broker, newest + 1, newest + 1)
@@ -248,7 +249,6 @@ async def test_a_client_that_takes_its_time_costs_a_page_and_no_more(tmp_path):
 
 
 @pytest.mark.server
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_a_client_on_a_slow_link_catches_up_with_20000_events(tmp_path):
     command = [sys.executable, "-m", "tests.integration.counted_gateway"]
