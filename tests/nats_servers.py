@@ -57,12 +57,12 @@ class NatsServer:
 
     def request(self, subject, body=None, *, user="app", timeout=30):
         """Send one request and return the decoded JSON response."""
-        data = "" if body is None else json.dumps(body)
+        data = json.dumps(body).encode() if isinstance(body, dict) else body or b""
         inbox = f"_INBOX.{os.urandom(8).hex()}"
         login = json.dumps({"verbose": False, "user": user, "pass": user})
-        lines = [f"CONNECT {login}", f"SUB {inbox} 1", f"PUB {subject} {inbox} {len(data)}", data]
+        lines = [f"CONNECT {login}", f"SUB {inbox} 1", f"PUB {subject} {inbox} {len(data)}"]
         with socket.create_connection((HOST, self.port), timeout) as sock:
-            sock.sendall("\r\n".join([*lines, ""]).encode())
+            sock.sendall("\r\n".join([*lines, ""]).encode() + data + b"\r\n")
             with sock.makefile("rb") as reader:
                 for line in reader:
                     if line.startswith(b"MSG"):

@@ -159,13 +159,13 @@ class Stream:
         subject = f"$JS.API.{operation}.{self.name}.{consumer}".removesuffix(".")
         return await self._call([Outgoing(subject, msgspec.json.encode(body) if body else b"")])
 
-    async def write(self, *messages: Outgoing, retry: bool = True) -> int:
+    async def write(self, *messages: Outgoing) -> int:
         """Store all messages or none, and return the last one's sequence. May raise `Conflict`."""
         if len(messages) == 1:
-            return int((await self._call(messages, retry=retry))["seq"])
+            return int((await self._call(messages))["seq"])
         try:
             async with asyncio.timeout(self.connection.timeout), self._batches:
-                return int((await self._call(messages, retry=retry))["seq"])
+                return int((await self._call(messages))["seq"])
         except TimeoutError:
             raise BrokerUnavailable(f"NATS at {self.connection.url} did not respond") from None
 
@@ -261,14 +261,14 @@ class Stream:
                 url.replicas,
             )
 
-    async def _call(self, messages: Sequence[Outgoing], *, retry: bool = True) -> Any:
+    async def _call(self, messages: Sequence[Outgoing]) -> Any:
         now = asyncio.get_running_loop().time
         deadline = now() + self.connection.timeout
         while True:
             try:
                 return await self._call_once(messages, deadline)
             except NotExecuted as error:
-                final = isinstance(error, Conflict) or self.connection.closed or not retry
+                final = isinstance(error, Conflict) or self.connection.closed
                 if final or now() + 2 * _RETRY_PAUSE > deadline:
                     raise
             await asyncio.sleep(_RETRY_PAUSE)

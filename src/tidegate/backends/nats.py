@@ -163,7 +163,8 @@ class _Client(Client):
 
     async def send_line(self, line: str) -> None:
         """Buffer a protocol line until the next publish or ping."""
-        await self._send_command(f"{line}\r\n".encode())
+        if self.is_connected:
+            await self._send_command(f"{line}\r\n".encode())
 
     async def abort(self) -> None:
         """Close without waiting for an unresponsive server."""
@@ -179,7 +180,7 @@ class _Client(Client):
         if handler := self._handlers.get(sid):
             try:
                 await handler(Incoming(subject, reply, data, headers or b""))
-            except Exception:
+            except Exception:  # noqa: BLE001 - it would end the read loop
                 _log.exception("Ignored a NATS message on %a", subject)
 
 
@@ -233,20 +234,34 @@ class Connection:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def subscribe(self, subject: str, handler: _Handler) -> None:
-        """Subscribe, effective before the next message sent. The handler runs in the read loop."""
-        if subject not in self._subjects:
-            sid = self._subjects[subject] = next(self._ids)
-            self._handlers[sid] = handler
-            if self._client.is_connected:
-                await self._client.send_line(f"SUB {subject} {sid}")
+    async def subscribe(self, subject: str, handler: _Handler, queue: str = "") -> None:
+        """Subscribe, effective before the next message sent. The handler runs in the read loop.
 
-    async def unsubscribe(self, subject: str) -> None:
+        There is one subscription per subject and queue group.
+        """
+        if (key := f"{subject} {queue}".rstrip()) not in self._subjects:
+            sid = self._subjects[key] = next(self._ids)
+            self._handlers[sid] = handler
+            await self._client.send_line(f"SUB {key} {sid}")
+
+    async def unsubscribe(self, subject: str, queue: str = "") -> None:
         """Remove a subscription if it exists."""
-        if sid := self._subjects.pop(subject, None):
+        if sid := self._subjects.pop(f"{subject} {queue}".rstrip(), None):
             del self._handlers[sid]
-            if self._client.is_connected:
-                await self._client.send_line(f"UNSUB {sid}")
+            await self._client.send_line(f"UNSUB {sid}")
+
+    async def drain(self, subject: str) -> None:
+        """Remove a subscription after receiving what the server has already sent to it."""
+        try:
+            await self._client.send_line(f"UNSUB {self._subjects[subject]}")
+            await self.ping()
+        finally:
+            await self.unsubscribe(subject)
+
+    async def ping(self) -> None:
+        """Wait until the server has processed everything sent so far."""
+        deadline = asyncio.get_running_loop().time() + self.timeout
+        await self.request([Outgoing(f"{self.inbox}.ping")], deadline)
 
     async def send(self, message: Outgoing, reply: str = "") -> None:
         """Send a message without suspending. Raises `NotExecuted` while disconnected."""
@@ -283,7 +298,8 @@ class Connection:
     async def _on_reply(self, message: Incoming) -> None:
         if message.subject.endswith(b"-") and not message.data:
             return  # the start of a batch was accepted
-        if future := self._replies.get(bytes(message.subject.removesuffix(b"-"))):
+        # A ping is a request to this connection's own inbox, and serves as its own response.
+        if future := self._replies.get(bytes(message.reply or message.subject.removesuffix(b"-"))):
             _resolve(future, message)
 
     async def _connect(self) -> None:
@@ -349,9 +365,12 @@ class Connection:
 
     async def _supervise(self) -> None:
         while True:
-            with suppress(errors.Error, OSError):
-                while not self._lost.is_set():
-                    await self._ping()
+            with suppress(BrokerUnavailable):
+                while True:
+                    await self.ping()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(_PING_INTERVAL):
+                            await self._lost.wait()
             await self._disconnect()
             for attempt in itertools.count():
                 try:
@@ -361,18 +380,6 @@ class Connection:
                     if attempt == len(self.url.servers):
                         _log.warning("%s Retrying.", error)
                 await asyncio.sleep(_RECONNECT_PAUSE * min(attempt, 10))
-
-    async def _ping(self) -> None:
-        # A message to this connection's own inbox. Unlike flush(), it fails on a disconnect.
-        deadline = asyncio.get_running_loop().time() + self.timeout
-        subject = f"{self.inbox}.ping"
-        future = self._replies[subject.encode()] = asyncio.get_running_loop().create_future()
-        await self._client.publish(subject)
-        async with asyncio.timeout_at(deadline):
-            await future
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_PING_INTERVAL):
-                await self._lost.wait()
 
     async def _disconnect(self) -> None:
         await self._client.abort()

@@ -45,9 +45,9 @@ async def test_the_option_reaches_the_file(tmp_path):
 @pytest.mark.parametrize(
     ("url", "words"),
     [
-        ("", "memory:, sqlite:///PATH or redis://"),
-        ("memory", "memory:, sqlite:///PATH or redis://"),
-        ("kafka://x", "memory:, sqlite:///PATH or redis://"),
+        ("", "memory:, sqlite:///PATH, redis://"),
+        ("memory", "memory:, sqlite:///PATH, redis://"),
+        ("kafka://x", "memory:, sqlite:///PATH, redis://"),
         ("memory:x", "nothing after the colon"),
         ("sqlite:", "sqlite:///PATH"),
         ("sqlite:history.db", "sqlite:///PATH"),
@@ -72,8 +72,8 @@ def test_what_names_no_broker_is_refused_with_what_does(url, words):
 
 
 @pytest.mark.parametrize("scheme", ["nats", "tls"])
-def test_brokers_that_are_yet_to_come_are_named_without_their_password(scheme):
-    with pytest.raises(ConfigError, match="this version") as refused:
+def test_an_invalid_nats_url_is_rejected_without_its_password(scheme):
+    with pytest.raises(ConfigError, match="NATS URL") as refused:
         broker_from_url(f"{scheme}://user:secret@host:1/x")
     assert scheme in str(refused.value)
     assert "secret" not in str(refused.value)

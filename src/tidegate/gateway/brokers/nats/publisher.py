@@ -147,7 +147,7 @@ class BatchPublisher:
                 headers = expire_after(event.request.policy.idempotency_ttl) | {EXPECTED: "0"}
                 keys.append(Outgoing(event.key_subject, msgspec.msgpack.encode(result), headers))
         if events or keys:
-            await store.commit(channel, state, events, keys)
+            await store.commit(channel, state, events, keys, merge=conflicts < 2)
         elif cached:  # no write has confirmed the version that suppressed these events
             return await self._append(channel, batch, 1)
         return results

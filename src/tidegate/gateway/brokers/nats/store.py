@@ -16,6 +16,7 @@ from tidegate.backends.jetstream import EXPECTED, ROLLUP, Conflict, Stream, esca
 from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import Snapshot
+from tidegate.gateway.brokers.nats.group_commit import GroupCommit
 from tidegate.gateway.brokers.nats.records import State, decode_record
 from tidegate.gateway.position import is_position
 
@@ -57,6 +58,7 @@ class ChannelStore:
             discard="new",
             republish={"src": f"{prefix}.channels.log.*", "dest": f"{prefix}.live.$1"},
         )
+        self._group = GroupCommit(self.stream)
         self._cache: OrderedDict[str, tuple[int, int, State]] = OrderedDict()
         self._contention_subject = f"{prefix}.contended"
         self._contended: set[str] = set()
@@ -141,6 +143,8 @@ class ChannelStore:
         state: State,
         events: Sequence[tuple[str, str, msgspec.Raw]] = (),
         extra: Sequence[Outgoing] = (),
+        *,
+        merge: bool = False,
     ) -> int:
         """Write a record atomically with ``extra`` messages. May raise `Conflict`."""
         lifetime = state.keep + _RENEWAL
@@ -157,7 +161,8 @@ class ChannelStore:
             headers |= ROLLUP
         data = msgspec.msgpack.encode((state, events))
         generation, started = self.connection.generation, time.time()
-        seq = await self.stream.write(*extra, Outgoing(self.subject("log", channel), data, headers))
+        writer = self._group if merge and extra else self.stream
+        seq = await writer.write(*extra, Outgoing(self.subject("log", channel), data, headers))
         self._write_seconds = max(0.001, time.time() - started)
         self._cache.pop(channel, None)
         if state.expires:

@@ -1,0 +1,5 @@
+"""NATS JetStream as a bus transport."""
+
+from tidegate.events.transports.jetstream.transport import JetStreamTransport
+
+__all__ = ["JetStreamTransport"]

@@ -1,0 +1,86 @@
+"""Dead letters and quarantined messages, kept in a stream that is never trimmed."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from tidegate.backends.jetstream import digest
+from tidegate.backends.nats import Outgoing
+from tidegate.events.dlq_admin import DeadLetter
+from tidegate.events.transports.jetstream.store import MESSAGE_ID, ONLY_FOR, translate_errors
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from tidegate.backends.jetstream import Stored
+    from tidegate.events.transports.jetstream.store import Store
+
+__all__ = ["JetStreamDeadLetters", "store_letter"]
+
+
+async def store_letter(store: Store, letter: DeadLetter, original: bytes) -> None:
+    """Store a line of JSON and the original message. ``letter.id`` detects a repeated call."""
+    data = b"%b\n%b" % (msgspec.json.encode(letter), original)
+    data = data[: store.connection.max_data]  # only another program's message can be too large
+    subject = f"{store.dead.root}.{letter.id}"
+    await store.dead.write(Outgoing(subject, data, {MESSAGE_ID: letter.id}))
+
+
+class JetStreamDeadLetters:
+    """A `DeadLetterStore`. A letter's id is its stream sequence."""
+
+    def __init__(self, get_store: Callable[[], Store]) -> None:
+        self._get_store = get_store
+
+    async def scan(self, after: str | None) -> AsyncIterator[DeadLetter]:
+        """Yield the letters that exist now, oldest first."""
+        if after is not None and not _is_sequence(after):
+            return
+        dead = self._get_store().dead
+        with translate_errors():
+            end = (await dead.api("STREAM.INFO"))["state"]["last_seq"]
+            async for message in dead.scan(f"{dead.root}.>", int(after or 0)):
+                if message.seq > end:
+                    return
+                yield _parse(message)[0]
+
+    async def get(self, letter_id: str) -> tuple[DeadLetter, bytes] | None:
+        """Return a letter and the original message."""
+        message = await self._read(letter_id)
+        return None if message is None else _parse(message)
+
+    async def requeue(self, letter_id: str) -> bool:
+        """Publish the original message again, marked so that other groups skip it."""
+        store, message = self._get_store(), await self._read(letter_id)
+        if message is None:
+            return False
+        letter, original = _parse(message)
+        subject = store.build_subject(letter.type, None)
+        headers = {MESSAGE_ID: message.subject + message.time, ONLY_FOR: digest(letter.group or "")}
+        with translate_errors():
+            await store.events.write(Outgoing(subject, original, headers))
+            return bool(await store.dead.purge(message.subject))
+
+    async def purge(self, letter_id: str) -> bool:
+        """Delete a letter."""
+        message = await self._read(letter_id)
+        with translate_errors():
+            return bool(message and await self._get_store().dead.purge(message.subject))
+
+    async def _read(self, letter_id: str) -> Stored | None:
+        dead = self._get_store().dead
+        with translate_errors():
+            return await dead.get(seq=int(letter_id)) if _is_sequence(letter_id) else None
+
+
+def _is_sequence(text: str) -> bool:
+    return re.fullmatch(r"[1-9][0-9]{0,17}", text) is not None
+
+
+def _parse(message: Stored) -> tuple[DeadLetter, bytes]:
+    metadata, _, original = message.data.partition(b"\n")
+    letter = msgspec.json.decode(metadata, type=DeadLetter)
+    return msgspec.structs.replace(letter, id=str(message.seq)), original

@@ -1,0 +1,93 @@
+"""Keeps each key in order while several workers pull from one durable consumer.
+
+Each type and key has its own subject. A message is ready when its predecessor on that subject is
+acknowledged or already queued in this worker. Workers announce their acknowledgements to each
+other; if an announcement is lost, the consumer's acknowledgement floor gives the answer later.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from tidegate.backends.jetstream import Stream
+    from tidegate.events.envelope import Envelope
+
+__all__ = ["Delivery", "KeyOrder"]
+
+_MAX_SUBJECTS: Final = 50_000
+
+
+class Delivery(msgspec.Struct):
+    """An unacknowledged message that this worker holds.
+
+    Attributes:
+        id: its sequence and timestamp, which stay unique if the stream is re-created.
+        after: this worker received every message between that sequence and this one.
+        data: ``None`` if it was dropped to save memory.
+        blocker: the predecessor that it was last found to wait for.
+    """
+
+    id: bytes
+    seq: int
+    after: int
+    subject: str
+    reply: str
+    data: bytes | None
+    redelivered: bool
+    blocker: int = 0
+    envelope: Envelope | None = None
+
+
+class KeyOrder:
+    """One worker's knowledge of the group's progress.
+
+    Attributes:
+        floor: the group has acknowledged everything up to this sequence.
+    """
+
+    def __init__(self, stream: Stream) -> None:
+        self.floor = 0
+        self._stream = stream
+        self._passed: dict[str, int] = {}
+        self._after = self._last_seq = self._last_serial = 0
+
+    def receive(self, seq: int, serial: int, *, redelivered: bool) -> int:
+        """Note the consumer's delivery number ``serial``, and return `Delivery.after`."""
+        if redelivered or serial != self._last_serial + 1 or seq <= self._last_seq:
+            self._after = seq - 1
+        self._last_seq, self._last_serial = seq, -1 if redelivered else serial
+        return self._after
+
+    def mark_passed(self, subject: str, seq: int) -> None:
+        """Note that a message is acknowledged, or queued in this worker."""
+        if subject in self._passed or len(self._passed) < _MAX_SUBJECTS:
+            self._passed[subject] = max(seq, self._passed.get(subject, 0))
+
+    def mark_idle(self) -> None:
+        """Note that this worker has acknowledged everything it received."""
+        if self._after <= self.floor < self._last_seq:
+            self.floor = self._last_seq
+
+    def set_floor(self, floor: int) -> None:
+        """Adopt the server's floor."""
+        self.floor = floor
+        self._passed = {subject: seq for subject, seq in self._passed.items() if seq > floor}
+
+    def check(self, delivery: Delivery) -> bool | None:
+        """Return whether a subject's oldest waiting message is ready; ``None`` needs `look_up`."""
+        passed = self._get_passed(delivery)
+        if passed >= delivery.after or delivery.blocker >= delivery.seq:
+            return True
+        return False if passed < delivery.blocker else None
+
+    async def look_up(self, delivery: Delivery) -> None:
+        """Ask the stream for the subject's first message that has not passed."""
+        start = self._get_passed(delivery) + 1
+        found = await self._stream.get(next_by_subj=delivery.subject, seq=start)
+        delivery.blocker = found.seq if found else delivery.seq
+
+    def _get_passed(self, delivery: Delivery) -> int:
+        return max(self.floor, self._passed.get(delivery.subject, 0))

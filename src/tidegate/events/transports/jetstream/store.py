@@ -1,0 +1,101 @@
+"""The transport's connection and streams, in storage format 1.
+
+- ``<prefix>_events``: CloudEvents JSON on ``<prefix>.events.<key hash or _>.<type>``.
+- ``<prefix>_dead``: dead letters.
+- The bucket ``<prefix>_attempts``: the attempt counts of retried and redelivered events.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate.backends.jetstream import Stream, digest, escape, open_bucket
+from tidegate.backends.nats import Connection, Outgoing
+from tidegate.errors import BrokerUnavailable, ConfigError, InvalidConfig, TransportUnavailable
+from tidegate.events.codec import encode
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tidegate.backends.nats import NatsUrl
+    from tidegate.events.transports.base import Frame
+
+__all__ = ["MESSAGE_ID", "ONLY_FOR", "Store", "read_floor", "translate_errors"]
+
+MESSAGE_ID: Final = "Nats-Msg-Id"
+ONLY_FOR: Final = "Tidegate-Group"
+"""On a requeued event, the hash of the one group that handles it."""
+
+
+@contextmanager
+def translate_errors() -> Iterator[None]:
+    """Raise the backend's errors as the bus's."""
+    try:
+        yield
+    except BrokerUnavailable as error:
+        raise TransportUnavailable(str(error)) from error
+    except ConfigError as error:
+        raise InvalidConfig(str(error)) from None
+
+
+def read_floor(consumer: dict[str, Any]) -> int:
+    """Return the sequence up to which a durable consumer has acknowledged everything."""
+    start = consumer["config"].get("opt_start_seq", 1)
+    return int(max(consumer["ack_floor"]["stream_seq"], start - 1))
+
+
+class Store:
+    """The streams of one start of the transport."""
+
+    attempts: Stream
+
+    def __init__(self, url: NatsUrl, timeout: float) -> None:
+        self.connection = Connection(url, timeout)
+        self.events, self.dead = (
+            Stream(self.connection, f"{url.prefix}_{name}", f"{url.prefix}.{name}", discard="new")
+            for name in ("events", "dead")
+        )
+        self.unkeyed_prefix = f"{self.events.root}._."
+
+    async def open(self) -> None:
+        """Connect, and create or check the streams."""
+        await self.connection.open()
+        await self.events.open()
+        await self.dead.open()
+        self.attempts = await open_bucket(self.connection, "attempts")
+
+    def build_subject(self, event_type: str, key: str | None) -> str:
+        """Return the subject of the events that are ordered among each other."""
+        return f"{self.events.root}.{digest(key) if key else '_'}.{_to_tokens(event_type)}"
+
+    def build_filter(self, pattern: str) -> str:
+        """Return a subject filter that covers at least the types matching a glob."""
+        tokens = _to_tokens(re.sub(r"[^.]*?[*?\[\\].*", ">", pattern, flags=re.DOTALL))
+        return f"{self.events.root}.*.{tokens}"
+
+    def build_message(self, frame: Frame, message_id: str) -> Outgoing:
+        """Encode an event. The server drops a repeated id within its duplicate window."""
+        subject = self.build_subject(frame.envelope.type, frame.envelope.key)
+        data = encode(frame.envelope, frame.body)
+        return Outgoing(subject, data, {MESSAGE_ID: escape(message_id)})
+
+    def parse_type(self, subject: str) -> str:
+        """Return the event type in a subject."""
+        return subject.split(".", 3)[3].replace("%", "")
+
+    async def list_consumers(self) -> list[dict[str, Any]]:
+        """Return the state of all durable consumers, including those of other programs."""
+        found: list[dict[str, Any]] = []
+        while True:
+            page = await self.events.api("CONSUMER.LIST", offset=len(found))
+            if page.get("missing"):
+                raise BrokerUnavailable(f"the consumer {page['missing'][0]} did not respond")
+            found += page["consumers"] or ()
+            if not page["consumers"] or len(found) >= page["total"]:
+                return [one for one in found if "durable_name" in one["config"]]
+
+
+def _to_tokens(event_type: str) -> str:
+    return ".".join(token or "%" for token in event_type.split("."))

@@ -1,0 +1,252 @@
+"""`JetStreamTransport`: publishing, lifecycle and stream maintenance."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter, defaultdict
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from msgspec.structs import asdict
+
+from tidegate.backends.jetstream import map_concurrently
+from tidegate.backends.nats import NatsUrl
+from tidegate.config import load_config
+from tidegate.errors import (
+    BrokerUnavailable,
+    BusStopped,
+    EventBusError,
+    GroupRequired,
+    InvalidConfig,
+    TransportUnavailable,
+)
+from tidegate.events.ending import as_one
+from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
+from tidegate.events.transports.jetstream.dead_letters import JetStreamDeadLetters
+from tidegate.events.transports.jetstream.store import Store, read_floor, translate_errors
+from tidegate.events.transports.jetstream.subscription import Subscription
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.config.events import EventsConfig
+    from tidegate.events.dispatch import Dispatcher
+    from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
+
+__all__ = ["JetStreamTransport"]
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_DEAD_LETTER_BYTES: Final = 16 * 1024  # room for the metadata that a failure adds
+_LEAVE_TIMEOUT: Final = 2.0
+_CHECK_INTERVAL: Final = 1.0
+_TRIM_INTERVAL: Final = 5.0
+
+
+class JetStreamTransport:
+    """Delivers each event at least once to every consumer group, in order per type and key.
+
+    Args:
+        url: see `tidegate.backends.nats.NatsUrl.parse`.
+        name: the name that routes use.
+        settings: keys of ``[events.transports.jetstream]``, such as ``claim_idle=10``.
+
+    Attributes:
+        healthy: whether the stream's leader responded to the last periodic check.
+    """
+
+    capabilities = Capabilities(
+        durable=True, ordered=True, at_least_once=True, supports_groups=True
+    )
+
+    def __init__(self, url: str, *, name: str = "jetstream", **settings: Any) -> None:
+        with translate_errors():
+            overrides = {"events": {"transports": {"jetstream": settings}}}
+            self._config = load_config(environ={}, overrides=overrides).events.transports.jetstream
+            self._url = NatsUrl.parse(url)
+        self.name = name
+        self.healthy = False
+        self.dead_letters = JetStreamDeadLetters(self._get_store)
+        self.attempt_timeout = self._config.handler_timeout + self._config.claim_idle
+        self._store: Store | None = None
+        self._subscriptions: dict[asyncio.Task[None], Subscription] = {}
+        self._consuming = self._over_limit = False
+        self._outcomes: Counter[str] = Counter()
+
+    @classmethod
+    def from_config(cls, config: EventsConfig) -> Self:
+        """Create the transport that the ``[events]`` section describes."""
+        if config.nats.url is None:
+            raise InvalidConfig(
+                "[events.transports.jetstream] needs a server. Set url in [events.nats]."
+            )
+        return cls(config.nats.url, **asdict(config.transports.jetstream))
+
+    @property
+    def dispatchers(self) -> list[Dispatcher]:
+        """The dispatcher of each subscription."""
+        return [one.consumer.dispatcher for one in self._subscriptions.values()]
+
+    async def start(self) -> None:
+        """Connect. Raises `TransportUnavailable`, or `InvalidConfig` for an unsuitable server."""
+        store = Store(self._url, self._config.request_timeout)
+        try:
+            with translate_errors():
+                await store.open()
+        except BaseException:
+            await store.connection.close()
+            raise
+        self._store = store
+        self.healthy = self._consuming = True
+        store.connection.spawn(self._maintain(store))
+
+    async def stop_consuming(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Stop reading and wait for running handlers. Publishing keeps working until `stop`."""
+        if not self._consuming:
+            return
+        self._consuming = False
+        stops = [one.consumer.stop(timeout) for one in self._subscriptions.values()]
+        results = await asyncio.gather(*stops, return_exceptions=True)
+        if problem := as_one([one for one in results if isinstance(one, Exception)], timeout):
+            raise problem
+
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Stop consuming, release unhandled events to their groups, and disconnect."""
+        try:
+            await self.stop_consuming(timeout)
+        finally:
+            await self._disconnect()
+
+    async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
+        """Store events. Different keys are pipelined; each key waits for its previous event."""
+        store, unavailable = self._get_store(), None
+        results: dict[int, BaseException | None] = {}
+        rejected: dict[str | None, BaseException] = {}
+
+        async def write(index: int) -> None:
+            envelope = frames[index].envelope
+            message = store.build_message(frames[index], envelope.id)
+            error = rejected.get(envelope.key) if envelope.key else None
+            if (size := len(message.data) + _DEAD_LETTER_BYTES) > store.connection.max_data:
+                error = EventBusError(store.connection.describe_oversize(size))
+                rejected[envelope.key] = error
+            if error is None:
+                await store.events.write(message)
+            results[index] = error
+
+        try:
+            for indexes in _split_into_rounds(frames):
+                await map_concurrently(write, indexes)
+        except BrokerUnavailable as error:
+            unavailable = TransportUnavailable(str(error))
+        return [results.get(index, unavailable) for index in range(len(frames))]
+
+    async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> Subscription:
+        """Join a consumer group, creating it at ``start_id`` if it is new."""
+        if spec.group is None:
+            raise GroupRequired(spec.pattern, self.name)
+        store = self._get_store()
+        subscription = Subscription(store, self._config, spec, deliver, self._outcomes)
+        with translate_errors():
+            await subscription.join()
+        if not self._consuming:
+            raise BusStopped
+        task = store.connection.spawn(subscription.run())
+        self._subscriptions[task] = subscription
+        task.add_done_callback(self._subscriptions.pop)
+        return subscription
+
+    async def streams(self) -> list[StreamInfo]:
+        """Describe the event stream, with one entry for each group and pattern."""
+        store = self._get_store()
+        with translate_errors():
+            length = (await store.events.api("STREAM.INFO"))["state"]["messages"]
+            consumers = await store.list_consumers()
+        consumers.sort(key=lambda one: (one["config"].get("filter_subject", ""), one["name"]))
+        groups = [
+            GroupInfo(
+                name=one["config"].get("metadata", {}).get("group", one["name"]),
+                consumers=one["num_waiting"],
+                pending=one["num_ack_pending"],
+                lag=one["num_pending"],
+                last_delivered_id=str(one["delivered"]["stream_seq"]),
+            )
+            for one in consumers
+        ]
+        return [StreamInfo(stream=store.events.name, length=length, groups=groups)]
+
+    def readings(self) -> dict[str, Any]:
+        """Return the metrics, for ``gateway.metrics(transport.readings)``."""
+        return {
+            "events_consumed": {(name,): count for name, count in self._outcomes.copy().items()},
+            "event_streams_over_limit": int(self._over_limit),
+        }
+
+    def _get_store(self) -> Store:
+        if self._store is None:
+            raise BusStopped
+        return self._store
+
+    async def _disconnect(self) -> None:
+        store, self._store = self._store, None
+        for subscription in self._subscriptions.values():
+            subscription.leave()
+        try:
+            if self._subscriptions:
+                await asyncio.wait(self._subscriptions, timeout=_LEAVE_TIMEOUT)
+        finally:
+            if store is not None:
+                await store.connection.close()
+            self.healthy = False
+
+    async def _maintain(self, store: Store) -> None:
+        trim_at = 0.0
+        while True:
+            await asyncio.sleep(_CHECK_INTERVAL)
+            try:
+                await store.events.probe()
+                if self._config.max_len_approx and monotonic() >= trim_at:
+                    trim_at = monotonic() + _TRIM_INTERVAL
+                    await self._trim(store, self._config.max_len_approx)
+                self.healthy = True
+            except Exception as error:  # noqa: BLE001 - tried again after the interval
+                if self.healthy:
+                    _LOG.warning("The %s transport will retry. %s", self.name, error)
+                self.healthy = False
+
+    async def _trim(self, store: Store, limit: int) -> None:
+        state = (await store.events.api("STREAM.INFO"))["state"]
+        if state["messages"] <= limit:
+            self._over_limit = False
+            return
+        floors = [(state["last_seq"] - limit, "")]
+        for one in await store.list_consumers():
+            floor = read_floor(one)
+            if floor < floors[0][0]:
+                # The floor of a rare type lags far behind its first unacknowledged event.
+                subject = one["config"].get("filter_subject", ">")
+                if first := await store.events.get(next_by_subj=subject, seq=floor + 1):
+                    floors.append((first.seq - 1, one["name"]))
+        floor, slowest = min(floors)
+        if floor >= state["first_seq"]:
+            await store.events.api("STREAM.PURGE", seq=floor + 1)
+        if slowest and not self._over_limit:
+            _LOG.warning(
+                "%s exceeds max_len_approx (%d). It cannot be trimmed until the consumer %s "
+                "catches up. Run its workers, or remove it with `nats consumer rm`.",
+                store.events.name,
+                limit,
+                slowest,
+            )
+        self._over_limit = bool(slowest)
+
+
+def _split_into_rounds(frames: Sequence[Frame]) -> list[list[int]]:
+    """Group the frames' indexes so that round N has the Nth event of each key."""
+    rounds: dict[int, list[int]] = defaultdict(list)
+    seen: Counter[str | None] = Counter()
+    for index, frame in enumerate(frames):
+        key = frame.envelope.key
+        rounds[seen[key] if key else 0].append(index)
+        seen[key] += 1
+    return list(rounds.values())
