@@ -74,7 +74,8 @@ def test_the_line_is_printed_and_what_one_client_does_is_no_news():
         with open_stream(url.address, "/session/a/events") as stream:
             read_until(stream, b"retry: ")
         assert url.terminate() == 0
-        first, *others = url.lines
+        first, second, *others = url.lines
+        assert second.endswith(f"dashboard: {url}/dashboard\n")
         assert first == f"Tidegate serves {url}\n"
         assert [line for line in others if "signal 15" not in line] == []
 

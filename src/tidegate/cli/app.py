@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tidegate.cli import (
+    config,
     db,
     demo,
     dlq,
+    doctor,
     drain,
     events,
     outbox,
@@ -54,6 +56,7 @@ _COMMANDS = (
     relay.relay,
     worker.worker,
     drain.drain,
+    doctor.doctor,
     pipe.pipe,
     publish.publish,
     tail.tail,
@@ -67,6 +70,7 @@ for _command in _COMMANDS:
         cls=PassthroughCommand if _command is pipe.pipe else None,
         help="\n\n".join(" ".join(text.split()) for text in _paragraphs),
     )(_command)
+app.add_typer(config.config, name="config")
 app.add_typer(events.events, name="events")
 app.add_typer(db.db, name="db")
 app.add_typer(outbox.outbox, name="outbox")

@@ -20,6 +20,7 @@ from tidegate.gateway import Gateway
 from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.limits import StreamLimits
+from tidegate.server.dashboard import Dashboard
 from tidegate.server.event_routes import build_event_routes
 from tidegate.server.events import ServerEvents
 from tidegate.server.fast_path import DirectStreams, FastPath
@@ -121,6 +122,7 @@ def create_app(settings: ServerSettings) -> Starlette:
     all_metrics = WorkerMetrics(local_metrics, settings.workers) if settings.workers > 1 else None
     metrics = Route(METRICS_PATH, (all_metrics or local_metrics).endpoint, methods=["GET"])
     session_routes = sessions.routes if settings.workers == 1 else _disable(sessions.routes)
+    dashboard = Dashboard(gateway, access)
 
     @asynccontextmanager
     async def lifespan(app: Starlette) -> AsyncIterator[dict[str, Any]]:
@@ -130,6 +132,7 @@ def create_app(settings: ServerSettings) -> Starlette:
             PeriodicTask(digest, DIGEST_SECONDS),
             sessions if settings.workers == 1 else nullcontext(),
             events.run(gateway),
+            dashboard.run(),
             scrapes,
         ):
             yield {STATE_KEY: drain}
@@ -142,6 +145,7 @@ def create_app(settings: ServerSettings) -> Starlette:
             *gateway.routes,
             *build_event_routes(events.bus, access, gateway.namespaces),
             *session_routes,
+            *dashboard.routes,
         ],
         middleware=[
             *([] if cors is None else [Middleware(_Cors, **cors)]),

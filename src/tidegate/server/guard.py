@@ -14,6 +14,7 @@ from tidegate.server.hosts import host_of, is_loopback, is_origin, same_host
 from tidegate.server.session_access import SessionAuthorizer
 from tidegate.stream.requests import GRANT, header_of
 from tidegate.stream.responses import error_response
+from tidegate.web import PUBLIC_PATHS
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -32,7 +33,7 @@ __all__ = [
     "may_call",
 ]
 
-OPEN_PATHS: Final = frozenset({"/healthz", "/readyz", "/login"})
+OPEN_PATHS: Final = frozenset({"/healthz", "/readyz", "/login", *PUBLIC_PATHS})
 """Paths that require no authentication."""
 
 GATEWAY_PATH: Final = "/v1"
@@ -124,7 +125,7 @@ class Guard:
                 f"http://127.0.0.1:{scope['server'][1]}, or allow your proxy's origin "
                 "with --allow-origin",
             )
-        if self._closed and _is_gateway_path(scope["path"]):
+        if self._closed and scope["path"] not in OPEN_PATHS and _is_gateway_path(scope["path"]):
             return error_response(
                 401,
                 "unauthorized",

@@ -29,6 +29,7 @@ code{{font:14px ui-monospace,monospace}}</style>
 
 _INDEX: Final = """<h1>Tidegate</h1>
 <p>This server carries events to clients, in order and resumable.</p>
+<p><a href="dashboard">Open the dashboard</a></p>
 <ul>
 <li><code>POST /session</code> makes a session, <code>GET /session</code> lists them
 <li><code>GET /session/ID/events</code> streams its events,

@@ -92,7 +92,11 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
             raise ServeError(f"--pid-file cannot be written: {error}") from None
         stack.enter_context(listener)
         run = partial(_run, application, settings, listener, encryption)
-        on_ready = partial(announce or _print_ready, f"Tidegate serves {url}")
+
+        def on_ready() -> None:
+            (announce or _print_ready)(f"Tidegate serves {url}")
+            _log.info("dashboard: %s/dashboard", url)
+
         if settings.workers == 1:
             return run(on_ready)
         supervisor = os.getpid()

@@ -12,7 +12,7 @@ from starlette.routing import Route
 if TYPE_CHECKING:
     from starlette.requests import Request
 
-__all__ = ["STATIC_PATHS", "build_client_routes", "build_page_routes"]
+__all__ = ["PUBLIC_PATHS", "build_client_routes", "build_page_routes"]
 
 _ROOT: Final = Path(__file__).parent
 _CLIENT: Final = {"/v1/client.js": "client/index.js", "/v1/client-shared.js": "client/shared.js"}
@@ -30,7 +30,7 @@ _POLICY: Final = (
     "base-uri 'none'; require-trusted-types-for 'script'"
 )
 
-STATIC_PATHS: Final = frozenset([*_CLIENT, *_PAGE, "/dashboard/login-hint"])
+PUBLIC_PATHS: Final = frozenset([*_CLIENT, *_PAGE, "/dashboard/login-hint"])
 """The paths that the server serves without authentication."""
 
 
