@@ -56,7 +56,7 @@ def test_a_limit_that_cannot_be_raised_is_told(monkeypatch, caplog):
     assert descriptors.raise_limit() == 256
     (record,) = caplog.records
     assert record.levelname == "WARNING"
-    assert "limited to 256" in record.getMessage()
+    assert "limit from 256" in record.getMessage()
 
 
 def test_where_there_is_no_limit_there_is_no_number(monkeypatch):
