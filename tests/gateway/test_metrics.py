@@ -6,7 +6,7 @@ from tidegate.stream import Drain
 
 async def test_a_gateway_knows_every_metric():
     async with hub() as h:
-        expected = {name for name in METRICS if not name.startswith("outbox_")}
+        expected = {name for name in METRICS if not name.startswith(("outbox_", "event"))}
         assert set(GatewayMetrics(h.node, Drain())()) == expected
 
 

@@ -122,7 +122,7 @@ def test_with_one_configured_unknown_ones_are_refused():
 
 @pytest.mark.parametrize("take", [Namespaces, Gateway, partial(Publisher, broker="memory:")])
 def test_a_mere_name_is_no_namespace(take):
-    with pytest.raises(TypeError, match=r"is a Namespace\(name=\.\.\.\), not 'room'"):
+    with pytest.raises(TypeError, match=r"must be a Namespace\(name=\.\.\.\), not 'room'"):
         take(namespaces=["room"])
 
 
