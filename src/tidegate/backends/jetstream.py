@@ -68,7 +68,7 @@ class ApiError(BrokerUnavailable):
 
 
 class Conflict(NotExecuted):
-    """A subject's last sequence was not the expected one."""
+    """A subject's last sequence is not the expected one, or can no longer be relied on."""
 
 
 class Stored(msgspec.Struct):
@@ -271,7 +271,10 @@ class Stream:
                 final = isinstance(error, Conflict) or self.connection.closed
                 if final or now() + 2 * _RETRY_PAUSE > deadline:
                     raise
-            await asyncio.sleep(_RETRY_PAUSE)
+                await asyncio.sleep(_RETRY_PAUSE)
+                if EXPECTED in (messages[-1].headers or ()):
+                    # A restored stream reuses sequences, so the caller must read again.
+                    raise Conflict(str(error)) from None
 
     async def _call_once(self, messages: Sequence[Outgoing], deadline: float) -> Any:
         batch = _as_atomic_batch(messages) if len(messages) > 1 else messages

@@ -1,4 +1,4 @@
-"""Nodes, revocations, tickets, limits and presence, over HTTP and on real Redis."""
+"""Nodes, revocations, tickets, limits and presence, over HTTP and on real brokers."""
 
 import asyncio
 import secrets
@@ -9,6 +9,7 @@ import httpx
 import pytest
 
 from tests.gateway.access.support import SECRET, token
+from tests.nats_servers import nats_cluster, nats_server
 from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
 from tests.servers import open_stream, read_until, serve_app, serve_process, wait_until
 from tidegate.gateway import Gateway, Grant, Namespace, StreamLimits
@@ -95,6 +96,8 @@ def start(calls):
         redis_server,
         pytest.param(redis_sentinel, marks=slow),
         pytest.param(redis_cluster, marks=slow),
+        pytest.param(nats_server, marks=slow),
+        pytest.param(nats_cluster, marks=pytest.mark.long),
     ],
 )
 def deployment(request):
@@ -104,7 +107,14 @@ def deployment(request):
 
 @pytest.fixture
 def url(deployment):
-    return f"{deployment.url}?prefix={secrets.token_hex(4)}:"
+    separator = "&" if "?" in deployment.url else "?"
+    return f"{deployment.url}{separator}prefix={secrets.token_hex(4)}"
+
+
+@pytest.fixture(params=[redis_server, pytest.param(nats_server, marks=slow)])
+def broker(request):
+    with request.param() as running:
+        yield running
 
 
 @pytest.fixture
@@ -240,7 +250,7 @@ async def test_a_custom_broker_supplies_its_own_stores():
 
 
 @pytest.fixture
-def process(redis):
+def process(broker):
     """A node in its own process, with one stream of ada."""
     env = {
         "TIDEGATE__ACCESS__JWT_KEY": SECRET,
@@ -249,14 +259,14 @@ def process(redis):
     }
     header = f"Authorization: Bearer {token(tidegate={'subscribe': ['**']})}"
     with (
-        serve_process("--broker", redis.url, env=env) as server,
+        serve_process("--broker", broker.url, env=env) as server,
         open_stream(server.address, "/v1/stream?channel=room:1", header, REMOTE) as stream,
     ):
         yield server.process, stream
 
 
-def test_a_killed_node_leaves_presence(redis, process, start, calls):
-    node = start(redis.url, presence_ttl=3)
+def test_a_killed_node_leaves_presence(broker, process, start, calls):
+    node = start(broker.url, presence_ttl=3)
     node.wait_for_members("ada")
     process[0].kill()
     assert node.get("/streams")["count"] == 0
@@ -267,9 +277,9 @@ def test_a_killed_node_leaves_presence(redis, process, start, calls):
 
 
 @slow
-def test_a_paused_node_rejoins_and_applies_the_revocations_it_missed(redis, process, start):
+def test_a_paused_node_rejoins_and_applies_the_revocations_it_missed(broker, process, start):
     paused, stream = process
-    node = start(redis.url, presence_ttl=3)
+    node = start(broker.url, presence_ttl=3)
     for revoked in ("bob", "ada"):
         node.wait_for_members("ada")
         paused.send_signal(signal.SIGSTOP)
@@ -293,16 +303,16 @@ def test_nodes_restore_their_state_after_flushall(redis, start):
     assert b.get("/channels/a", ticket=ticket)["channel"] == "a"
 
 
-def test_changes_made_during_an_outage_are_written_afterwards(redis, start, calls):
-    a, b = (start(redis.url, presence_ttl=3) for _ in range(2))
+def test_changes_made_during_an_outage_are_written_afterwards(broker, start, calls):
+    a, b = (start(broker.url, presence_ttl=3) for _ in range(2))
     local, remote = a.connect("ada"), b.connect("ada")
     b.connect("bob")
     a.wait_for_members("ada", "ada", "bob")
-    redis.kill()
+    broker.kill()
     assert a.revoke("ada").status_code == 503
     assert a.get("/channels/room:1/presence")["code"] == "broker_unavailable"
     read_until(local, b"revoked")
-    redis.restart()
+    broker.restart()
     read_until(remote, b"revoked")
     a.wait_for_members("bob")
     wait_until(lambda: "offline ada" in calls)

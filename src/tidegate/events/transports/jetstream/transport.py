@@ -21,6 +21,7 @@ from tidegate.errors import (
     InvalidConfig,
     TransportUnavailable,
 )
+from tidegate.events.dlq import deduplication_id
 from tidegate.events.ending import as_one
 from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
 from tidegate.events.transports.jetstream.dead_letters import JetStreamDeadLetters
@@ -125,7 +126,7 @@ class JetStreamTransport:
 
         async def write(index: int) -> None:
             envelope = frames[index].envelope
-            message = store.build_message(frames[index], envelope.id)
+            message = store.build_message(frames[index], deduplication_id(envelope))
             error = rejected.get(envelope.key) if envelope.key else None
             if (size := len(message.data) + _DEAD_LETTER_BYTES) > store.connection.max_data:
                 error = EventBusError(store.connection.describe_oversize(size))

@@ -197,11 +197,10 @@ class NatsBroker:
 
 async def _supervise(running: _Running) -> None:
     """Notify the sink when the leader is unreachable, and when events may have been missed."""
-    connection = running.store.connection
-    confirmed: int | None = connection.generation
+    confirmed: int | None = running.store.generation
     while True:
         await asyncio.sleep(_PROBE_INTERVAL)
-        generation = connection.generation
+        generation = running.store.generation
         try:
             await running.store.stream.probe()
         except BrokerUnavailable as error:

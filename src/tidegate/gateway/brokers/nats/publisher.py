@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.backends.jetstream import EXPECTED, digest, expire_after, map_concurrently
+from tidegate.backends.jetstream import EXPECTED, Conflict, digest, expire_after, map_concurrently
 from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult
@@ -111,7 +111,8 @@ class BatchPublisher:
             self._fail(batch.events, problem, certain=isinstance(error, NotExecuted))
             # Otherwise each queued batch would wait for a timeout of its own.
             self._fail(self._queues.pop(channel), problem, certain=True)
-            self.fail_waiting(problem)
+            if not isinstance(error, Conflict):
+                self.fail_waiting(problem)
             if not isinstance(error, BrokerUnavailable):
                 raise
             return

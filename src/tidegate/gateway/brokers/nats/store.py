@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 __all__ = ["ChannelStore"]
 
 _CACHED_CHANNELS: Final = 20_000
+_CACHE_SECONDS: Final = 2.0
 _RENEWAL: Final = 6 * 3600.0
 _LARGE_RECORD: Final = 16 * 1024
 _IDLE: Final = 5.0
@@ -63,11 +64,19 @@ class ChannelStore:
         self._contention_subject = f"{prefix}.contended"
         self._contended: set[str] = set()
         self._write_seconds = 0.001
+        self._advisories = 0
         self._to_trim: dict[str, None] = {}
+
+    @property
+    def generation(self) -> int:
+        """Changes on a reconnect, and when the stream is deleted, restored or gets a new leader."""
+        return self.connection.generation + self._advisories
 
     async def open(self) -> None:
         """Open the stream and start deleting expired events."""
         await self.connection.subscribe(self._contention_subject, self._on_contention)
+        advisories = f"$JS.EVENT.ADVISORY.STREAM.*.{self.stream.name}"
+        await self.connection.subscribe(advisories, self._on_advisory)
         await self.stream.open()
         self.connection.spawn(self._sweep())
 
@@ -117,8 +126,11 @@ class ChannelStore:
         if channel in self._contended:
             self._contended.discard(channel)
             await asyncio.sleep(min(_MAX_BACKOFF, 3 * self._write_seconds))
-        elif (cached := self._cache.get(channel)) and cached[0] == self.connection.generation:
-            return cached[2].follow(cached[1], time.time())
+        elif cached := self._cache.get(channel):
+            # A restored stream reuses sequences, which compare-and-set alone would not notice.
+            (generation, seq, state), now = cached, time.time()
+            if generation == self.generation and 0 <= now - state.written < _CACHE_SECONDS:
+                return state.follow(seq, now)
         return None
 
     async def retry(self, channel: str, attempt: Callable[[int], Awaitable[_T]]) -> _T:
@@ -160,7 +172,7 @@ class ChannelStore:
         if replaces_log:
             headers |= ROLLUP
         data = msgspec.msgpack.encode((state, events))
-        generation, started = self.connection.generation, time.time()
+        generation, started = self.generation, time.time()
         writer = self._group if merge and extra else self.stream
         seq = await writer.write(*extra, Outgoing(self.subject("log", channel), data, headers))
         self._write_seconds = max(0.001, time.time() - started)
@@ -227,6 +239,9 @@ class ChannelStore:
         state.snapshot_expires = state.written + lifetime
         data = msgspec.msgpack.encode(snapshot)
         return Outgoing(self.subject("snapshot", channel), data, expire_after(lifetime) | ROLLUP)
+
+    async def _on_advisory(self, _: Incoming) -> None:
+        self._advisories += 1
 
     async def _on_contention(self, message: Incoming) -> None:
         if (channel := message.data.decode()) in self._cache:

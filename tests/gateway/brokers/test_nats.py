@@ -1,0 +1,153 @@
+"""Retention, contention and cluster state on NATS, beyond the broker contract."""
+
+import asyncio
+import math
+import time
+from contextlib import AsyncExitStack
+
+import pytest
+
+from tests.nats_servers import nats_server
+from tests.servers import eventually
+from tidegate.gateway.brokers.nats import NatsBroker
+from tidegate.gateway.cluster.base import Member, Membership, NodeInfo
+from tidegate.gateway.continuity import find
+from tidegate.testing import RecordingSink
+from tidegate.testing.bench import assert_linked, read_all, requests_for, stored
+
+pytestmark = pytest.mark.backends
+
+
+@pytest.fixture
+def nats():
+    with nats_server() as server:
+        yield server
+
+
+@pytest.fixture
+async def brokers(nats):
+    async with AsyncExitStack() as stack:
+        running = [NatsBroker(nats.url, timeout=20) for _ in range(3)]
+        for one in running:
+            stack.push_async_callback(one.stop)
+            await one.start(RecordingSink())
+        yield running
+
+
+@pytest.fixture
+def broker(brokers):
+    return brokers[0]
+
+
+async def publish(broker, data="x", channel="a", **options):
+    return stored(await broker.publish(requests_for(channel, [data], **options)))[0]
+
+
+def read_state(nats):
+    return nats.api("STREAM.INFO.tidegate_channels")["state"]
+
+
+async def test_trimming_frees_storage_and_keeps_the_predecessor(nats, broker):
+    results = [await publish(broker, size=300) for _ in range(590)]
+    assert find(await broker.history("a"), results[-301].position) == 0
+    results += [await publish(broker, size=300) for _ in range(10)]
+    await eventually(lambda: read_state(nats)["messages"] == 300)
+    for result, outcome in ((results[-301], 0), (results[-302], "ring_evicted")):
+        page = await broker.history("a", after=result.position)
+        assert (len(page.publications), find(page, result.position)) == (300, outcome)
+
+
+async def test_expiry_counts_from_the_last_publish_and_frees_storage(nats, broker, monkeypatch):
+    now = time.time()
+    monkeypatch.setattr(time, "time", lambda: now)
+    results = []
+    for _ in range(3):
+        results.append(await publish(broker, "x" * 5000, ttl=100))
+        now += 70
+    assert len((await broker.history("a")).publications) == 3
+    snapshot = await broker.put_snapshot("a", b"1", results[-1].position)
+    now += 86_400
+    page = await broker.history("a")
+    assert [find(page, one.position) for one in results] == ["ring_evicted", "ring_evicted", 0]
+    assert read_state(nats)["bytes"] < 5000
+    assert await broker.get_snapshot("a") == snapshot
+    assert (await publish(broker)).prev == results[-1].position
+
+
+async def test_idempotency_keys_expire(nats, broker):
+    await publish(broker, idempotency_key="k", idempotency_ttl=1)
+    await eventually(lambda: read_state(nats)["num_subjects"] == 1)
+    assert not (await publish(broker, idempotency_key="k")).duplicate
+
+
+async def test_a_record_deleted_from_the_middle_is_a_gap(nats, broker):
+    results = [await publish(broker) for _ in range(3)]
+    nats.api("STREAM.MSG.DELETE.tidegate_channels", seq=read_state(nats)["last_seq"] - 1)
+    first, second = await read_all(broker, "a")
+    assert (len(first.publications), find(second, results[0].position)) == (1, "ring_evicted")
+
+
+async def test_a_cached_sequence_is_not_reused_in_a_new_stream(nats, brokers):
+    await publish(brokers[0])
+    nats.api("STREAM.DELETE.tidegate_channels")
+    other = await publish(brokers[1])
+    assert (await publish(brokers[0])).prev == other.position
+
+
+async def test_competing_nodes_store_each_key_once(brokers):
+    async def publish_all(broker, channel):
+        return [await publish(broker, n, channel, idempotency_key=str(n)) for n in range(10)]
+
+    runs = await asyncio.gather(*(publish_all(one, name) for one in brokers for name in "abc"))
+    assert sum(not result.duplicate for run in runs for result in run) == 30
+    for name in "abc":
+        events = (await brokers[0].history(name)).publications
+        assert len(events) == 10
+        assert_linked(events, prev="")
+
+
+async def test_a_busy_writer_lets_others_in(brokers):
+    async def flood():
+        while True:
+            await publish(brokers[0])
+
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(flood())
+        for _ in range(10):
+            result = await publish(brokers[1])
+            await brokers[2].put_snapshot("a", b"1", result.position)
+        task.cancel()
+
+
+async def test_events_near_max_payload(broker):
+    fits, exceeds = await broker.publish(requests_for("a", ["x" * (2**20 - 1100), "x" * 2**20]))
+    assert (await broker.history("a")).publications[0].position == fits.position
+    assert (exceeds.certain, "max_payload" in exceeds.error) == (True, True)
+
+
+async def test_cluster_state_takes_long_names_and_large_messages(broker):
+    entries = [Membership(f"user/{user}", Member("s", user)) for user in ("é" * 900, "a.* >#\n")]
+    node = NodeInfo(id="n", name="n", since=0, streams=0, channels=0, draining=False)
+    async with broker.open_cluster_stores() as (controller, presence, _):
+        assert await presence.update("n", entries, present=True) == [1, 1]
+        assert set(await presence.owned_by("n")) == set(entries)
+        assert await presence.update("n", entries, present=False) == [0, 0]
+        assert await presence.audit("n") == (True, set())
+        assert await controller.heartbeat(node, 10) == [node]
+        await controller.send(["n"], b"x" * 3_000_000)
+        assert await controller.receive("n") == [b"x" * 3_000_000]
+
+
+async def test_cluster_state_notices_a_restored_backup(nats, broker):
+    async with broker.open_cluster_stores() as (controller, presence, revocations):
+        assert await revocations.poll_revocations() is None
+        for user in ("kept", "lost"):
+            await presence.update("n", [Membership("a", Member(user, user))], present=True)
+            await revocations.add_revocation("user", user, math.inf)
+            assert await revocations.poll_revocations() == [("user", user, math.inf)]
+            assert await presence.audit("n") == (True, {"n"})
+            await asyncio.to_thread(nats.back_up if user == "kept" else nats.restore)
+        assert await controller.share_secret(b"a") == await controller.share_secret(b"b")
+        assert await presence.audit("n") == (False, {"n"})
+        assert await revocations.poll_revocations() is None
+        assert await revocations.load_revocations() == [("user", "kept", math.inf)]
