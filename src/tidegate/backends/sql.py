@@ -38,6 +38,7 @@ TIMEOUT: Final = 30.0
 """Seconds allowed for one unit of work, including the wait for a connection."""
 
 _CONNECT_TIMEOUT: Final = 10
+_CANCEL_TIMEOUT: Final = 1.0
 _DRIVERS: Final = {
     "postgresql": ("asyncpg", "postgres"),
     "mysql": ("asyncmy", "mysql"),
@@ -110,6 +111,8 @@ class Database:
         """Close the pool. The next use creates a new one."""
         engine, self._engine = self._engine, None
         if engine is not None:
+            if self.dialect == "postgresql":  # asyncpg would wait for the server, with no timeout
+                sa.event.listen(engine.pool, "close", lambda connection, _: self._abort(connection))
             await engine.dispose()
 
     @asynccontextmanager
@@ -120,15 +123,22 @@ class Database:
             SchemaMismatch: a table is missing.
             DatabaseUnavailable: connecting or a statement failed.
         """
-        engine, connected = self.engine, False
+        engine, watchdog = self.engine, None
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + TIMEOUT
         try:
-            async with asyncio.timeout(TIMEOUT), engine.connect() as connection:
-                connected = True
+            async with asyncio.timeout_at(deadline), engine.connect() as connection:
+                # SQLAlchemy shields its final rollback from cancellation, and so from the timeout.
+                raw = (await connection.get_raw_connection()).dbapi_connection
+                watchdog = loop.call_at(deadline + _CANCEL_TIMEOUT, self._abort, raw)
                 yield connection
         except Exception as error:
-            if connected and not isinstance(error, sa.exc.DBAPIError | OSError):
+            if watchdog is not None and not isinstance(error, sa.exc.DBAPIError | OSError):
                 raise
             raise self.translate(error) from error
+        finally:
+            if watchdog is not None:
+                watchdog.cancel()
 
     def translate(self, error: Exception) -> SchemaMismatch | DatabaseUnavailable:
         """Return the Tidegate error for a driver's error."""
@@ -164,6 +174,13 @@ class Database:
         return SchemaMismatch(
             f"Tidegate's tables are missing in {self}. Create them with `tidegate db upgrade`."
         )
+
+    def _abort(self, connection: Any) -> None:
+        """Close a DBAPI connection's socket without waiting for the server."""
+        if self.dialect == "postgresql":
+            connection.driver_connection.terminate()
+        elif self.dialect == "mysql":
+            connection.driver_connection.close()
 
     def _create_engine(self) -> AsyncEngine:
         driver, extra = _DRIVERS[self.dialect]

@@ -108,3 +108,17 @@ async def test_startup_checks(url):
     async with make_bus(url, LiveTransport(), relay=False) as bus:
         await bus.publish(NoteAdded("7"))
         await until_status(bus, pending=1, relays=[])
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_channel_that_may_still_accept_an_event_keeps_it_retryable(order):
+    errors = [UnknownNamespace("user"), InvalidEvent("too_large", "too large")][::order]
+
+    class Rejecting(Gateway):
+        async def publish_many(self, events):
+            raise errors[events[0].channel == "user:all"]
+
+    routes = [Route("*", ["live"])]
+    async with EventBus(transports=[LiveTransport(Rejecting())], routes=routes) as bus:
+        with pytest.raises(UnknownNamespace):
+            await bus.publish(NoteAdded("7"))

@@ -145,7 +145,10 @@ class LiveTransport:
             results = await self._send([item for _, item in todo]) if todo else []
             for (index, _), error in zip(todo, results, strict=True):
                 # A channel that can still succeed takes precedence over one that cannot.
-                if error is not None and not isinstance(errors[index], TransportUnavailable):
+                if error is not None and (
+                    isinstance(error, TransportUnavailable)
+                    or isinstance(errors[index], Permanent | None)
+                ):
                     errors[index] = failed[frames[index].envelope.key] = error
         return errors
 

@@ -137,9 +137,6 @@ class Relay:
             self._rebalance_at = time.monotonic() + min(_REBALANCE_INTERVAL, lease.seconds / 3)
         if not lease.slots or not lease.usable:
             return False
-        if self._all_unavailable():
-            probe_at = min(probe_at for _, probe_at, _ in self._outages.values())
-            await _wait(self._stop, probe_at - time.monotonic())
         due = []
         if time.monotonic() >= self._due_at:
             due = await store.read_due(self._batch_limit())
@@ -161,11 +158,22 @@ class Relay:
     def _all_unavailable(self) -> bool:
         return bool(self._outages) and self._targets <= self._outages.keys()
 
+    async def _wait_for_probe(self) -> None:
+        """Give each batch its own probe, or retries for one bad shard would starve new rows."""
+        while self._all_unavailable() and not self._stop.is_set():
+            left = min(probe_at for _, probe_at, _ in self._outages.values()) - time.monotonic()
+            if left <= 0:
+                return
+            await _wait(self._stop, left)
+
     def _may_send(self) -> bool:
         return self._lease.usable and not self._stop.is_set()
 
     async def _process(self, batch: list[Row]) -> None:
-        if not batch or not self._may_send():
+        if not batch:
+            return
+        await self._wait_for_probe()
+        if not self._may_send():
             return
         rows, frames = [], []
         failed: list[tuple[Row, Frame | None, BaseException]] = []
@@ -236,6 +244,11 @@ class Relay:
             return [outage[2]] * len(frames)
         try:
             results = await self._context.send(target, frames)
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            # It leaked from the target. Ending here would leave the slots leased but unserved.
+            results = [TransportUnavailable(f"{target} cancelled the send")] * len(frames)
         except Exception as error:  # noqa: BLE001 - recorded in the rows
             results = [error] * len(frames)
         first, now = results[0], time.monotonic()

@@ -1,0 +1,105 @@
+"""Faults that could stop a relay while it keeps its lease."""
+
+import asyncio
+from contextlib import closing, suppress
+
+import pytest
+import sqlalchemy as sa
+
+from tests.events.outbox.support import Sink, item, make_bus, until_status
+from tests.servers import eventually
+from tidegate.errors import DatabaseUnavailable
+from tidegate.events import TransportUnavailable
+from tidegate.events.transports import OutboxTransport
+
+sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+servers_only = pytest.mark.parametrize(
+    "database_url",
+    ["postgresql", pytest.param("mariadb", marks=pytest.mark.backends)],
+    indirect=True,
+)
+
+
+class FreezingProxy:
+    """Stops forwarding on a connection, without closing it, once its client sends `trigger`."""
+
+    def __init__(self, url):
+        self.trigger, self._target, self._tasks = None, sa.make_url(url), []
+
+    async def __aenter__(self):
+        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+        self.url = str(self._target.set(port=self._server.sockets[0].getsockname()[1]))
+        return self
+
+    async def __aexit__(self, *_):
+        self._server.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
+
+    async def _accept(self, reader, writer):
+        responses, requests = await asyncio.open_connection("127.0.0.1", self._target.port)
+        for ends in ((reader, requests), (responses, writer)):
+            self._tasks.append(asyncio.create_task(self._forward(*ends)))
+
+    async def _forward(self, reader, writer):
+        with closing(writer), suppress(OSError):
+            while data := await reader.read(65536):
+                if self.trigger is not None and self.trigger in data:
+                    await asyncio.Event().wait()
+                writer.write(data)
+
+
+async def finish(call):
+    """Unlike `wait_for`, this also fails if the call ignores cancellation."""
+    task = asyncio.create_task(call)
+    await eventually(task.done)
+    return task.result()
+
+
+@servers_only
+@pytest.mark.parametrize("statement", [b"SELECT", b"ROLLBACK"])
+async def test_a_frozen_connection_times_out_and_is_replaced(url, statement, monkeypatch):
+    async with FreezingProxy(url) as proxy, make_bus(proxy.url, relay=False) as bus:
+        proxy.trigger = statement
+        with monkeypatch.context() as patch:
+            patch.setattr("tidegate.backends.sql.TIMEOUT", 0.5)
+            with pytest.raises(DatabaseUnavailable):
+                await finish(bus.admin.status())
+        proxy.trigger = None
+        await until_status(bus, backlog=0)
+
+
+@servers_only
+async def test_the_outbox_stops_while_the_database_is_frozen(url):
+    async with FreezingProxy(url) as proxy:
+        outbox = OutboxTransport(proxy.url)
+        await outbox.start()
+        await asyncio.gather(*(outbox.admin.status() for _ in range(3)))
+        proxy.trigger = b""
+        await finish(outbox.stop(1))
+
+
+@sqlite_only
+async def test_a_cancellation_inside_a_target_does_not_stop_the_relay(url):
+    def reject(_):
+        if len(sink.calls) == 1:
+            raise asyncio.CancelledError
+
+    sink = Sink(reject=reject)
+    async with make_bus(url, sink, max_retries=1) as bus:
+        await bus.publish(item(1))
+        await until_status(bus, backlog=0, dead=0)
+    assert sink.data == [1]
+
+
+@sqlite_only
+async def test_retries_for_an_unavailable_shard_do_not_starve_new_rows(url):
+    sink = Sink(reject=lambda data: TransportUnavailable("shard") if data == "down" else None)
+    async with make_bus(url, sink, batch_size=2) as bus:
+        await bus.publish_batch(map(item, ["down", "up"] * 20))
+        await eventually(lambda: len(sink.data) == 20)
+        calls = len(sink.calls)
+        await eventually(lambda: len(sink.calls) > calls + 2)
+        await bus.publish(item("new"))
+        await eventually(lambda: "new" in sink.data)
