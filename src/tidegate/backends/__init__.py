@@ -1,3 +1,3 @@
-"""Connections to Redis and SQL databases, shared by the gateway and the event bus."""
+"""Connections to Redis, NATS and SQL databases, shared by the gateway and the event bus."""
 
 __all__: list[str] = []

@@ -52,7 +52,7 @@ def serve(
         typer.Option(
             metavar="URL",
             show_default="memory:",
-            help="Where channel history is stored: memory:, sqlite:///PATH or redis://HOST:PORT.",
+            help="Where history is stored: memory:, sqlite:///PATH, redis://HOST or nats://HOST.",
         ),
     ] = None,
     data: Annotated[
@@ -68,7 +68,7 @@ def serve(
         typer.Option(
             metavar="N",
             show_default="1",
-            help="Worker processes. More than one requires a Redis broker and disables sessions.",
+            help="Worker processes. More than one requires Redis or NATS and disables sessions.",
         ),
     ] = None,
     event_ring_size: Annotated[

@@ -177,6 +177,16 @@ class JetStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unknow
 
     enabled: Annotated[bool, boolean()] = False
     """Whether there is one."""
+    max_len_approx: Annotated[int, integer(0)] = 100_000
+    """The length to trim the stream to, keeping unacknowledged events; 0 never trims."""
+    claim_idle: Annotated[float, duration()] = 30.0
+    """The time without a heartbeat after which a worker's events are redelivered."""
+    handler_timeout: Annotated[float, duration(zero=True)] = 0.0
+    """The time allowed for one attempt; 0 for no limit."""
+    request_timeout: Annotated[float, duration()] = 5.0
+    """The time allowed for connecting and for each request to the server."""
+    start_id: Annotated[str, string('"0" or "$"', r"[0$]")] = "0"
+    """Where a new group starts: at the oldest event or at the next one."""
 
 
 class LiveTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -44,6 +44,7 @@ _METHODS: Final = ("start", "stop", "publish")
 _BUILT_IN: Final[dict[str, Callable[[EventsConfig], Transport]]] = {
     "outbox": lambda config: builtin.OutboxTransport.from_config(config),  # noqa: PLW0108
     "redis_stream": lambda config: builtin.RedisStreamTransport.from_config(config),  # noqa: PLW0108
+    "jetstream": lambda config: builtin.JetStreamTransport.from_config(config),  # noqa: PLW0108
     "live": lambda config: builtin.LiveTransport(
         url=config.transports.live.url, token=config.transports.live.token
     ),

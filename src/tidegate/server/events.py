@@ -44,7 +44,8 @@ class ServerEvents:
     def __init__(self, settings: ServerSettings) -> None:
         self._config = Config(events=settings.events, namespaces=settings.namespaces)
         transports = settings.events.transports
-        self._enabled = transports.outbox.enabled or transports.redis_stream.enabled
+        durable = transports.outbox, transports.redis_stream, transports.jetstream
+        self._enabled = any(one.enabled for one in durable)
         self._started = asyncio.Event()
         self.bus: EventBus | None = None
         self.readings: list[Readings] = []

@@ -1,6 +1,7 @@
 import pytest
 
-from tests.events.consumers.support import RedisBackend
+from tests.events.consumers.support import NatsBackend, RedisBackend
+from tests.nats_servers import nats_server
 from tests.redis_servers import redis_server
 from tidegate.events.sql import upgrade
 
@@ -11,7 +12,13 @@ def redis():
         yield RedisBackend(server)
 
 
-@pytest.fixture(params=["redis"])
+@pytest.fixture
+def nats():
+    with nats_server("max_payload: 2MB") as server:
+        yield NatsBackend(server)
+
+
+@pytest.fixture(params=["redis", pytest.param("nats", marks=pytest.mark.backends)])
 def backend(request):
     """Each durable transport, by the name of its fixture."""
     return request.getfixturevalue(request.param)

@@ -18,6 +18,7 @@ PRELOAD = [
     __name__,
     "asyncpg",
     "tidegate.events.inbox",
+    "tidegate.events.transports.jetstream",
     "tidegate.events.transports.outbox",
     "tidegate.events.transports.redis_stream",
 ]

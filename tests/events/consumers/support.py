@@ -37,6 +37,34 @@ class RedisBackend:
             self.server.command("XGROUP", "DESTROY", stream, group)
 
 
+@dataclass
+class NatsBackend:
+    server: object
+    name = "jetstream"
+
+    def config(self, events=None, *, partitions=None, claim_interval=None, **settings):
+        """Like `RedisBackend.config`, ignoring the settings that only Redis has."""
+        events = events or {}
+        transport = {"enabled": True, **settings}
+        return {
+            "events": {
+                "publish_timeout": 30,
+                "default_transport": self.name,
+                "nats": {"url": self.server.url},
+                **events,
+                "transports": {self.name: transport, **events.get("transports", {})},
+            }
+        }
+
+    def add_raw(self, data):
+        self.server.request("tidegate.events._.item", data)
+
+    def delete_group(self, group):
+        for name in self.server.api("CONSUMER.NAMES.tidegate_events")["consumers"]:
+            if name.startswith(f"{group}_"):
+                self.server.api(f"CONSUMER.DELETE.tidegate_events.{name}")
+
+
 def make_bus(backend, events=None, session_factory=None, **settings):
     return EventBus.from_config(backend.config(events, **settings), session_factory=session_factory)
 

@@ -48,6 +48,7 @@ async def run_chaos(backend, url, *, kills, mode, partitions, seed):
     events = behind_outbox(backend, url, min_lease=2, relay_interval=0.1, max_retries=50)
     events["inbox"] = {"mode": mode}
     config = backend.config(events, claim_idle=0.4, claim_interval=0.1, partitions=partitions)
+    streams = config["events"]["transports"][backend.name].get("partitions", 1)
     roles = [relay, relay, consumer, consumer]
     processes = [spawn(role, config) for role in roles]
 
@@ -67,7 +68,7 @@ async def run_chaos(backend, url, *, kills, mode, partitions, seed):
         with contextlib.suppress(DatabaseUnavailable, TransportUnavailable):
             if not (await bus.transports["outbox"].admin.status()).backlog:
                 states = [(one["pending"], one["lag"]) for one in await groups(bus)]
-                return states == [(0, 0)] * len(GROUPS) * partitions
+                return states == [(0, 0)] * len(GROUPS) * streams
         return False
 
     try:

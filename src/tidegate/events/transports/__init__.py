@@ -22,6 +22,7 @@ from tidegate.events.transports.base import (
 from tidegate.events.transports.memory import FullPolicy, MemoryTransport
 
 if TYPE_CHECKING:
+    from tidegate.events.transports.jetstream import JetStreamTransport as JetStreamTransport
     from tidegate.events.transports.live import LiveTransport as LiveTransport
     from tidegate.events.transports.outbox import OutboxTransport as OutboxTransport
     from tidegate.events.transports.redis_stream import RedisStreamTransport as RedisStreamTransport
@@ -45,6 +46,7 @@ __all__ = [
 
 # These need extras, so they are imported on first use and left out of __all__.
 _MODULES = {
+    "JetStreamTransport": "jetstream",
     "LiveTransport": "live",
     "OutboxTransport": "outbox",
     "RedisStreamTransport": "redis_stream",
