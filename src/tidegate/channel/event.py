@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 from tidegate.channel.names import EVENT_UNSERIALIZABLE, escape_type
 from tidegate.serialization import dump_json
+from tidegate.sse.raw import encode_raw
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -57,6 +58,7 @@ class ChannelEvent:
     __slots__ = (
         "_json",
         "_owner",
+        "_raw",
         "_reported",
         "_wire_type",
         "data",
@@ -85,6 +87,7 @@ class ChannelEvent:
         self.meta = meta
         self.originator_client_id = originator_client_id
         self._json: bytes | None = None
+        self._raw: bytes | None = None
         self._wire_type: str = type if sound else EVENT_UNSERIALIZABLE
         self._reported = sound
         self._owner = owner
@@ -103,6 +106,12 @@ class ChannelEvent:
                 if owner is not None:
                     owner._report(self)  # noqa: SLF001 - between the event and its channel
         return self._json
+
+    def to_raw(self) -> bytes:
+        """Return the raw-format SSE frame without its ``id:`` line, encoded at most once."""
+        if self._raw is None:
+            self._raw = encode_raw(self.wire_type, self.to_json())
+        return self._raw
 
     @property
     def wire_type(self) -> str:

@@ -19,6 +19,7 @@ from tidegate.channel.names import (
 )
 from tidegate.gateway.cursor import Slot
 from tidegate.gateway.position import ZERO
+from tidegate.sse.raw import encode_raw
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -83,12 +84,22 @@ def event_envelope(channel: str, event: Publication) -> bytes:
 
 
 class EventFrame:
-    """An event shared by all streams of a node and encoded at most once.
+    """An event shared by all streams of a node and encoded at most once per format.
 
     ``prefix`` is as in `ChannelPosition`. ``place`` is a stream's position after this event.
     """
 
-    __slots__ = ("_sse", "channel", "epoch", "place", "position", "prev", "publication", "tags")
+    __slots__ = (
+        "_raw",
+        "_sse",
+        "channel",
+        "epoch",
+        "place",
+        "position",
+        "prev",
+        "publication",
+        "tags",
+    )
 
     def __init__(self, channel: str, prefix: str, publication: Publication) -> None:
         self.channel = channel
@@ -99,6 +110,7 @@ class EventFrame:
         self.tags = publication.tags
         self.place = ChannelPosition(prefix, publication.epoch, publication.position)
         self._sse: bytes | None = None
+        self._raw: bytes | None = None
 
     @property
     def size(self) -> int:
@@ -115,6 +127,13 @@ class EventFrame:
                 event_envelope(self.channel, event),
             )
         return self._sse
+
+    @property
+    def raw(self) -> bytes:
+        """Like `sse`, in the raw format."""
+        if self._raw is None:
+            self._raw = encode_raw(self.publication.type, self.publication.payload)
+        return self._raw
 
     @property
     def published_ms(self) -> int | None:

@@ -37,6 +37,11 @@ class Namespaces:
         self._policies = {name: one.policy for name, one in self._configured.items()}
         self._fallback_policy = HistoryPolicy() if self._fallback is None else self._fallback.policy
 
+    def reserve(self, prefix: str, options: Namespace) -> None:
+        """Add an internal namespace. Clients cannot reach it if ``prefix`` is an invalid name."""
+        self._configured[prefix] = options
+        self._policies[prefix] = options.policy
+
     def __iter__(self) -> Iterator[Namespace]:
         """Yield the configured namespaces, then the fallback if there is one."""
         yield from self._configured.values()

@@ -304,6 +304,7 @@ class Node:
             channels=tuple(names),
             cursor=cursor,
             tags=stream.tags,
+            raw=stream.raw,
             max_queued=caps[0],
             max_queued_bytes=caps[1],
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import copy
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -58,6 +59,14 @@ class StreamSubscription(GatewaySubscription):
     def drain(self) -> Drain | None:
         """The drain that closes its streams at shutdown."""
         return self._drain
+
+    def as_raw(self) -> StreamSubscription:
+        """Return an equivalent source whose streams use the raw format."""
+        if self._request.raw:
+            return self
+        source = copy(self)
+        source._request = msgspec.structs.replace(self._request, raw=True)  # noqa: SLF001
+        return source
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
         """Open a stream for a client; see `tidegate.stream.WireSource`.
@@ -120,7 +129,7 @@ class StreamSubscription(GatewaySubscription):
     ) -> Opened | None:
         """Join a caught-up socket group with the same options and share its subscription."""
         key = build_share_key(
-            channels, request.tags, (request.max_queued, request.max_queued_bytes)
+            channels, request.tags, (request.max_queued, request.max_queued_bytes), raw=request.raw
         )
         group = engine_of_loop().group_of(key, chunked=True)
         if group is None or not isinstance(group.feed, Subscription):

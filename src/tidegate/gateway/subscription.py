@@ -67,6 +67,7 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
         max_queued: the backlog limit in live events.
         max_queued_bytes: the backlog limit in bytes.
         denied: error codes of the requested channels that were denied.
+        raw: send events without their envelopes.
     """
 
     channels: tuple[str, ...]
@@ -77,6 +78,7 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
     max_queued: int = 256
     max_queued_bytes: int = 2 * 1024 * 1024
     denied: Mapping[str, str] | None = None
+    raw: bool = False
 
 
 class SubscriptionStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -174,6 +176,7 @@ class Subscription:
         "denied",
         "evicted",
         "on_ready",
+        "raw",
         "stream_id",
         "tags",
     )
@@ -184,6 +187,7 @@ class Subscription:
         self._node = node
         self.stream_id = stream_id
         self.tags = request.tags
+        self.raw = request.raw
         self.backlog: StreamBacklog[ChannelConsumer] = StreamBacklog(
             request.max_queued, request.max_queued_bytes
         )
@@ -447,11 +451,11 @@ class Subscription:
         taken: list[GatewayEvent] = []
         size = 0
         while len(taken) < max_frames and size < max_bytes:
-            entry = self._next()
+            entry = self.take_entry()
             if entry is None:
                 break
             frame = entry.frame
-            assert frame is not None  # noqa: S101 - guaranteed by `_next`
+            assert frame is not None  # noqa: S101 - guaranteed by `take_entry`
             cursor = self.start_cursor
             if isinstance(frame, EventFrame):
                 self._node.counts.deliveries.events += 1
@@ -472,12 +476,12 @@ class Subscription:
         taken: list[tuple[bytes, Entry[ChannelConsumer]]] = []
         size = 0
         while size < max_bytes and (max_frames is None or len(taken) < max_frames):
-            entry = self._next()
+            entry = self.take_entry()
             if entry is None:
                 break
             frame = entry.frame
-            assert frame is not None  # noqa: S101 - guaranteed by `_next`
-            body = frame.sse
+            assert frame is not None  # noqa: S101 - guaranteed by `take_entry`
+            body = frame.raw if self.raw and isinstance(frame, EventFrame) else frame.sse
             if isinstance(frame, EventFrame) or frame.moves_cursor:
                 body = b"id: %b\n%b" % (self.cursor.encode("ascii"), body)
             taken.append((body, entry))
@@ -523,7 +527,8 @@ class Subscription:
             self._delivered -= isinstance(entry.frame, EventFrame)
         self.backlog.put_back(entries)
 
-    def _next(self) -> Entry[ChannelConsumer] | None:
+    def take_entry(self) -> Entry[ChannelConsumer] | None:
+        """Dequeue the next frame without encoding it."""
         if not self._opened and not self.backlog.closed:
             if not self._has_joined:
                 return None
@@ -667,11 +672,11 @@ class Subscription:
         )
 
     def share_key(self) -> Hashable | None:
-        """See `WireFeed.share_key`. Channels, their order, tags, limits and carried slots match."""
+        """See `WireFeed.share_key`. Covers the channels in order, options and carried slots."""
         if not self.idle:
             return None
         carried = tuple([slot.text for slot in self.carried])
-        return build_share_key(self.channels, self.tags, self._caps, carried)
+        return build_share_key(self.channels, self.tags, self._caps, carried, raw=self.raw)
 
     def lead(self) -> None:
         """See `WireFeed.lead`."""
@@ -729,7 +734,7 @@ class Subscription:
             names = [consumer.channel.name for consumer in self._consumers]
             return self._node.resume(self, names, cursor.text(), caps=caps)
         request = StreamRequest(
-            channels=(), tags=self.tags, max_queued=caps[0], max_queued_bytes=caps[1]
+            channels=(), tags=self.tags, raw=self.raw, max_queued=caps[0], max_queued_bytes=caps[1]
         )
         clone = Subscription(self._node, request, self.stream_id, quiet=True)
         clone.carried = self.carried
@@ -885,6 +890,8 @@ def build_share_key(
     tags: Mapping[str, str] | None,
     caps: tuple[int, int],
     carried: tuple[str, ...] = (),
+    *,
+    raw: bool = False,
 ) -> Hashable:
     """Return a key that is equal for idle streams that will receive identical bytes."""
-    return (*channels, None if tags is None else frozenset(tags.items()), caps, carried)
+    return (*channels, None if tags is None else frozenset(tags.items()), caps, carried, raw)

@@ -28,7 +28,15 @@ from tidegate.sessions.payloads import (
 )
 from tidegate.stream import EventStream
 from tidegate.stream.cursor import MAX_QUEUED_RANGE, parse_max_queued
-from tidegate.stream.requests import GRANT, BadInput, BodyError, body_error_response, read_body
+from tidegate.stream.requests import (
+    GRANT,
+    BadInput,
+    BodyError,
+    body_error_response,
+    is_raw_format,
+    read_body,
+    shown,
+)
 from tidegate.stream.responses import (
     by_method,
     error_response,
@@ -151,8 +159,8 @@ class SessionRoutes:
                 return error_response(400, "invalid_session_id", str(bad))
             except SessionNotFound as missing:
                 clipped = SessionNotFound(missing.session_id[:_SHOWN])
-                shown = ascii(clipped.session_id)[1:-1]
-                return error_response(404, "session_not_found", str(clipped), sessionId=shown)
+                escaped = ascii(clipped.session_id)[1:-1]
+                return error_response(404, "session_not_found", str(clipped), sessionId=escaped)
             except SnapshotConflict as conflict:
                 return error_response(409, "snapshot_conflict", str(conflict))
             except SessionLimitExceeded as limit:
@@ -215,6 +223,12 @@ class SessionRoutes:
         except ValueError as error:
             raise BadInput("invalid_max_queued", str(error)) from None
         options = {**self._stream_options, "drain": self._sessions.drain}
+        if is_raw_format(request.query_params.getlist("format")):
+            options["format"] = "raw"
+        if (start := request.query_params.get("from")) is not None:
+            if start != "beginning":
+                raise BadInput("invalid_from", f"from must be 'beginning', not {shown(start)}")
+            options["from_beginning"] = True
         if max_queued is not None:
             options["max_queued"] = max_queued
         session = self._session(request)

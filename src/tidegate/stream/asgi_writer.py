@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.channel.frames import stream_error
+from tidegate.stream.feed import adapt_closing
 from tidegate.stream.frames import HEARTBEAT, control_bytes
 
 if TYPE_CHECKING:
@@ -128,7 +129,8 @@ class AsgiWriter:
                     if self._writing_since is not None:
                         raise
                     _log.exception("stream %s failed", self.name)
-                    await self._write(_body(self._internal_error(), more=False))
+                    last = adapt_closing(self._feed, self._internal_error())
+                    await self._write(_body(last, more=False))
         except OSError:
             # Our own interrupt (TimeoutError is an OSError), or a client disconnect.
             if self._abandoned:
@@ -184,7 +186,8 @@ class AsgiWriter:
         feed = self._feed
         while not self._stopped:
             if self._closing_frame is not None:
-                await self._write(_body(pending + feed.rest() + self._closing_frame, more=False))
+                last = pending + feed.rest() + adapt_closing(feed, self._closing_frame)
+                await self._write(_body(last, more=False))
                 return
             chunk = pending + feed.chunk()
             pending = b""
@@ -226,7 +229,7 @@ class AsgiWriter:
         # and leave the unread data to the server.
         with suppress(OSError):
             async with asyncio.timeout(_END_SECONDS):
-                await self._send(_body(b"", more=False))
+                await self._send(_body(adapt_closing(self._feed, b""), more=False))
 
     def _internal_error(self) -> bytes:
         error = "internal server error; reconnect with your cursor"

@@ -15,13 +15,14 @@ from starlette.datastructures import QueryParams
 from starlette.responses import Response
 
 from tidegate.channel import Channel
+from tidegate.sse.raw import Format, parse_format
 from tidegate.stream.asgi_writer import AsgiWriter
 from tidegate.stream.cursor import Cursor, given_cursor, parse_cursor
 from tidegate.stream.descriptors import FdBudget
 from tidegate.stream.detach import detach_of
 from tidegate.stream.drain import Drain, drain_of
 from tidegate.stream.engine import Engine, SharedFeed, engine_of_loop
-from tidegate.stream.frames import jittered, retry_bytes, token_expired_bytes
+from tidegate.stream.frames import HEARTBEAT, jittered, retry_bytes, token_expired_bytes
 from tidegate.stream.opening import ChannelOpener, OpeningDenied, OpeningRefused, WireOpener
 from tidegate.stream.requests import raw_header
 from tidegate.stream.responses import SSE_HEADERS, RefusalForm, deny, refuse
@@ -85,6 +86,10 @@ class EventStream(Response):
     Args:
         source: a `Channel`, an object with a ``channel`` attribute, or a gateway subscription. A
             subscription sets its own start position for clients without a cursor.
+        format: ``"raw"`` sends each event's data without its envelope. The default is
+            ``"envelope"`` unless the request has ``?format=raw``.
+        from_beginning: replay a channel from its first event to a client without a cursor. For a
+            gateway, pass this to ``subscribe`` instead.
         max_queued: backlog limit in live frames. ``None`` uses the source's (256 by default).
         heartbeat: idle seconds before a heartbeat comment is written.
         retry_ms: reconnect delay sent to the client, with ±20% jitter.
@@ -112,7 +117,7 @@ class EventStream(Response):
 
     Raises:
         TypeError: `source` has an unsupported type.
-        ValueError: a duration is not positive, or the channel's epoch is not valid in an id.
+        ValueError: an option is invalid, or the channel's epoch is not valid in an id.
     """
 
     media_type = "text/event-stream"
@@ -122,6 +127,8 @@ class EventStream(Response):
         source: Channel | StreamSource | WireSource,
         request: Request,
         *,
+        format: Format | None = None,  # noqa: A002 - the name of the query parameter
+        from_beginning: bool = False,
         max_queued: int | None = None,
         heartbeat: float = 15.0,
         retry_ms: int = 3000,
@@ -139,7 +146,14 @@ class EventStream(Response):
     ) -> None:
         if heartbeat <= 0 or write_timeout <= 0 or (max_age is not None and max_age <= 0):
             raise ValueError("heartbeat, write_timeout and max_age must be positive, in seconds")
-        self._opener = _opener(source, request, ids=ids, max_queued=max_queued)
+        if format is None:
+            query = request.scope["query_string"]
+            raw = b"format" in query and query_of(request).get("format") == "raw"
+        else:
+            raw = parse_format(format) == "raw"
+        self._opener = _opener(
+            source, request, ids=ids, max_queued=max_queued, raw=raw, from_beginning=from_beginning
+        )
         self._heartbeat = heartbeat
         self._retry_ms = retry_ms
         self._write_timeout = write_timeout
@@ -237,7 +251,7 @@ class EventStream(Response):
             feed.abort()
             await self._send_head(send)
             return False
-        retry = retry_bytes(self._retry())
+        retry = retry_bytes(self._retry()) if opened.retry else HEARTBEAT
         detach = detach_of(scope)
         started = detach is not None and detach["prepare"]()
         if detach is not None and started:
@@ -490,14 +504,18 @@ def _opener(
     *,
     ids: Literal["auto", "plain", "epoch"],
     max_queued: int | None,
+    raw: bool,
+    from_beginning: bool,
 ) -> Opener:
     channel = source if isinstance(source, Channel) else getattr(source, "channel", None)
     if isinstance(channel, Channel):
         if ids == "auto":
             ids = "epoch" if query_of(request).get("ids") == "epoch" else "plain"
+        cursor = cursor_of(request)
         return ChannelOpener(
             channel,
-            cursor_of(request),
+            Cursor(0) if from_beginning and cursor.last_event_id is None else cursor,
+            raw=raw,
             with_epoch=ids == "epoch",
             max_queued=max_queued,
             # Sessions count deliveries. Plain channels do not.
@@ -505,7 +523,10 @@ def _opener(
         )
     # isinstance() on a protocol would take 10 µs.
     if hasattr(source, "open_wire"):
-        wire = cast("WireSource", source)
+        if from_beginning:
+            raise ValueError("for a gateway subscription, pass from_beginning to subscribe()")
+        # Other wire sources encode their own frames.
+        wire = cast("WireSource", source.as_raw() if raw and hasattr(source, "as_raw") else source)
         # A source built from this request has already parsed the cursor.
         known = getattr(source, "knows_cursor", False)
         return WireOpener(wire, None if known else raw_cursor_of(request), max_queued)

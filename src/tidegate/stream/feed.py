@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import EvictionReason
     from tidegate.stream.deliveries import Deliveries
 
-__all__ = ["LEADING_BYTES", "LEADING_FRAMES", "Feed", "ReadFeed", "WireFeed"]
+__all__ = ["LEADING_BYTES", "LEADING_FRAMES", "Feed", "ReadFeed", "WireFeed", "adapt_closing"]
 
 LEADING_FRAMES: Final = 8192
 """Backlog limit of a group's feed. It is high because a delay there is no single client's fault."""
@@ -119,22 +119,36 @@ class WireFeed(ReadFeed, Protocol):
         """
 
 
+def adapt_closing(feed: ReadFeed | None, frame: bytes) -> bytes:
+    """Return the last bytes of a stream that is closed early, normally `frame`.
+
+    A feed for another protocol replaces them through an optional ``adapt_closing`` method. An empty
+    `frame` means that a write was abandoned, so frames that the feed returned may be lost.
+    """
+    adapt: Callable[[bytes], bytes] | None = getattr(feed, "adapt_closing", None)
+    return frame if adapt is None else adapt(frame)
+
+
 class Feed:
     """Adapts a channel subscription to `WireFeed`, and aborts it when the stream must end.
 
     Args:
         prefix: precedes the number in ``id:`` lines.
         deliveries: optional counters for written events.
+        raw: send events without their envelopes.
     """
 
-    __slots__ = ("_caps", "_deliveries", "_prefix", "_subscription")
+    __slots__ = ("_caps", "_deliveries", "_prefix", "_raw", "_subscription")
 
     def __init__(
         self,
         subscription: ChannelSubscription,
         prefix: bytes = b"",
         deliveries: Deliveries | None = None,
+        *,
+        raw: bool = False,
     ) -> None:
+        self._raw = raw
         self._subscription = subscription
         self._deliveries = deliveries
         self._prefix = prefix
@@ -193,7 +207,9 @@ class Feed:
         events = self._take(max_bytes)
         envelopes = self._subscription.encode(events)
         return [
-            (event_bytes(event, envelope, prefix), event)
+            (b"id: %b%d\n%b" % (prefix, event.id, event.to_raw()), event)
+            if self._raw and event.id is not None
+            else (event_bytes(event, envelope, prefix), event)
             for event, envelope in zip(events, envelopes, strict=True)
         ]
 
@@ -231,11 +247,11 @@ class Feed:
         return self._subscription.idle
 
     def share_key(self) -> Hashable | None:
-        """See `WireFeed.share_key`. The key covers the channel, id format and backlog limits."""
+        """See `WireFeed.share_key`. The key covers the channel, formats and backlog limits."""
         subscription = self._subscription
         if not subscription.idle:
             return None
-        return (subscription.channel, self._prefix, self._caps)
+        return (subscription.channel, self._prefix, self._raw, self._caps)
 
     def lead(self) -> None:
         """See `WireFeed.lead`."""
@@ -249,7 +265,7 @@ class Feed:
         """See `WireFeed.fork`."""
         events = cast("list[ChannelEvent]", list(unsent))
         twin = self._subscription.fork(events, *self._caps)
-        return Feed(twin, self._prefix, self._deliveries)
+        return Feed(twin, self._prefix, self._deliveries, raw=self._raw)
 
     def rest(self) -> bytes:
         """Return the whole backlog, which its limits keep bounded."""

@@ -71,6 +71,7 @@ class Opened:
         headers: response headers that depend on the subscription.
         group: a group to join instead of reading `feed`. Valid only until the next ``await``.
         first: the stream's own opening frames, used with `group`.
+        retry: start the stream with a ``retry:`` frame, which some clients cannot parse.
     """
 
     feed: WireFeed | None = None
@@ -78,6 +79,7 @@ class Opened:
     headers: Mapping[str, str] = field(default_factory=dict)
     group: SocketGroup | None = None
     first: Sequence[bytes] = ()
+    retry: bool = True
 
     def abort(self) -> None:
         """Release a subscription that was never streamed."""
@@ -155,6 +157,7 @@ class ChannelOpener:
         with_epoch: format ids as ``<epoch>-<number>``.
         max_queued: backlog limit in live frames, or ``None`` for the channel's default.
         deliveries: optional counters for written events.
+        raw: send events without their envelopes.
 
     Raises:
         ValueError: the channel's epoch is not valid in an id.
@@ -168,6 +171,7 @@ class ChannelOpener:
         with_epoch: bool,
         max_queued: int | None,
         deliveries: Deliveries | None = None,
+        raw: bool = False,
     ) -> None:
         if not is_epoch(channel.epoch):
             raise ValueError("a channel's epoch must be 1 to 128 characters of A-Z a-z 0-9 . _ ~ -")
@@ -176,6 +180,7 @@ class ChannelOpener:
         self._prefix = f"{channel.epoch}-" if with_epoch else ""
         self._max_queued = max_queued
         self._deliveries = deliveries
+        self._raw = raw
         self.headers: Mapping[str, str] = {
             "tidegate-epoch": channel.epoch,
             "x-qwen-event-epoch": channel.epoch,  # the name that @qwen-code/sdk reads
@@ -204,7 +209,8 @@ class ChannelOpener:
         except SubscriberLimitExceeded as limit:
             raise OpeningRefused("subscriber_limit", str(limit)) from None
         subscription.allow_bursts()
-        opened = Opened(feed=Feed(subscription, self._prefix.encode("ascii"), self._deliveries))
+        prefix = self._prefix.encode("ascii")
+        opened = Opened(feed=Feed(subscription, prefix, self._deliveries, raw=self._raw))
         if self._cursor.last_event_id is None:
             # Send the start position, so that a client that is disconnected before its first event
             # can resume without a gap.

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from tidegate.serialization import repair_json
+from tidegate.sse.raw import parse_format
 from tidegate.stream.responses import error_response, retry_after
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from typing import Any
 
     from starlette.requests import Request
@@ -35,6 +36,7 @@ __all__ = [
     "check_depth",
     "decoded",
     "header_of",
+    "is_raw_format",
     "raw_header",
     "read_body",
     "shown",
@@ -133,6 +135,14 @@ def raw_header(scope: Mapping[str, Any], name: bytes) -> bytes | None:
             found: bytes = value
             return found
     return None
+
+
+def is_raw_format(values: Sequence[str]) -> bool:
+    """Return whether the values of ``format`` select the raw format, or raise `BadInput`."""
+    try:
+        return parse_format(",".join(values) if values else None) == "raw"
+    except ValueError as error:
+        raise BadInput("invalid_format", str(error)) from None
 
 
 def shown(text: str) -> str:

@@ -215,6 +215,7 @@ def _paths() -> dict[str, Any]:
                         "Start channels that are not in the cursor with this many recent events.",
                         {"type": "integer", "minimum": 0, "maximum": HISTORY_LIMIT},
                     ),
+                    _parameter("format", "raw omits the envelope.", {"enum": ["envelope", "raw"]}),
                     _parameter("ticket", "A ticket from POST /v1/tickets.", {"type": "string"}),
                     _parameter(
                         "from", "Start with the oldest retained event.", {"enum": ["beginning"]}

@@ -6,7 +6,7 @@ A request is fully validated before it has any effect. The parsers raise `BadInp
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -19,7 +19,7 @@ from tidegate.gateway.names import checked_name
 from tidegate.gateway.position import is_position
 from tidegate.gateway.publishing import Publishable, checked_tags
 from tidegate.gateway.subscription import StreamRequest
-from tidegate.stream.requests import BadInput, check_depth, decoded, shown
+from tidegate.stream.requests import BadInput, check_depth, decoded, is_raw_format, shown
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -79,6 +79,9 @@ class StreamBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
     tail: int | None = None
     from_: Literal["beginning"] | None = msgspec.field(default=None, name="from")
     tags: dict[str, str] | str | list[str] | None = None
+    format: Annotated[str, msgspec.Meta(extra_json_schema={"enum": ["envelope", "raw"]})] = (
+        "envelope"
+    )
 
     @property
     def names(self) -> list[str]:
@@ -244,6 +247,7 @@ def parse_stream_query(
         tail=None if tail is None else _number("tail", tail, 0, HISTORY_LIMIT),
         from_beginning=start is not None,
         tags=_parse_query_tags(query.getlist("tags")),
+        raw=is_raw_format(query.getlist("format")),
         max_channels=max_channels,
     )
 
@@ -261,6 +265,7 @@ def parse_stream_body(body: bytes, cursor: str | None, *, max_channels: int) -> 
         tail=requested.tail,
         from_beginning=requested.from_ is not None,
         tags=_parse_body_tags(requested.tags),
+        raw=is_raw_format([requested.format]),
         max_channels=max_channels,
     )
 
@@ -367,13 +372,14 @@ def _request(
     tail: int | None,
     from_beginning: bool,
     tags: Mapping[str, str] | None,
+    raw: bool,
     max_channels: int,
 ) -> StreamRequest:
     names = tuple(_names(channels, max_channels))
     if tail is not None and from_beginning:
         raise BadInput("invalid_from", "give either tail or from, not both")
     return StreamRequest(
-        channels=names, cursor=cursor, tail=tail, from_beginning=from_beginning, tags=tags
+        channels=names, cursor=cursor, tail=tail, from_beginning=from_beginning, tags=tags, raw=raw
     )
 
 

@@ -19,6 +19,7 @@ from tidegate.stream.engine.framing import LAST_CHUNK, framed, framed_each, unse
 from tidegate.stream.engine.group import Group, Member, Scheduler
 from tidegate.stream.engine.phases import Blocked, Ending, Timeouts
 from tidegate.stream.engine.writes import write_each
+from tidegate.stream.feed import adapt_closing
 from tidegate.stream.frames import HEARTBEAT, retry_bytes, token_expired_bytes
 from tidegate.stream.peer import borrowed, has_vanished, reset_on_close, unread
 
@@ -174,7 +175,8 @@ class Connection:
         group = self.group
         if group is not None:
             group.dismiss(self)
-        self._write(self._rest() + framed_each(frame, chunked=self.chunked))
+        rest = self._rest()
+        self._write(rest + framed_each(adapt_closing(self.feed, frame), chunked=self.chunked))
         self._close_feed()
         if not self.full and self.fd >= 0:
             self._finish()
@@ -364,7 +366,7 @@ class Connection:
         assert blocked is not None  # noqa: S101 - checked by callers
         frames = [framed(frame, chunked=self.chunked) for frame in feed.eviction_frames()]
         if closing_frame:
-            frames.append(framed_each(closing_frame, chunked=self.chunked))
+            frames.append(framed_each(adapt_closing(feed, closing_frame), chunked=self.chunked))
             if self.chunked:
                 frames.append(LAST_CHUNK)
         data = b"".join([blocked.rest, *frames])

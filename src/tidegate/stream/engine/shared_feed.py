@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from tidegate.stream.engine.group import Group
+from tidegate.stream.feed import adapt_closing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
@@ -101,6 +102,10 @@ class SharedFeed:
         if self.group is not None:
             self.group.dismiss(self)
         return given if self.feed is None else given + self.feed.rest()
+
+    def adapt_closing(self, frame: bytes) -> bytes:
+        """See `adapt_closing`."""
+        return adapt_closing(self.feed, frame)
 
     def arm(self) -> bool:
         """See `ReadFeed.arm`. Joins a group if caught up."""
