@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -46,10 +47,11 @@ COMPILED: bool
 """Whether `write_each` is the C version, which saves about 10% per delivery."""
 
 try:
-    from tidegate.stream.engine._writes import write_each as _write_each_in_c
+    # Imported by name, because import linters resolve an extension module to a parent package.
+    _writes = import_module("tidegate.stream.engine._writes")
 except ImportError:
     write_each: Callable[[array[int], int, int, bytes], tuple[int, int, int]] = write_each_in_python
     COMPILED = False
 else:
-    write_each = _write_each_in_c
+    write_each = _writes.write_each
     COMPILED = True
