@@ -72,6 +72,18 @@ async def test_sync_transactions_need_no_started_bus(url):
     assert await delivered(url, delayed=count) == ["'%s :slot \N{SNOWMAN}"] * count
 
 
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+async def test_blocking_sqlite_writes_on_the_event_loop_do_not_deadlock_with_the_relay(url):
+    sink, engine = Sink(), sync_engine(url, connect_args={"timeout": 30})
+    async with make_bus(url, sink) as bus:
+        for n in range(100):
+            with engine.begin() as tx:
+                await bus.publish(item(n), key="k", tx=tx)
+            await asyncio.sleep(0.002)
+        await until_status(bus, backlog=0)
+    assert sink.data == list(range(100))
+
+
 DJANGO = """
 import sys, pymysql, pytest, sqlalchemy
 from django.conf import settings

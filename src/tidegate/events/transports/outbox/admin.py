@@ -9,12 +9,12 @@ import msgspec
 import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
+from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
 from tidegate.events.transports.outbox.store import CHUNK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from tidegate.backends.sql import Database
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.outbox.writer import Writer
 
@@ -63,11 +63,12 @@ class OutboxRecord(msgspec.Struct, frozen=True, kw_only=True):
 class OutboxAdmin:
     """Available as ``OutboxTransport.admin``. Bulk changes run in chunks of 1,000 rows."""
 
-    def __init__(self, database: Database, tables: Tables, writer: Writer) -> None:
+    def __init__(self, database: OutboxDatabase, tables: Tables, writer: Writer) -> None:
         self._database = database
         self._tables = tables
         self._writer = writer
 
+    @unit_of_work
     async def status(self) -> OutboxStatus:
         """Count the rows and list the relays."""
         outbox, relay, slot = self._tables.outbox, self._tables.relay, self._tables.slot
@@ -87,6 +88,7 @@ class OutboxAdmin:
                 relays=[RelayInfo(*row) for row in await connection.execute(relays)],
             )
 
+    @unit_of_work
     async def records(
         self,
         status: str | None = None,
@@ -119,6 +121,7 @@ class OutboxAdmin:
             for row in rows
         ]
 
+    @unit_of_work
     async def frame(self, row_id: int) -> bytes | None:
         """Return the stored CloudEvents JSON of an outbox row, or ``None`` if it does not exist."""
         outbox = self._tables.outbox
@@ -196,6 +199,7 @@ class OutboxAdmin:
             conditions.append(table.c.event_type == event_type)
         return table, conditions
 
+    @unit_of_work
     async def _in_chunks(
         self,
         table: sa.Table,

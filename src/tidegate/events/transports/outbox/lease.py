@@ -19,6 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from tidegate.backends.sql import TIMEOUT
+from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
 from tidegate.events.transports.outbox.writer import SLOTS
 
 if TYPE_CHECKING:
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
-    from tidegate.backends.sql import Database
     from tidegate.events.sql.tables import Tables
 
 __all__ = ["Lease", "LeaseLost"]
@@ -47,7 +47,7 @@ class Lease:
         slots: the slots that this relay may send.
     """
 
-    def __init__(self, database: Database, tables: Tables, seconds: float) -> None:
+    def __init__(self, database: OutboxDatabase, tables: Tables, seconds: float) -> None:
         self.id = ""
         self.slots: list[int] = []
         self.seconds = seconds
@@ -62,6 +62,7 @@ class Lease:
         """Whether enough of the lease is left to start a send."""
         return time.monotonic() < self._usable_until
 
+    @unit_of_work
     async def renew(self) -> None:
         """Extend the lease, unless it has been taken over."""
         lease_id, asked = self.id, time.monotonic()
@@ -81,6 +82,7 @@ class Lease:
                 raise LeaseLost
             yield connection
 
+    @unit_of_work
     async def rebalance(self) -> bool:
         """Claim or release slots until this relay has its share. No send may be in flight.
 
@@ -114,6 +116,7 @@ class Lease:
         self.slots = own
         return any(row.slot in own and row.owner not in (None, self.id) for row in rows)
 
+    @unit_of_work
     async def release(self) -> None:
         """Free all slots and unregister."""
         async with self._transaction() as connection:

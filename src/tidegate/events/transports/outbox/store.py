@@ -14,12 +14,12 @@ import msgspec
 import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
+from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tidegate.backends.sql import Database
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.outbox.lease import Lease
     from tidegate.events.transports.outbox.writer import Writer
@@ -52,7 +52,13 @@ class Store:
     """Reads and updates the rows in a lease's slots. Writes raise `LeaseLost` after a takeover."""
 
     def __init__(
-        self, database: Database, tables: Tables, writer: Writer, lease: Lease, *, history: bool
+        self,
+        database: OutboxDatabase,
+        tables: Tables,
+        writer: Writer,
+        lease: Lease,
+        *,
+        history: bool,
     ) -> None:
         self._database = database
         self._tables = tables
@@ -77,6 +83,7 @@ class Store:
         """Return the delayed and failed rows whose time has come."""
         return await self._read(self._due, limit)
 
+    @unit_of_work
     async def complete(self, ids: list[int]) -> None:
         """Delete delivered rows, or move them to the history."""
         outbox = self._outbox
@@ -85,6 +92,7 @@ class Store:
                 await connection.execute(self._archive(outbox, outbox.c.id.in_(ids)))
             await connection.execute(self._writer.delete(outbox, ids))
 
+    @unit_of_work
     async def enqueue_delayed(self, ids: list[int]) -> None:
         """Move due rows to the end of the queue."""
         outbox = self._outbox
@@ -92,6 +100,7 @@ class Store:
             await connection.execute(self._writer.copy(outbox, ids, outbox.c.due_at))
             await connection.execute(self._writer.delete(outbox, ids))
 
+    @unit_of_work
     async def block(self, ids: list[int]) -> None:
         """Set rows aside until the failed row of their key is finished."""
         outbox = self._outbox
@@ -99,6 +108,7 @@ class Store:
         async with self._lease.fenced() as connection:
             await connection.execute(update.where(outbox.c.id.in_(ids)))
 
+    @unit_of_work
     async def unblock(self, keys: list[bytes]) -> None:
         """Return the blocked rows of some keys to the queue.
 
@@ -116,6 +126,7 @@ class Store:
             if len(ids) < CHUNK:
                 return
 
+    @unit_of_work
     async def save(
         self, rows: Sequence[tuple[Row, float]], new_rows: Sequence[dict[str, Any]] = ()
     ) -> None:
@@ -141,6 +152,7 @@ class Store:
             if new_rows:
                 await connection.execute(self._writer.insert, new_rows)
 
+    @unit_of_work
     async def _read(self, query: sa.Select[*tuple[Any, ...]], limit: int) -> list[Row]:
         async with self._database.connect() as connection:
             rows = await connection.execute(query, {"limit": limit, "slots": self._lease.slots})

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import sqlalchemy as sa
 from msgspec.structs import asdict
 
-from tidegate.backends.sql import Database
 from tidegate.config import load_config
 from tidegate.errors import (
     BusStopped,
@@ -24,6 +23,7 @@ from tidegate.events.sql.migrations import check_schema
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.base import Capabilities
 from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxStatus
+from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
 from tidegate.events.transports.outbox.dead_letters import OutboxDeadLetters
 from tidegate.events.transports.outbox.lease import Lease
 from tidegate.events.transports.outbox.postgres import Listener, PostgresStore
@@ -83,7 +83,7 @@ class OutboxTransport:
         self.sink = config.sink
         self.runs_relay = config.relay
         self._config = config
-        self._database = database = Database(url, schema)
+        self._database = database = OutboxDatabase(url, schema)
         self._tables = tables = Tables(sa.MetaData(schema=schema))
         self._writer = Writer(database, tables.outbox, notify=config.notify == "on")
         self.admin = OutboxAdmin(database, tables, self._writer)
@@ -120,7 +120,7 @@ class OutboxTransport:
     async def start(self) -> None:
         """Check that the database is reachable and has the tables."""
         try:
-            await check_schema(self._database)
+            await self._database.run(check_schema(self._database))
         except BaseException:
             await self._database.close()
             raise
@@ -176,8 +176,7 @@ class OutboxTransport:
         if not self._running:
             raise BusStopped
         if frames:
-            async with self._database.begin() as connection:
-                await connection.execute(self._writer.insert, self._rows(frames))
+            await self._insert(self._rows(frames))
             self._wake()
         return [None] * len(frames)
 
@@ -203,6 +202,11 @@ class OutboxTransport:
             "outbox_oldest_age_seconds": round(status.oldest_seconds),
             "outbox_dead": status.dead,
         }
+
+    @unit_of_work
+    async def _insert(self, rows: list[dict[str, Any]]) -> None:
+        async with self._database.begin() as connection:
+            await connection.execute(self._writer.insert, rows)
 
     def _rows(self, frames: Sequence[Frame]) -> list[dict[str, Any]]:
         rows = []

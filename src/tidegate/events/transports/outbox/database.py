@@ -1,0 +1,71 @@
+"""The outbox's database, which keeps SQLite work off the application's event loop.
+
+A synchronous write in a coroutine blocks the loop until SQLite's lock is free. If the relay held
+the lock and needed that loop to commit, the write would fail with "database is locked".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar, cast
+
+from tidegate.backends.sql import TIMEOUT, Database
+
+__all__ = ["OutboxDatabase", "unit_of_work"]
+
+_T = TypeVar("_T")
+_Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+
+class OutboxDatabase(Database):
+    """Use its connections only inside `run`."""
+
+    _loop: asyncio.AbstractEventLoop | None = None
+
+    async def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+        """Await ``work``; for SQLite, on an event loop in another thread."""
+        if self.dialect != "sqlite":
+            return await work
+        if self._loop is None:
+            self._loop = asyncio.new_event_loop()
+            name = "tidegate outbox"
+            threading.Thread(target=_run_loop, args=[self._loop], name=name, daemon=True).start()
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+
+    async def close(self) -> None:
+        """Close the pool and stop the thread."""
+        loop, self._loop = self._loop, None
+        if loop is None:
+            await super().close()
+            return
+        engine, self._engine = self._engine, None
+
+        async def dispose() -> None:
+            if unfinished := asyncio.all_tasks() - {asyncio.current_task()}:
+                await asyncio.wait(unfinished, timeout=TIMEOUT)
+            if engine is not None:
+                await engine.dispose()
+
+        done = asyncio.run_coroutine_threadsafe(dispose(), loop)
+        done.add_done_callback(lambda _: loop.call_soon_threadsafe(loop.stop))
+        await asyncio.shield(asyncio.wrap_future(done))
+
+
+def unit_of_work(method: _Method) -> _Method:
+    """Run a method through `OutboxDatabase.run` of its object's ``_database``."""
+
+    @functools.wraps(method)
+    async def run(self: Any, *args: Any, **options: Any) -> Any:
+        return await self._database.run(method(self, *args, **options))
+
+    return cast("_Method", run)
+
+
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+    try:
+        loop.run_forever()
+    finally:
+        loop.close()
