@@ -118,12 +118,20 @@ async def test_keys_are_renewed_in_the_background_and_old_ones_go():
     assert await refusal(issuer.set, "a") == (401, "unauthorized")
 
 
+async def test_an_idle_node_refreshes_its_keys_before_it_accepts_a_token():
+    issuer = Issuer(named("a"))
+    await issuer.set.find("a")
+    issuer.keys = [named("b", 1)]
+    issuer.now += 3600
+    assert await refusal(issuer.set, "a") == (401, "unauthorized")
+
+
 async def test_while_the_url_does_not_answer_the_old_keys_count_for_a_day():
     issuer = Issuer(named("a"))
     await issuer.set.find("a")
     issuer.away = True
     issuer.now += 86000
-    assert issuer.set.find_now("a")
+    assert await issuer.set.find("a")
     await settle(issuer)
     assert issuer.set.find_now("a")
     issuer.now += 1000

@@ -302,6 +302,8 @@ class KeySet:
         found = self._find(key_id)
         may_fetch = now >= self._bucket_full_at - (_FETCH_BURST - 1) * _PAUSE_SECONDS
         if found:
+            if now >= self._fetched + 2 * _FRESH_SECONDS and not self._fetch_failed:
+                return None  # after an idle period, the key may have been withdrawn long ago
             if may_fetch and now >= self._fetched + _FRESH_SECONDS:
                 self._fetch()
             return found
