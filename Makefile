@@ -10,6 +10,7 @@ NPM_RUN := PATH="$(CURDIR)/.venv/bin:$$PATH" npm --prefix js run --silent
 WORKERS ?= 2
 ARGS ?=
 SEED ?=
+FUZZERS ?= sse cursor cloudevents publish request
 
 SEED_OPTIONS := $(if $(SEED),--randomly-seed=$(SEED) --hypothesis-seed=$(SEED))
 # Distributing by file starts each file's servers and browser only once.
@@ -78,8 +79,24 @@ check: venv-npm ## check formatting, lint, types and import rules
 	$(PY) scripts/import_cycles.py
 
 .PHONY: bench
-bench: venv-bench ## run all benchmarks and write bench/results/
+bench: venv-bench ## run the single-node benchmarks and write bench/results/ (list them with ARGS=--list)
 	$(PY) -m bench.run $(ARGS)
+
+.PHONY: bench-long
+bench-long: bench-streams bench-cluster bench-outbox bench-consumers ## run every benchmark (over an hour)
+	$(PY) -m bench.run --passes 9
+
+.PHONY: bench-cluster
+bench-cluster: venv-brokers ## measure the Redis and NATS brokers
+	$(PY) -m bench.run --only cluster --only nats_broker --json bench/results/cluster.json $(ARGS)
+
+.PHONY: bench-outbox
+bench-outbox: venv-databases ## measure the outbox relay (ARGS="rate backlog latency")
+	$(PY) -m bench.outbox $(ARGS)
+
+.PHONY: bench-consumers
+bench-consumers: venv-databases ## measure Redis Streams consumers (ARGS="consume relay memory")
+	$(PY) -m bench.consumers $(ARGS)
 
 .PHONY: bench-streams
 bench-streams: venv-bench ## compare streaming with other servers (50 minutes; select with ARGS="--only nchan")
@@ -90,8 +107,13 @@ bench-streams-quick: venv-bench ## smoke-test the streaming benchmark
 	$(PY) -m bench.streams --quick $(ARGS)
 
 .PHONY: bench-quick
-bench-quick: venv-bench ## smoke-test all benchmarks
+bench-quick: venv-bench ## smoke-test the single-node benchmarks
 	$(PY) -m bench.run --quick $(ARGS)
+
+.PHONY: fuzz
+fuzz: venv ## fuzz each parser for 3 minutes (FUZZERS=sse ARGS=-max_total_time=10)
+	$(PY) -m pip install -q --group fuzz
+	for name in $(FUZZERS); do $(PY) -m tests.fuzz $$name $(ARGS) || exit; done
 
 .PHONY: chaos
 chaos: venv-brokers ## inject faults into real nodes, Redis and NATS (ARGS="--seed 2")

@@ -14,7 +14,7 @@ import time
 from dataclasses import asdict, dataclass, field
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -33,6 +33,8 @@ __all__ = [
     "render",
 ]
 
+T = TypeVar("T")
+
 
 @dataclass(frozen=True)
 class Options:
@@ -41,10 +43,12 @@ class Options:
     Attributes:
         passes: how often each case is measured; odd, so that the median is a measured value.
         quick: small numbers, to see that a benchmark runs; its figures mean nothing.
+        baseline: a commit to compare with.
     """
 
     passes: int
     quick: bool
+    baseline: str | None = None
 
     def size(self, full: int, quick: int) -> int:
         """``full``, or ``quick`` where only a run is wanted."""
@@ -159,8 +163,8 @@ class Benchmark:
 
 
 def interleave(
-    cases: Mapping[str, Callable[[], Sample]], *, passes: int, warm_up: bool = True
-) -> dict[str, list[Sample]]:
+    cases: Mapping[str, Callable[[], T]], *, passes: int, warm_up: bool = True
+) -> dict[str, list[T]]:
     """Measure every case ``passes`` times, all in turn, every other pass in the opposite order.
 
     Args:
@@ -168,7 +172,7 @@ def interleave(
         passes: at least 1.
         warm_up: one pass before, which does not count.
     """
-    samples: dict[str, list[Sample]] = {name: [] for name in cases}
+    samples: dict[str, list[T]] = {name: [] for name in cases}
     order = list(cases)
     if warm_up:
         for name in order:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import argparse
 import json
-import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bench import (
+    baseline,
     channel_fanout,
     channel_publish,
     cluster,
@@ -20,6 +21,7 @@ from bench import (
     gateway_latency,
     gateway_publish,
     nats_broker,
+    publish,
 )
 from bench.harness import Benchmark, Options, environment, render
 
@@ -35,14 +37,17 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     gateway_publish.BENCHMARK,
     gateway_latency.BENCHMARK,
     gateway_fanout.BENCHMARK,
+    publish.TARGETS,
+    publish.BROKERS,
+    baseline.BENCHMARK,
     cluster.BENCHMARK,
     nats_broker.BENCHMARK,
     events_codec.BENCHMARK,
     events_memory.BENCHMARK,
 )
 
-STREAMS = "streams"
-"""Servers side by side: a program of its own, which goes into a network namespace of its own."""
+ON_REQUEST = {baseline.BENCHMARK, cluster.BENCHMARK, nats_broker.BENCHMARK}
+"""These run only when selected with ``--only``."""
 
 LATEST = Path(__file__).resolve().parent / "results" / "latest.json"
 
@@ -54,8 +59,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     parser = argparse.ArgumentParser(prog="bench", description="Side-by-side benchmarks.")
     parser.add_argument("--quick", action="store_true", help="small numbers: does it run")
-    parser.add_argument("--passes", type=int, default=None, help="passes of each case (default 9)")
-    parser.add_argument("--only", action="append", choices=[*(b.name for b in BENCHMARKS), STREAMS])
+    parser.add_argument("--passes", type=int, default=3, help="passes of each case (default 3)")
+    parser.add_argument("--only", action="append", choices=[b.name for b in BENCHMARKS])
+    parser.add_argument("--baseline", metavar="COMMIT", help="a commit to compare with")
     parser.add_argument("--json", type=Path, default=LATEST, help="where the figures go")
     parser.add_argument("--enforce", action="store_true", help="exit 1 when a goal is missed")
     parser.add_argument("--list", action="store_true", help="list the benchmarks and stop")
@@ -64,13 +70,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if asked.list:
         for benchmark in BENCHMARKS:
             print(f"{benchmark.name:18} {benchmark.about}")
-        print(f"{STREAMS:18} streams beside other servers: python -m bench.streams --help")
         return 0
-    passes = asked.passes if asked.passes is not None else (3 if asked.quick else 9)
+    passes = 1 if asked.quick else asked.passes
     if passes < 1:
         parser.error("--passes must be at least 1")
 
-    options = Options(passes=passes, quick=asked.quick)
+    options = Options(passes=passes, quick=asked.quick, baseline=asked.baseline)
     place = environment()
     print(
         f"{place['python']} on {place['cpu']}, {place['cores']} cores, load {place['load']}, "
@@ -78,12 +83,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     reports: dict[str, object] = {}
     missed = 0
+    selected = asked.only or [b.name for b in BENCHMARKS if b not in ON_REQUEST]
     for benchmark in BENCHMARKS:
-        if asked.only and benchmark.name not in asked.only:
+        if benchmark.name not in selected:
             continue
         print(f"\n== {benchmark.name}: {benchmark.about}\n", flush=True)
+        started = time.monotonic()
         report = benchmark.run(options)
-        print(render(report), flush=True)
+        print(f"{render(report)}\n\ntook {time.monotonic() - started:.0f} s", flush=True)
         reports[benchmark.name] = report.as_json()
         missed += sum(not goal.met for goal in report.goals)
 
@@ -95,20 +102,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     asked.json.write_text(text + "\n", encoding="utf-8")
     print(f"\nfigures written to {asked.json}")
-    failed = missed > 0 and asked.enforce
-    if not asked.only or STREAMS in asked.only:
-        print(f"\n== {STREAMS}: beside other servers\n", flush=True)
-        failed = _streams(asked) or failed
-    return int(failed)
-
-
-def _streams(asked: argparse.Namespace) -> bool:
-    """Run the last part; whether it ended with another status than 0."""
-    words = [sys.executable, "-m", "bench.streams"]
-    words += ["--quick"] * asked.quick + ["--enforce"] * asked.enforce
-    if asked.passes is not None:
-        words += ["--passes", str(asked.passes)]
-    return subprocess.run(words, cwd=LATEST.parents[2], check=False).returncode != 0
+    return int(missed > 0 and asked.enforce)
 
 
 if __name__ == "__main__":

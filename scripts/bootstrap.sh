@@ -11,7 +11,7 @@
 #   nats        nats-server 2.12 or later from the PATH, otherwise built into .tools with Go
 #   proxies     nginx and Caddy
 #   npm         the npm packages pinned in js/ and tests/interop/
-#   bench       taskset, and where available iproute2 and nginx with nchan
+#   bench       taskset, wrk, and where available iproute2 and nginx with nchan
 #
 # On Debian and Ubuntu, apt installs missing system packages. Elsewhere the script names them and
 # exits with 1. pip and npm use their own index, proxy and certificate settings.
@@ -130,6 +130,7 @@ need_nats() {
 
 # nchan is only a comparison, so the benchmarks also run without it.
 need_bench() {
+    need_servers wrk:wrk
     wanted=
     command -v taskset >/dev/null 2>&1 || wanted=util-linux
     command -v ip >/dev/null 2>&1 || wanted="$wanted iproute2"

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from bench.streams.place import Cores
     from bench.streams.plan import Load, Run
 
-__all__ = ["MeasureFailed", "client_command", "measure"]
+__all__ = ["MeasureFailed", "client_command", "measure", "run_server"]
 
 Record = dict[str, Any]
 _ROOT = Path(__file__).resolve().parents[2]
@@ -41,7 +41,7 @@ def measure(competitor: Competitor, load: Load, *, client: Path, cores: Cores) -
     Raises:
         MeasureFailed: see there.
     """
-    with _served(competitor, load, cores[0]) as (port, pid):
+    with run_server(competitor, cores[0], **load.environment) as (port, pid):
         command = client_command(competitor, load, client=str(client), port=port, pid=pid)
         try:
             done = subprocess.run(
@@ -98,7 +98,7 @@ def _runs(competitor: Competitor, load: Load) -> tuple[Run, ...]:
 
 
 @contextmanager
-def _served(competitor: Competitor, load: Load, core: int) -> Iterator[tuple[int, int]]:
+def run_server(competitor: Competitor, core: int, **environment: str) -> Iterator[tuple[int, int]]:
     """Run the server on its core; yields its port and its process id."""
     port = _free_port()
     with tempfile.TemporaryDirectory(prefix="bench-streams-") as name:
@@ -110,7 +110,7 @@ def _served(competitor: Competitor, load: Load, core: int) -> Iterator[tuple[int
             server = subprocess.Popen(
                 ["taskset", "-c", str(core), *competitor.command(port, folder)],
                 cwd=_ROOT,
-                env=os.environ | {**competitor.environment, **load.environment},
+                env=os.environ | {**competitor.environment, **environment},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,

@@ -1,0 +1,139 @@
+"""Publishing over HTTP, beside a minimal Python server and nchan."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from bench.baseline import at_commit, measure_streams, select_cores
+from bench.harness import Benchmark, Goal, Options, Report, Sample, Summary, Table, interleave
+from bench.streams.competitors import Competitor, competitors
+from bench.streams.measure import MeasureFailed, run_server
+from bench.streams.place import raise_open_files
+from bench.streams.programs import build
+from tests.redis_servers import redis_server
+
+__all__ = ["BROKERS", "TARGETS"]
+
+_HERE = Path(__file__).parent
+_KEY = "the-api-key-of-a-benchmark-is-no-secret"
+_AUTHORIZATION = (f"Authorization: Bearer {_KEY}",)
+_SINGLE, _BATCH, _WIDE = "1 per request", "100 per request", "100 per request, 100,000 channels"
+_LOADS = {_SINGLE: (1, 1000), _BATCH: (100, 1000), _WIDE: (100, 100_000)}
+"""Events per request and number of channels."""
+
+
+def _configure(server: Competitor, broker: str, *, key: bool) -> Competitor:
+    def command(port: int, folder: Path) -> list[str]:
+        words = [word for word in server.command(port, folder) if not (key and word == "--dev")]
+        return [*words, "--broker", broker.format(folder=folder, port=port)]
+
+    return replace(
+        server,
+        name=broker.partition(":")[0] + ", API key" * key,
+        command=command,
+        urls={"private": replace(server.urls["private"], credentials=_AUTHORIZATION * key)},
+        environment={"TIDEGATE__ACCESS__API_KEYS": _KEY} if key else {},
+    )
+
+
+def _cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process and its children."""
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    clock = ~pid << 3 | 2  # clock_getcpuclockid(3), which Python does not expose
+    return time.clock_gettime(clock) + sum(_cpu_seconds(int(child)) for child in children)
+
+
+def _publish(server: Competitor, port: int, pid: int, batch: int, channels: int) -> Sample:
+    """Saturate the server for one second and return the time per event."""
+    command = [
+        *("taskset", "-c", str(select_cores()[1]), "wrk", "-t1", "-d1"),
+        *("-c32" if batch == 1 else "-c8", "-s", str(_HERE / "load.lua")),
+        *(f"-H{header}" for header in server.urls["private"].credentials),
+        *(f"http://127.0.0.1:{port}", "--", server.name, str(batch), str(channels)),
+    ]
+    before = _cpu_seconds(pid)
+    output = subprocess.check_output(command, text=True, timeout=60)
+    events, seconds, failures = map(float, output.split()[-3:])
+    if failures or not events:
+        raise MeasureFailed(f"publishing to {server.name} failed: {output}")
+    return Sample(cpu=(_cpu_seconds(pid) - before) / events, wall=seconds / events)
+
+
+def _saturate(
+    cases: list[tuple[Competitor, str]], options: Options
+) -> tuple[Table, dict[str, list[float]]]:
+    """Run each load on its own server. Return a table and each pass's CPU time per event."""
+    with ExitStack() as stack:
+        runs = {}
+        for server, load in cases:
+            port, pid = stack.enter_context(run_server(server, select_cores()[0]))
+            runs[f"{server.name}: {load}"] = partial(_publish, server, port, pid, *_LOADS[load])
+        samples = interleave(runs, passes=options.passes, warm_up=not options.quick)
+    cpu = {name: [one.cpu * 1e6 for one in passes] for name, passes in samples.items()}
+    rows = [
+        (name, Summary.of([1 / one.wall for one in passes]), Summary.of(cpu[name]))
+        for name, passes in samples.items()
+    ]
+    return Table("No subscribers", ["", "events/s", "µs CPU per event"], rows), cpu
+
+
+def _deliver(servers: list[Competitor], options: Options) -> tuple[Table, dict[str, list[float]]]:
+    count = options.size(1000, 100)
+    runs = {one.name: partial(measure_streams, one, count, count, "private") for one in servers}
+    samples = interleave(runs, passes=options.passes, warm_up=False)
+    cpu = {name: [one["µs CPU per delivery"] for one in samples[name]] for name in runs}
+    title = f"One subscriber per channel at {count:,} events/s"
+    rows = [(name, Summary.of(passes)) for name, passes in cpu.items()]
+    return Table(title, ["", "µs CPU per event"], rows), cpu
+
+
+def _run_targets(options: Options) -> Report:
+    tidegate = competitors(build(), raise_open_files())["tidegate"]
+    memory, keyed = (_configure(tidegate, "memory:", key=key) for key in (False, True))
+    program = [sys.executable, str(_HERE / "minimal.py")]
+    minimal = replace(tidegate, name="minimal", command=lambda port, _: [*program, str(port)])
+    earlier = [at_commit(tidegate, options.baseline)] if options.baseline else []
+    cases = [
+        (one, load) for load in (_SINGLE, _BATCH) for one in (minimal, memory, keyed, *earlier)
+    ]
+    rates, cpu = _saturate([*cases, (memory, _WIDE)], options)
+    deliveries, delivery_cpu = _deliver([memory, *earlier], options)
+    cpu |= {f"{name}: one subscriber": passes for name, passes in delivery_cpu.items()}
+    limits = [
+        (f"memory: {_SINGLE}", f"minimal: {_SINGLE}", 2.0),
+        (f"memory: {_BATCH}", f"minimal: {_BATCH}", 2.0),
+        (f"memory, API key: {_SINGLE}", f"memory: {_SINGLE}", 1.1),
+        (f"memory: {_WIDE}", f"memory: {_BATCH}", 1.25),
+        *(("memory: one subscriber", f"{one.name}: one subscriber", 0.5) for one in earlier),
+    ]
+    goals = [
+        Goal(f"CPU of ({one}) / ({other})", Summary.of_ratios(cpu[one], cpu[other]).median, limit)
+        for one, other, limit in limits
+    ]
+    return Report([rates, deliveries], goals)
+
+
+def _run_brokers(options: Options) -> Report:
+    found = competitors(build(), raise_open_files())
+    nchan = [found["nchan"]] if "nchan" in found else []
+    with redis_server() as redis:
+        servers = [
+            _configure(found["tidegate"], broker, key=key)
+            for broker in ("sqlite:///{folder}/history.sqlite", redis.url + "?prefix=p{port}")
+            for key in (False, True)
+        ]
+        cases = [(one, _SINGLE) for one in nchan + servers] + [(one, _BATCH) for one in servers]
+        rates, _ = _saturate(cases, options)
+        keyed = _configure(found["tidegate"], "memory:", key=True)
+        deliveries, _ = _deliver([*nchan, keyed, *servers], options)
+    return Report([rates, deliveries], notes=["CPU time excludes Redis. nchan has no batches."])
+
+
+TARGETS = Benchmark("publish", "HTTP publishing to memory, beside a minimal server", _run_targets)
+BROKERS = Benchmark("publish_brokers", "HTTP publishing to SQLite, Redis and nchan", _run_brokers)
