@@ -130,6 +130,7 @@ class Stream:
             **config,
         }
         self._create_at = 0.0
+        self._retry_until = math.inf
         self._batches = asyncio.Semaphore(_CONCURRENT_BATCHES)
 
     async def open(self) -> None:
@@ -267,9 +268,13 @@ class Stream:
         while True:
             try:
                 return await self._call_once(messages, deadline)
-            except NotExecuted as error:
-                final = isinstance(error, Conflict) or self.connection.closed
-                if final or now() + 2 * _RETRY_PAUSE > deadline:
+            except (ApiError, Conflict):
+                raise
+            except BrokerUnavailable as error:
+                # Once an outage has lasted for the timeout, calls fail without waiting.
+                self._retry_until = min(self._retry_until, deadline)
+                final = self.connection.closed or not isinstance(error, NotExecuted)
+                if final or now() + 2 * _RETRY_PAUSE > self._retry_until:
                     raise
                 await asyncio.sleep(_RETRY_PAUSE)
                 if EXPECTED in (messages[-1].headers or ()):
@@ -282,6 +287,7 @@ class Stream:
         if response.data:
             result = msgspec.json.decode(response.data)
             if "error" not in result:
+                self._retry_until = math.inf
                 return result
             number, description = result["error"].get("err_code"), result["error"]["description"]
         else:
@@ -293,6 +299,7 @@ class Stream:
             await self._create(deadline)
         if number == _NO_STREAM or number in _TRANSIENT:
             raise NotExecuted(problem)
+        self._retry_until = math.inf
         error = ApiError(problem)
         error.number = number
         raise error
