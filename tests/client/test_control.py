@@ -86,7 +86,7 @@ def test_an_unserializable_event_tells_its_type():
     assert payload.type == "odd"
 
 
-PLACE = gateway_frames.Place("NNNNEEEE", "e1", "p" * 16)
+PLACE = gateway_frames.ChannelPosition("NNNNEEEE", "e1", "p" * 16)
 
 
 @pytest.mark.parametrize(
