@@ -366,7 +366,7 @@ def test_close_from_another_thread_ends_the_iteration():
         with view.follow_sync(server.session) as states:
             assert [next(states), next(states)] == [[], [1]]
             waiting = pool.submit(next, states, "the end")
-            wait_until(states.stream._turn.locked)
+            wait_until(states.stream._lock.locked)
             states.close()
             assert waiting.result(20) == "the end"
             assert next(states, "the end") == "the end"

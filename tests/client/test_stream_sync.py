@@ -94,7 +94,7 @@ def test_two_consumers_at_once_are_refused(in_thread):
     with scripted(steady) as server, follow(server.session) as stream:
         assert [next(stream).id, next(stream).id] == [1, 2]
         waiting = in_thread(next, stream, "the end")
-        wait_until(stream._turn.locked)
+        wait_until(stream._lock.locked)
         with pytest.raises(ConcurrentConsumers):
             next(stream)
         with pytest.raises(ConcurrentConsumers):
