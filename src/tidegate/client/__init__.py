@@ -26,6 +26,7 @@ from tidegate.client.load import (
     load_session_sync,
 )
 from tidegate.client.publisher import SessionInfo, SessionPublisher
+from tidegate.client.publisher_sync import SyncPublisher
 from tidegate.client.schema import BadPayload, EventSchema, TypedEvent
 from tidegate.client.state import Applied, StreamState, StreamStatistics
 from tidegate.client.stream import ClientStream, connect
@@ -62,6 +63,7 @@ __all__ = [
     "StreamStatistics",
     "SyncClientStream",
     "SyncFollowing",
+    "SyncPublisher",
     "TypedEvent",
     "connect",
     "connect_sync",
