@@ -21,6 +21,7 @@ from bench import (
     gateway_latency,
     gateway_publish,
     nats_broker,
+    runs,
     publish,
 )
 from bench.harness import Benchmark, Options, environment, render
@@ -42,6 +43,7 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     baseline.BENCHMARK,
     cluster.BENCHMARK,
     nats_broker.BENCHMARK,
+    runs.BENCHMARK,
     events_codec.BENCHMARK,
     events_memory.BENCHMARK,
 )

@@ -57,6 +57,8 @@ CASES = [
         "the run was cancelled, or its session a1 ended first",
         {"session_id": "a1"},
     ),
+    (errors.RunRefused("too many runs"), "too many runs", {}),
+    (errors.RunFailed("quota", "no credit"), "no credit", {"code": "quota", "error": "no credit"}),
     (
         errors.SnapshotConflict(9, 3, 7),
         "a snapshot at event 9 is out of range: the stored one is at 3, the channel's head at 7",

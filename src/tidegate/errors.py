@@ -22,6 +22,8 @@
     │   ├── SnapshotAhead (ValueError)
     │   ├── BrokerUnavailable
     │   ├── StreamDenied
+    │   ├── RunRefused
+    │   ├── RunFailed
     │   └── AccessDenied
     ├── ConfigError (ValueError)
     ├── EventBusError
@@ -108,6 +110,8 @@ __all__ = [
     "PublishRefused",
     "QueueFull",
     "RunCancelled",
+    "RunFailed",
+    "RunRefused",
     "SchemaMismatch",
     "ServeError",
     "SessionError",
@@ -364,6 +368,27 @@ class BrokerUnavailable(GatewayError):
 
     def __str__(self) -> str:
         return self.problem
+
+
+class RunRefused(GatewayError):
+    """This node cannot start a run now, because it is shutting down or has too many."""
+
+
+class RunFailed(GatewayError):
+    """A run ended without finishing. A generator can raise it to choose what readers are told.
+
+    Attributes:
+        code: machine-readable ``snake_case`` code.
+        error: human-readable message.
+    """
+
+    def __init__(self, code: str, error: str) -> None:
+        super().__init__(code, error)
+        self.code = code
+        self.error = error
+
+    def __str__(self) -> str:
+        return self.error
 
 
 class StreamDenied(GatewayError):

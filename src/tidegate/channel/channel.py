@@ -124,6 +124,7 @@ class Channel:
         self._deferred: deque[tuple[Any, Any, Any, Any, bool]] = deque()
         self._known_types: set[object] = set()
         self._closing = False
+        self._replays_when_closed = False
         self._closed = False
         self._evicted = 0
         self._warned = 0
@@ -493,7 +494,7 @@ class Channel:
             max_queued: overrides the channel's backlog limit for this subscriber.
 
         Returns:
-            The subscription. It ends immediately if the channel is closed.
+            The subscription. If the channel is closed, it ends without live events.
 
         Raises:
             SubscriberLimitExceeded: there are ``max_subscribers`` already.
@@ -511,6 +512,8 @@ class Channel:
         backlog = Backlog(checked_integer("max_queued", max_queued, 1), self._max_queued_bytes)
         subscriber = Subscriber(self, backlog)
         if self.closed:
+            if self._replays_when_closed and last_event_id is not None:
+                self._replay(subscriber, last_event_id, epoch)
             backlog.close()
             return ChannelSubscription(subscriber)
         if self._streams >= self._max_subscribers:
@@ -553,11 +556,13 @@ class Channel:
 
     # Closing and detaching.
 
-    def close(self) -> None:
+    def close(self, *, keep_history: bool = False) -> None:
         """Close the channel. Subscribers can still read their queued frames. Idempotent.
 
         A re-entrant call sets `closed` immediately and completes when the outer call finishes.
+        With `keep_history`, later subscribers still receive their replay.
         """
+        self._replays_when_closed |= keep_history
         self._closing = True
         if self._busy:
             return

@@ -199,13 +199,16 @@ class SessionRegistry:
 
     # -- runs ----------------------------------------------------------------------------
 
-    def start(self, session_id: str, source: AsyncIterator[Any]) -> Run:
+    def start(self, session_id: str, source: AsyncIterator[Any], *, close: bool = False) -> Run:
         """Publish an async generator's items in a background task.
 
         A ``(type, data)`` pair, or a dict with ``type`` and optional ``data`` and ``meta``, becomes
         that event. Any other item becomes the data of a ``message`` event. If the generator raises,
         the error is logged and ``run_failed`` is published. The session is created if needed, and
         the generator is always closed.
+
+        With `close`, the run's end publishes ``session_closed`` and closes the session's streams.
+        The history stays readable until the session expires or another run replaces it.
 
         Raises:
             InvalidSessionId: the id is malformed.
@@ -216,18 +219,27 @@ class SessionRegistry:
         self._runs.check_open()
         if not isinstance(source, AsyncIterator):
             raise TypeError(f"a run needs an async generator, not {type(source).__name__}")
+        if session_id in self and self.get(session_id).channel.closed:
+            self.delete(session_id)
         session = self.create(session_id)
         run = self._runs.start(session_id, session.channel, source)
         session.runs.add(run)
 
         def ended(_: object) -> None:
             session.runs.discard(run)
+            if close:
+                reason = "completed" if run.error is None else "failed"
+                data = {"reason": "cancelled" if run.task.cancelled() else reason}
+                session.channel._publish_reserved(SESSION_CLOSED, data)  # noqa: SLF001
+                session.channel.close(keep_history=True)
             self.touch(session)
 
         run.task.add_done_callback(ended)
         return run
 
-    async def run(self, session_id: str, source: AsyncIterator[Any]) -> None:
+    async def run(
+        self, session_id: str, source: AsyncIterator[Any], *, close: bool = False
+    ) -> None:
         """Call `start` and wait for the generator to finish.
 
         `Sessions` owns the task, so the run continues if the caller is cancelled or clients
@@ -237,7 +249,7 @@ class SessionRegistry:
             Exception: any error from the generator or from `start`.
             RunCancelled: the session ended first.
         """
-        await self.start(session_id, source).wait()
+        await self.start(session_id, source, close=close).wait()
 
     # -- idle expiry ---------------------------------------------------------------------
 

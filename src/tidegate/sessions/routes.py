@@ -28,6 +28,7 @@ from tidegate.sessions.payloads import (
 )
 from tidegate.stream import EventStream
 from tidegate.stream.cursor import MAX_QUEUED_RANGE, parse_max_queued
+from tidegate.stream.event_stream import cursor_of
 from tidegate.stream.requests import (
     GRANT,
     BadInput,
@@ -234,6 +235,13 @@ class SessionRoutes:
         session = self._session(request)
         if self._options_of is not None:
             options |= self._options_of(request, session.id)
+        if (channel := session.channel).closed:
+            cursor = cursor_of(request)
+            at_end = cursor.last_event_id == channel.last_event_id
+            live_only = cursor.last_event_id is None and not options.get("from_beginning")
+            if live_only or (at_end and cursor.epoch in {None, channel.epoch}):
+                # Nothing more will arrive. This status stops an EventSource from reconnecting.
+                return Response(status_code=204)
         return _SessionStream(self._sessions, session, request, **options)
 
     async def _publish(self, request: Request) -> Response:

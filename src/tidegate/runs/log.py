@@ -1,0 +1,140 @@
+"""How runs are stored in a broker, format 1.
+
+``$run:1:<hash of user and key>`` holds a pointer to the latest run, and ``$run:1:<hash>:<run id>``
+holds that run's records. ``$`` is invalid in channel names, so no gateway route can reach them.
+
+Records have consecutive versions from 0, and the final one has `END`. Brokers suppress a version
+that is not newer. Retries therefore store no duplicates, a run has exactly one outcome, and any
+node can fence off the producer by writing the final record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from tidegate.errors import BrokerUnavailable, RunFailed
+from tidegate.gateway.namespaces import Namespaces
+from tidegate.gateway.publishing import Publishable, encode_event, published
+from tidegate.namespace import HistoryPolicy, Namespace
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from tidegate.gateway.brokers.base import Publication, PublishRequest
+    from tidegate.gateway.service import GatewayService
+
+__all__ = [
+    "END",
+    "FINAL_TYPES",
+    "HEARTBEAT",
+    "Pointer",
+    "RunLog",
+    "broker_timeout",
+    "decode_data",
+    "final_event",
+    "pointer_channel",
+]
+
+END: Final = 2**53 - 1
+HEARTBEAT: Final = "run_heartbeat"
+FINAL_TYPES: Final = frozenset({"run_finished", "run_stopped", "run_failed"})
+
+_PREFIX: Final = "$run"
+_ANY_NAMESPACE: Final = Namespaces()
+
+
+class Pointer(msgspec.Struct, frozen=True):
+    """Identifies a key's latest run."""
+
+    id: str
+    metadata: Any = None
+
+
+class RunLog:
+    """Reads and writes run records. Callers bound each operation with `broker_timeout`."""
+
+    def __init__(self, gateway: GatewayService, *, retention: float, timeout: float) -> None:
+        self.gateway = gateway
+        options = Namespace(
+            name="run", history_size=10_000_000, history_ttl=retention, snapshot_ttl=retention
+        )
+        gateway.namespaces.reserve(_PREFIX, options)
+        self._policy = options.policy
+        self._pointer_policy = HistoryPolicy(
+            size=1, ttl=timeout + retention, idempotency_ttl=retention
+        )
+
+    def encode(
+        self, channel: str, version: int | None, event_type: str, data: Any = None, meta: Any = None
+    ) -> PublishRequest:
+        """Validate and encode a record, or raise `InvalidEvent`. The producer limits its size."""
+        event = Publishable(channel="run", type=event_type, data=data, meta=meta, version=version)
+        (request,) = encode_event(
+            event, _ANY_NAMESPACE, now_ms=self.gateway.node.now_ms(), max_event_bytes=END
+        )
+        return msgspec.structs.replace(request, channel=channel, policy=self._policy)
+
+    async def append(self, request: PublishRequest) -> bool:
+        """Store a record. Return false if another writer was first."""
+        result = published((await self.gateway.publish_encoded([request]))[0])
+        return not (result.duplicate or result.suppressed)
+
+    async def end(self, channel: str, failure: RunFailed) -> bool:
+        """End a run from any node. Return false if it had already ended."""
+        return await self.append(self.encode(channel, END, *final_event(failure)))
+
+    async def last(self, channel: str) -> Publication | None:
+        """Return a run's newest record, unless the run has expired."""
+        page = await self.gateway.node.broker.history(channel, limit=1, newest_first=True)
+        return page.publications[0] if page.publications else None
+
+    async def read_pointer(self, channel: str) -> tuple[Pointer | None, str]:
+        """Return the pointer, if any, and its revision."""
+        page = await self.gateway.node.broker.history(channel, limit=1, newest_first=True)
+        pointer = (
+            msgspec.convert(decode_data(page.publications[0]), Pointer)
+            if page.publications
+            else None
+        )
+        return pointer, f"{page.epoch}:{page.head.position}"
+
+    async def swap_pointer(self, channel: str, revision: str, pointer: Pointer) -> bool:
+        """Replace a revision of the pointer. Exactly one of several concurrent callers succeeds."""
+        request = self.encode(channel, None, "run", pointer)
+        return await self.append(
+            msgspec.structs.replace(request, idempotency_key=revision, policy=self._pointer_policy)
+        )
+
+
+def pointer_channel(user: str | None, key: str) -> str:
+    """Return the channel of a user's key. Equal keys of different users are unrelated."""
+    return f"{_PREFIX}:1:{blake2b(json.dumps([user, key]).encode(), digest_size=20).hexdigest()}"
+
+
+def final_event(failure: RunFailed | None) -> tuple[str, dict[str, Any]]:
+    """Return the type and data that report an outcome."""
+    if failure is None:
+        return "run_finished", {}
+    event_type = "run_stopped" if failure.code == "stopped" else "run_failed"
+    return event_type, {"code": failure.code, "error": failure.error}
+
+
+def decode_data(record: Publication) -> Any:
+    """Decode a record's data."""
+    return msgspec.json.decode(record.payload)["data"]
+
+
+@asynccontextmanager
+async def broker_timeout(seconds: float = 15.0) -> AsyncIterator[None]:
+    """Raise `BrokerUnavailable` if the block takes too long."""
+    try:
+        async with asyncio.timeout(seconds):
+            yield
+    except TimeoutError:
+        raise BrokerUnavailable(f"the broker did not respond within {seconds:g} s") from None

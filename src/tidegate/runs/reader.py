@@ -1,0 +1,129 @@
+"""Reads a run, verifies that nothing is missing and detects a dead producer."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import TYPE_CHECKING, Final
+
+from tidegate.channel.names import STATE_RESYNC_REQUIRED
+from tidegate.errors import BrokerUnavailable, RunFailed
+from tidegate.gateway.frames import EventFrame
+from tidegate.gateway.subscription import StreamRequest
+from tidegate.runs.log import END, HEARTBEAT, broker_timeout, decode_data
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tidegate.runs.log import RunLog
+
+__all__ = ["INTERRUPTED", "Reader", "interruption"]
+
+INTERRUPTED: Final = "interrupted"
+
+_CURSOR: Final = re.compile(r"([0-9]{1,16})_(.+)")
+_PROBE_SECONDS: Final = 3.0
+
+
+def interruption() -> RunFailed:
+    """Build the error for a stream that ends while its run may continue."""
+    return RunFailed(INTERRUPTED, "the stream was interrupted before the run ended; reconnect")
+
+
+def _history_lost() -> RunFailed:
+    return RunFailed("history_lost", "part of the run is no longer stored; start a new run")
+
+
+class Reader:
+    """One subscription to a run. It stays in `readers` until it ends.
+
+    Attributes:
+        on_ready: see `ReadFeed.on_ready`.
+        ended: `take` has returned every event that it will return.
+        failure: why it ended, unless the run finished.
+    """
+
+    full: Final = False
+    """Makes the subscription serve a slow reader from history instead of evicting it."""
+
+    def __init__(self, log: RunLog, channel: str, cursor: str | None, readers: set[Reader]) -> None:
+        self._log = log
+        self._channel = channel
+        self._readers = readers
+        self.on_ready: Callable[[], None] | None = None
+        self.ended = False
+        self.failure: RunFailed | None = None
+        parts = _CURSOR.fullmatch(cursor or "")
+        self._version = self._checked_version = int(parts[1]) if parts else -1
+        self._progress_at = asyncio.get_running_loop().time()
+        self.subscription = log.gateway.node.subscribe(
+            StreamRequest(
+                channels=(channel,), cursor=parts[2] if parts else None, from_beginning=True
+            )
+        )
+        self.subscription.on_ready = self
+        readers.add(self)
+        if cursor and not parts:
+            self.end(RunFailed("invalid_cursor", "the cursor is invalid; reconnect without one"))
+
+    def __call__(self) -> None:
+        """Wake the consumer."""
+        if self.on_ready is not None:
+            self.on_ready()
+
+    @property
+    def cursor(self) -> str:
+        """The cursor after the event that `take` just returned."""
+        return f"{self._version}_{self.subscription.cursor}"
+
+    def take(self) -> EventFrame | None:
+        """Return the generator's next event, if one is available."""
+        while (entry := self.subscription.take_entry()) is not None:
+            frame = entry.frame
+            if not isinstance(frame, EventFrame):
+                if frame is not None and frame.type == STATE_RESYNC_REQUIRED:
+                    self.end(_history_lost())
+                continue
+            record = frame.publication
+            if record.version == self._version + 1:
+                self._version += 1
+                if record.type != HEARTBEAT:
+                    return frame
+            elif record.version != END:
+                self.end(_history_lost())
+            elif "code" in (data := decode_data(record)):
+                self.end(RunFailed(data["code"], data["error"]))
+            else:
+                self.end(None if data["last"] == self._version else _history_lost())
+        if self.subscription.ended:
+            self.end(interruption())
+        return None
+
+    def end(self, failure: RunFailed | None) -> None:
+        """Release the subscription. The first outcome wins."""
+        if not self.ended:
+            self.ended, self.failure = True, failure
+            self._readers.discard(self)
+            self.subscription.abort()
+
+    def needs_probe(self, now: float, producer_timeout: float) -> bool:
+        """Return true once for each `producer_timeout` without a record."""
+        silent = self._version == self._checked_version
+        if silent and now - self._progress_at < producer_timeout:
+            return False
+        self._checked_version, self._progress_at = self._version, now
+        return silent
+
+    async def probe(self) -> None:
+        """Fail the run if the broker confirms that the producer is silent."""
+        version = self._checked_version
+        try:
+            async with broker_timeout(_PROBE_SECONDS):
+                last = await self._log.last(self._channel)
+                if last is None or (last.version or 0) < version:
+                    self.end(_history_lost())
+                elif last.version == version:
+                    error = "the process that produced this run stopped responding; start a new run"
+                    await self._log.end(self._channel, RunFailed("producer_lost", error))
+        except BrokerUnavailable:
+            self.end(interruption())

@@ -1,0 +1,317 @@
+"""`Runs` starts and finds runs, and `Run` reads or stops one."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Self
+from uuid import UUID
+
+from starlette.responses import Response
+
+from tidegate.channel.options import checked_integer
+from tidegate.errors import RunFailed, RunRefused
+from tidegate.gateway.events import GatewayEvent
+from tidegate.runs.log import END, HEARTBEAT, Pointer, RunLog, broker_timeout, pointer_channel
+from tidegate.runs.producer import CLEANUP_SECONDS, Producer, close_source
+from tidegate.runs.reader import Reader, interruption
+from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource
+from tidegate.sessions.periodic import PeriodicTask
+from tidegate.stream import Drain, EventStream
+from tidegate.stream.event_stream import raw_cursor_of
+from tidegate.stream.signals import chain_of_loop
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+
+    from tidegate.gateway import Gateway
+
+__all__ = ["Run", "Runs", "User"]
+
+# ruff: noqa: SLF001 - Run is a handle to the state of Runs
+
+User = str | int | UUID | None
+"""The owner of a run. All callers that pass ``None`` share one set of keys."""
+
+_FLUSH_SECONDS: Final = 1.0
+
+
+class Runs:
+    """Runs generators in the background and stores their events in a gateway's broker.
+
+    Enter it after the gateway: ``async with gateway, runs``. Use the same options on all nodes.
+
+    Args:
+        max_bytes: a run fails above this size. An event counts as its JSON plus 200 bytes.
+        timeout: a run fails after this many seconds.
+        retention: seconds that a run stays readable after it ends.
+        producer_timeout: seconds without a heartbeat until readers fail the run.
+        shutdown_timeout: seconds that shutdown waits for this node's runs before failing them.
+        max_runs: the limit of active runs on this node.
+
+    Raises:
+        ValueError: an option is out of range.
+    """
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        *,
+        max_bytes: int = 32 * 1024 * 1024,
+        timeout: float = 3600.0,
+        retention: float = 600.0,
+        producer_timeout: float = 10.0,
+        shutdown_timeout: float = 20.0,
+        max_runs: int = 10_000,
+    ) -> None:
+        if not 0 < producer_timeout < retention < math.inf:
+            raise ValueError(
+                f"producer_timeout ({producer_timeout}) must be positive and less than "
+                f"retention ({retention}), which must be finite"
+            )
+        if not 0 < timeout < math.inf:
+            raise ValueError(f"timeout must be positive and finite, not {timeout}")
+        if not shutdown_timeout >= 0:
+            raise ValueError(f"shutdown_timeout must not be negative, not {shutdown_timeout}")
+        self._max_bytes = checked_integer("max_bytes", max_bytes, 1)
+        self._max_runs = checked_integer("max_runs", max_runs, 1)
+        self._timeout = timeout
+        self._producer_timeout = producer_timeout
+        self._shutdown_timeout = shutdown_timeout
+        self._log = RunLog(gateway, retention=retention, timeout=timeout)
+        self._producers: dict[str, Producer] = {}
+        self._readers: set[Reader] = set()
+        self._stack: AsyncExitStack | None = None
+        self._draining = False
+
+    async def __aenter__(self) -> Self:
+        if self._stack is not None:
+            raise RuntimeError("these Runs are already running; exit them before entering again")
+        self._draining = False
+        # Not the gateway's drain, which would close the streams before their runs finish.
+        self._streams = Drain()
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(PeriodicTask(self._tick, self._producer_timeout / 20))
+            signals = self._signals = chain_of_loop()
+            signals.add(self)
+            stack.callback(signals.remove, self)
+            stack.push_async_callback(self.drain)
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._stack is not None  # noqa: S101 - entered
+        try:
+            await self._stack.aclose()
+        finally:
+            self._stack = None
+
+    async def start(
+        self,
+        key: str,
+        source: AsyncIterator[Any],
+        *,
+        user: User,
+        replace: bool = True,
+        metadata: Any = None,
+    ) -> Run:
+        """Start a run. Every node can find it once this returns.
+
+        Args:
+            key: any string, such as a chat id. A user has at most one active run per key.
+            source: yields items as for `Sessions.start`. It is closed, even if it is not used.
+            user: the authenticated owner.
+            replace: stop the key's previous run. If false, return that run while it is retained.
+            metadata: a small JSON value for `Run.metadata`.
+
+        Raises:
+            RunRefused: the node is shutting down or has reached ``max_runs``.
+            BrokerUnavailable: the broker is unreachable.
+        """
+        if not isinstance(source, AsyncIterator):
+            raise TypeError(f"a run needs an async generator, not {type(source).__name__}")
+        async with AsyncExitStack() as unused:
+            unused.push_async_callback(close_source, source)
+            async with broker_timeout():
+                pointer = Pointer(secrets.token_hex(12), metadata)
+                run = await self._claim(self._locate(key, user), pointer, replace=replace)
+                if run.id != pointer.id:
+                    return run
+                try:
+                    # Shutdown or other runs may have started meanwhile.
+                    self._check_capacity()
+                except RunRefused as error:
+                    await self._log.end(run._channel, RunFailed("refused", str(error)))
+                    raise
+            unused.pop_all()
+        producer = Producer(self._log, run._channel, source, max_bytes=self._max_bytes)
+        self._producers[run._channel] = producer
+        producer.task.add_done_callback(lambda _: self._producers.pop(run._channel))
+        self._signals.guard()
+        return run
+
+    async def get(self, key: str, *, user: User) -> Run | None:
+        """Return the user's latest run of a key, if it is retained. Raises `BrokerUnavailable`."""
+        async with broker_timeout():
+            run, _ = await self._read_latest(self._locate(key, user))
+        return run
+
+    def _locate(self, key: str, user: User) -> str:
+        if self._stack is None:
+            raise RuntimeError("enter the Runs first: async with gateway, runs, in the lifespan")
+        if not isinstance(user, str | int | UUID | None):
+            # The str() of a user object is often a display name, which is not unique.
+            raise TypeError(f"user must be an id (str, int or UUID), not {type(user).__name__}")
+        return pointer_channel(None if user is None else str(user), str(key))
+
+    async def _read_latest(self, channel: str) -> tuple[Run | None, str]:
+        pointer, revision = await self._log.read_pointer(channel)
+        if pointer is None:
+            return None, revision
+        run = Run(self, channel, pointer)
+        last = await self._log.last(run._channel)
+        if last is None:
+            return None, revision
+        if last.version == END:
+            run.status = last.type.removeprefix("run_")
+        return run, revision
+
+    async def _claim(self, channel: str, pointer: Pointer, *, replace: bool) -> Run:
+        run = Run(self, channel, pointer)
+        while True:
+            previous, revision = await self._read_latest(channel)
+            if previous is not None and not replace:
+                return previous
+            self._check_capacity()
+            if previous is not None and previous.status == "running":
+                await previous.stop()
+            # Write record 0 first, so that the pointer never leads to an empty channel.
+            await self._log.append(self._log.encode(run._channel, 0, HEARTBEAT))
+            if await self._log.swap_pointer(channel, revision, pointer):
+                return run
+
+    def _check_capacity(self) -> None:
+        if self._draining or self._log.gateway.drain.draining:
+            raise RunRefused("the server is shutting down; retry later")
+        if len(self._producers) >= self._max_runs:
+            raise RunRefused(f"the server has reached max_runs ({self._max_runs}); retry later")
+
+    def _open_reader(self, channel: str, cursor: str | None) -> Reader:
+        self._signals.guard()
+        return Reader(self._log, channel, cursor, self._readers)
+
+    def _tick(self) -> None:
+        now = asyncio.get_running_loop().time()
+        for producer in self._producers.values():
+            producer.tick(now, timeout=self._timeout, producer_timeout=self._producer_timeout)
+        for reader in self._readers:
+            if reader.needs_probe(now, self._producer_timeout):
+                self._log.gateway.node.start_task(reader.probe, "run probe")
+
+    # -- shutdown, as a `Drainable` --------------------------------------------------------
+
+    def refuse(self) -> None:
+        """Refuse new runs from now on."""
+        self._draining = True
+
+    async def drain(self) -> None:
+        """Wait up to ``shutdown_timeout`` for this node's runs, fail the rest and close streams."""
+        self.refuse()
+        if tasks := [producer.task for producer in self._producers.values()]:
+            try:
+                await asyncio.wait(tasks, timeout=self._shutdown_timeout)
+                self._fail_producers()
+                await asyncio.wait(tasks, timeout=CLEANUP_SECONDS + _FLUSH_SECONDS)
+            finally:
+                for task in tasks:
+                    task.cancel()
+            await asyncio.wait(tasks, timeout=_FLUSH_SECONDS)
+            # Let the final records travel back from the broker to this node's readers.
+            for _ in range(20):
+                if self._readers:
+                    await asyncio.sleep(_FLUSH_SECONDS / 20)
+        await self._streams.drain()
+        for reader in list(self._readers):
+            reader.end(interruption())
+
+    def disconnect(self) -> None:
+        """Fail this node's runs and abort its run streams immediately."""
+        self._fail_producers()
+        self._streams.disconnect()
+
+    def _fail_producers(self) -> None:
+        for producer in self._producers.values():
+            producer.end(
+                RunFailed("shutdown", "the server shut down during the run; start a new run")
+            )
+
+
+class Run:
+    """A handle to a run on any node, from `Runs.start` or `Runs.get`.
+
+    Attributes:
+        id: a random id that tells the runs of one key apart.
+        metadata: as passed to `Runs.start`.
+        status: ``running``, ``finished``, ``stopped`` or ``failed``, when the handle was created.
+    """
+
+    def __init__(self, runs: Runs, channel: str, pointer: Pointer) -> None:
+        self._runs = runs
+        self._channel = f"{channel}:{pointer.id}"
+        self.id = pointer.id
+        self.metadata = pointer.metadata
+        self.status = "running"
+
+    async def stop(self) -> bool:
+        """End the run and cancel its generator. Return false if it had already ended.
+
+        Raises:
+            BrokerUnavailable: the run may or may not have been stopped.
+        """
+        failure = RunFailed("stopped", "the run was stopped")
+        async with broker_timeout():
+            stopped = await self._runs._log.end(self._channel, failure)
+        if (producer := self._runs._producers.get(self._channel)) is not None:
+            producer.end(failure)
+        return stopped
+
+    def stream(
+        self, request: Request, *, protocol: RunProtocol | None = None, **options: Any
+    ) -> Response:
+        """Stream the run from the request's cursor, or from its start, to its end.
+
+        With a `protocol`, it always starts at the first event. `options` go to `EventStream`.
+        """
+        if protocol is not None:
+            options["refusal"] = "status"
+        elif raw_cursor_of(request) == END_CURSOR:
+            return Response(status_code=204)
+        open_reader = partial(self._runs._open_reader, self._channel)
+        return EventStream(
+            RunSource(open_reader, protocol, self._runs._streams), request, **options
+        )
+
+    async def events(self, cursor: str | None = None) -> AsyncGenerator[GatewayEvent, None]:
+        """Yield the run's events, from its start or after an event's ``cursor``.
+
+        Raises:
+            RunFailed: the run did not finish, or cannot be read to its end.
+        """
+        reader = self._runs._open_reader(self._channel, cursor)
+        ready = asyncio.Event()
+        reader.on_ready = ready.set
+        try:
+            while not reader.ended:
+                ready.clear()
+                if (frame := reader.take()) is not None:
+                    yield GatewayEvent.of_event(frame, reader.cursor)
+                elif reader.subscription.arm():
+                    await ready.wait()
+        finally:
+            reader.end(interruption())
+        if reader.failure is not None:
+            raise reader.failure

@@ -1,0 +1,165 @@
+"""Sends a run through `EventStream`, in the raw format or another client's protocol."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from tidegate.channel.event import encode_json
+from tidegate.runs.log import final_event
+from tidegate.runs.reader import INTERRUPTED, interruption
+from tidegate.stream.opening import Opened
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from tidegate.channel.frames import EvictionReason
+    from tidegate.errors import RunFailed
+    from tidegate.runs.reader import Reader
+    from tidegate.stream import Drain
+
+__all__ = ["END_CURSOR", "RunProtocol", "RunSource"]
+
+END_CURSOR: Final = "end"
+
+_BATCH_BYTES: Final = 32 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class RunProtocol:
+    """A wire protocol with raw events, and without ``id:``, ``retry:`` or control frames.
+
+    Attributes:
+        encode_end: returns the last SSE frames, given the failure or ``None`` for success.
+        headers: additional response headers.
+    """
+
+    encode_end: Callable[[RunFailed | None], bytes]
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class RunSource:
+    """A run as a `WireSource`."""
+
+    open_reader: Callable[[str | None], Reader]
+    protocol: RunProtocol | None
+    drain: Drain
+
+    async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:  # noqa: ARG002
+        """See `WireSource.open_wire`. Broker errors are reported in the stream."""
+        if self.protocol is None:
+            return Opened(feed=_RunFeed(self.open_reader(cursor), None))
+        feed = _RunFeed(self.open_reader(None), self.protocol)
+        return Opened(feed=feed, headers=self.protocol.headers, retry=False)
+
+
+def _encode_raw_end(failure: RunFailed | None) -> bytes:
+    if failure is not None and failure.code == INTERRUPTED:
+        # Keep the client's cursor, so that it resumes.
+        return b""
+    event_type, data = final_event(failure)
+    return b"id: %b\nevent: %b\ndata: %b\n\n" % (
+        END_CURSOR.encode(),
+        event_type.encode(),
+        encode_json(data),
+    )
+
+
+class _RunFeed:
+    """A `WireFeed` that ends with the run. It joins no group, because a run has few readers."""
+
+    idle = False
+
+    def __init__(self, reader: Reader, protocol: RunProtocol | None) -> None:
+        self._reader = reader
+        self._subscription = reader.subscription
+        self._raw = protocol is None
+        self._encode_end = _encode_raw_end if protocol is None else protocol.encode_end
+        self._unsent: list[bytes] = []
+        self._end_taken = False
+
+    @property
+    def on_ready(self) -> Callable[[], None] | None:
+        return self._reader.on_ready
+
+    @on_ready.setter
+    def on_ready(self, callback: Callable[[], None] | None) -> None:
+        self._reader.on_ready = callback
+
+    @property
+    def done(self) -> bool:
+        return self._end_taken and not self._unsent
+
+    @property
+    def evicted(self) -> bool:
+        return self._subscription.evicted
+
+    @property
+    def waiting_bytes(self) -> int:
+        return self._subscription.waiting_bytes + sum(map(len, self._unsent))
+
+    def _take(self) -> list[bytes]:
+        frames, self._unsent = self._unsent, []
+        if frames or self._end_taken:
+            return frames
+        reader, size = self._reader, 0
+        while size < _BATCH_BYTES and (event := reader.take()) is not None:
+            frame = b"id: %b\n%b" % (reader.cursor.encode(), event.raw) if self._raw else event.raw
+            frames.append(frame)
+            size += len(frame)
+        self._subscription.counts.deliveries.events += len(frames)
+        if reader.ended:
+            self._end_taken = True
+            if last := self._encode_end(reader.failure):
+                frames.append(last)
+        return frames
+
+    def frames(self) -> list[tuple[bytes, object]]:
+        return [(frame, frame) for frame in self._take()]
+
+    def chunk(self) -> bytes:
+        return b"".join(self._take())
+
+    rest = chunk
+
+    def put_back(self, unsent: Sequence[Any]) -> None:
+        self._unsent = list(unsent)
+
+    def written(self, *_: Any, **__: Any) -> None:
+        """Do nothing: deliveries are counted when taken."""
+
+    def adapt_closing(self, frame: bytes) -> bytes:
+        if self._raw:
+            return frame
+        # These clients take any clean end without an error for success.
+        return b"" if frame and self.done else self._encode_end(interruption())
+
+    def eviction_frames(self) -> list[bytes]:
+        last = b"" if self.done else self._encode_end(interruption())
+        self.abort()
+        return [last] if last else []
+
+    def arm(self) -> bool:
+        return not self._unsent and self._subscription.arm()
+
+    def disarm(self) -> None:
+        self._subscription.disarm()
+
+    def evict(self, reason: EvictionReason) -> None:
+        self._subscription.evict(reason)
+
+    def abort(self) -> None:
+        self._unsent, self._end_taken = [], True
+        self._reader.end(interruption())
+
+    def statistics(self) -> object:
+        return self._subscription.statistics()
+
+    def share_key(self) -> None:
+        return None
+
+    def fork(self, *_: Any, **__: Any) -> NoReturn:
+        raise AssertionError("a feed without a share key is never grouped")
+
+    lead = add_subscribers = fork

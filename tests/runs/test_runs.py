@@ -1,0 +1,205 @@
+"""Runs on every broker, through the Python API."""
+
+import asyncio
+import secrets
+from contextlib import aclosing, asynccontextmanager
+
+import pytest
+
+from tests.multinode.support import SHARED_BROKERS
+from tests.redis_servers import redis_server
+from tidegate import Gateway, Namespace
+from tidegate.errors import InvalidChannelName, RunFailed, RunRefused
+from tidegate.gateway.brokers.base import PublishError
+from tidegate.gateway.brokers.memory import MemoryBroker
+from tidegate.runs import Runs
+
+
+@pytest.fixture(scope="module", params=["memory", "sqlite", *SHARED_BROKERS])
+def broker(request, tmp_path_factory):
+    if request.param == "memory":
+        yield "memory:"
+    elif request.param == "sqlite":
+        yield f"sqlite:///{tmp_path_factory.mktemp('runs')}/runs.db"
+    else:
+        with request.param() as server:
+            yield server.url
+
+
+@asynccontextmanager
+async def node(broker="memory:", **options):
+    gateway = Gateway(broker, namespaces=[Namespace(name="room")])
+    async with gateway, Runs(gateway, **{"shutdown_timeout": 0} | options) as runs:
+        yield runs
+
+
+@pytest.fixture
+async def nodes(broker):
+    if broker.startswith(("memory", "sqlite")):
+        async with (
+            Gateway(broker) as gateway,
+            Runs(gateway, shutdown_timeout=0) as a,
+            Runs(gateway, shutdown_timeout=0) as b,
+        ):
+            yield a, b
+    else:
+        async with node(broker) as a, node(broker) as b:
+            yield a, b
+
+
+@pytest.fixture
+def key():
+    return f"any text/é {secrets.token_hex(4)}"
+
+
+async def script(*steps, closed=None):
+    """Yield each step, except that floats are pauses and exceptions are raised."""
+    try:
+        for step in steps:
+            if isinstance(step, BaseException):
+                raise step
+            if isinstance(step, float):
+                await asyncio.sleep(step)
+            else:
+                yield step
+    finally:
+        if closed is not None:
+            await asyncio.sleep(0.01)
+            closed.set()
+
+
+async def read(run, cursor=None):
+    data = []
+    try:
+        async for event in run.events(cursor):
+            data.append(event.data)  # noqa: PERF401 - keeps the partial result
+    except RunFailed as failure:
+        return data, failure.code
+    return data, None
+
+
+async def first_event(run):
+    async with aclosing(run.events()) as events:
+        return await anext(events)
+
+
+async def test_a_run_is_kept_whole_and_resumes(nodes, key):
+    a, b = nodes
+    run = await a.start(key, script(*range(1500)), user=7, metadata={"n": 1})
+    events = [event async for event in run.events()]
+    found = await b.get(key, user="7")
+    assert (found.id, found.status, found.metadata) == (run.id, "finished", {"n": 1})
+    assert not await found.stop()
+    assert await read(found) == (list(range(1500)), None)
+    assert await read(found, events[1399].cursor) == (list(range(1400, 1500)), None)
+    assert await read(found, "nonsense") == ([], "invalid_cursor")
+    assert await b.get(key, user=8) is await b.get(key, user=None) is None
+
+
+async def test_stop_elsewhere_cancels_a_silent_generator(nodes, key):
+    a, b = nodes
+    closed = asyncio.Event()
+    run = await a.start(key, script("a", 600.0, closed=closed), user=1)
+    await first_event(run)
+    assert await (await b.get(key, user=1)).stop()
+    await closed.wait()
+    assert await read(run) == (["a"], "stopped")
+
+
+@pytest.mark.parametrize("replace", [True, False])
+async def test_concurrent_starts_leave_one_active_run(nodes, key, replace):
+    started = await asyncio.gather(
+        *[one.start(key, script(600.0), user=1, replace=replace) for one in nodes * 3]
+    )
+    assert len({run.id for run in started}) == (6 if replace else 1)
+    latest = await nodes[0].get(key, user=1)
+    assert [run.id for run in started if await run.stop()] == [latest.id]
+
+
+@pytest.mark.long
+async def test_a_silent_run_outlives_its_retention_and_then_expires(broker, key):
+    async with node(broker, producer_timeout=2, retention=3) as runs:
+        run = await runs.start(key, script("a", 5.0, "b"), user=1)
+        assert await read(run) == await read(run) == (["a", "b"], None)
+        while await runs.get(key, user=1):  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+
+
+@pytest.mark.parametrize(
+    ("step", "options", "code"),
+    [
+        (ValueError("secret"), {}, "internal"),
+        (asyncio.CancelledError(), {}, "internal"),
+        (object(), {}, "internal"),
+        (("run_finished", {}), {}, "internal"),
+        (RunFailed("quota", "no credit"), {}, "quota"),
+        ("x" * 900, {"max_bytes": 1000}, "too_large"),
+        (600.0, {"timeout": 0.01}, "timeout"),
+    ],
+    ids=range(7),
+)
+async def test_failures_reach_readers(step, options, code):
+    async with node(**options) as runs:
+        closed = asyncio.Event()
+        run = await runs.start("k", script("a", step, "b", closed=closed), user=1)
+        assert await read(run) == (["a"], code)
+        await closed.wait()
+        assert (await runs.get("k", user=1)).status == "failed"
+
+
+async def test_large_events_do_not_evict_a_reader():
+    async with node() as runs:
+        large = ["x" * 3_000_000] * 3
+        assert await read(await runs.start("k", script(0.1, *large), user=1)) == (large, None)
+
+
+@pytest.mark.parametrize("lost", [None, 1, 3])
+async def test_unconfirmed_writes_cause_no_duplicate_or_silent_gap(lost):
+    class Unreliable(MemoryBroker):
+        failed = False
+
+        async def publish(self, batch):
+            if self.failed or not batch[0].version:
+                return await super().publish(batch)
+            self.failed = True
+            await super().publish([one for one in batch if one.version != lost])
+            return [PublishError(channel="", code="broker_unavailable", error="")] * len(batch)
+
+    async with node(Unreliable()) as runs:
+        result = await read(await runs.start("k", script(1, 2, 3), user=1))
+    assert result == ((list(range(1, lost)), "history_lost") if lost else ([1, 2, 3], None))
+
+
+async def test_a_broker_outage_fails_readers_and_cancels_the_generator():
+    with redis_server() as server:
+        async with node(server.url, producer_timeout=2) as runs:
+            closed = asyncio.Event()
+            events = (await runs.start("k", script("a", 600.0, closed=closed), user=1)).events()
+            await anext(events)
+            server.freeze()
+            try:
+                with pytest.raises(RunFailed, match="interrupted"):
+                    await anext(events)
+                await closed.wait()
+            finally:
+                server.thaw()
+
+
+@pytest.mark.parametrize(
+    ("wait", "pause", "result"), [(30, 0.1, ([1, 2], None)), (0.1, 600.0, ([1], "shutdown"))]
+)
+async def test_shutdown_waits_for_runs(wait, pause, result):
+    async with node(shutdown_timeout=wait) as runs:
+        reading = asyncio.create_task(read(await runs.start("k", script(1, pause, 2), user=1)))
+    assert await reading == result
+
+
+async def test_limits_and_isolation_from_channels():
+    async with Gateway() as gateway, Runs(gateway, max_runs=1, shutdown_timeout=0) as runs:
+        event = await first_event(await runs.start("k", script(1, 600.0), user=1))
+        with pytest.raises(InvalidChannelName):
+            gateway.subscribe(event.channel)
+        with pytest.raises(RunRefused, match="max_runs"):
+            await runs.start("other", script(), user=1)
+        with pytest.raises(TypeError, match="must be an id"):
+            await runs.get("k", user=object())
