@@ -1161,7 +1161,7 @@ async def test_in_a_transaction_only_transports_that_can_are_asked(database):
     async with bus:
         (result,) = await bus.publish(UserCreated("7"), tx=database)
         await bus.publish_batch([UserCreated("7")], tx=database)
-        with pytest.raises(TxRequired, match="give the session or the connection"):
+        with pytest.raises(TxRequired, match="pass a session or connection"):
             await bus.publish(UserCreated("7"), tx=sqlite3.Connection)
     assert result.transport == "stored"
     assert stored.transactions == [database, database]

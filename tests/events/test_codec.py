@@ -95,7 +95,7 @@ def test_a_payload_becomes_an_instance_of_its_class(cls, envelope):
     frame = encode(envelope, b'{"user_id": "u1"}')
     for _ in range(2):
         assert decode(frame, declaration) == replace(envelope, payload=cls(user_id="u1"))
-    with pytest.raises(UnknownPayload, match=f"user.seen .* it is no {cls.__name__}"):
+    with pytest.raises(UnknownPayload, match=f"user.seen .* it is not a valid {cls.__name__}"):
         decode(encode(envelope, b"{}"), declaration)
 
 
@@ -111,7 +111,7 @@ class Moody(msgspec.Struct):
 @pytest.mark.parametrize("envelope", [PLAIN, FULL])
 @pytest.mark.parametrize("cls", [Tangled, Moody])
 def test_a_class_that_nothing_can_be_an_instance_of_is_told(cls, envelope):
-    with pytest.raises(UnknownPayload, match=f"it is no {cls.__name__}"):
+    with pytest.raises(UnknownPayload, match=f"it is not a valid {cls.__name__}"):
         decode(encode(envelope, b"{}"), Declaration("user.seen", cls, None, ()))
 
 
@@ -176,7 +176,7 @@ def test_binary_data_of_the_official_sdk_is_read_if_it_is_json():
     assert read(frame)[1] == {"total": 1}
     attributes["datacontenttype"] = "image/png"
     frame = JSONFormat().write(CloudEvent(attributes, b"\x89PNG"))
-    with pytest.raises(UnknownPayload, match="binary data of image/png is no JSON"):
+    with pytest.raises(UnknownPayload, match=r"binary data \(image/png\) is not JSON"):
         decode(frame)
 
 

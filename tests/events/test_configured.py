@@ -132,14 +132,16 @@ class Loud(Middleware):
     [{"middlewares": [Loud]}, {"transports": [MemoryTransport]}, {"recorder": PrometheusRecorder}],
 )
 def test_a_class_in_place_of_an_object_is_refused(options):
-    with pytest.raises(TypeError, match=r"^(\w+) is a class, and the bus takes an object: \1\(\)"):
+    with pytest.raises(TypeError, match=r"^(\w+) is a class; pass an instance: \1\(\)"):
         EventBus(**options)
 
 
 @pytest.mark.parametrize("bus", [EventBus, RecordingBus])
 @pytest.mark.parametrize("wrong", ["tidegate.toml", {"events": {}}, load_config(environ={})])
 def test_settings_that_are_still_to_be_read_are_refused_with_the_way_to_do_it(bus, wrong):
-    with pytest.raises(TypeError, match=r"^config is an EventsConfig, .*EventBus\.from_config\("):
+    with pytest.raises(
+        TypeError, match=r"^config must be an EventsConfig, .*EventBus\.from_config\("
+    ):
         bus(config=wrong)
 
 
@@ -152,7 +154,7 @@ def test_a_route_may_be_written_as_in_a_file():
 
 @pytest.mark.parametrize("wrong", [("a", ["memory"]), "a"])
 def test_a_route_of_another_kind_is_refused(wrong):
-    with pytest.raises(TypeError, match=r'^a route is a Route\("order\.\*", \["memory"\]\), '):
+    with pytest.raises(TypeError, match=r'^a route must be a Route\("order\.\*", \["memory"\]\), '):
         EventBus(routes=[wrong])
 
 

@@ -110,7 +110,7 @@ class EarlyModel(pydantic.BaseModel):
 def test_a_class_without_json_is_told_as_it_is_used(cls):
     declaration = Declaration("odd.made", cls, None, ())
     for _ in range(2):
-        with pytest.raises(UnknownPayload, match=f"it is no {cls.__name__}"):
+        with pytest.raises(UnknownPayload, match=f"it is not a valid {cls.__name__}"):
             declaration.decode(b'{"below": {}}')
         with pytest.raises((InvalidEventClass, UnknownPayload), match="as JSON"):
             declaration.encode(msgspec.convert({}, msgspec.Struct))
@@ -184,7 +184,7 @@ def test_a_declared_class_is_known_by_itself_and_in_an_annotation(annotation, is
 
 @pytest.mark.parametrize("cls", [Struct, Model, Data, Plain])
 def test_who_publishes_a_class_is_told_to_publish_an_instance(cls):
-    with pytest.raises(InvalidEventClass, match="publish an instance of yours"):
+    with pytest.raises(InvalidEventClass, match="publish an instance of the event class"):
         declaration_of(type(cls))
 
 

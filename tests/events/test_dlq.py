@@ -64,5 +64,5 @@ def test_the_event_itself_can_be_had_again():
     again = revived(given_up())
     assert again.published_at > EVENT.published_at
     assert (again.id, again.type, again.headers) == (EVENT.id, EVENT.type, EVENT.headers)
-    with pytest.raises(ValueError, match="e1 is not one that was given up"):
+    with pytest.raises(ValueError, match="e1 is not a dead letter"):
         revived(EVENT)

@@ -224,9 +224,9 @@ async def test_a_generator_of_which_nothing_would_run_is_refused(handler):
     def decorated(event):
         return handler(event)
 
-    with pytest.raises(TypeError, match="has a yield"):
+    with pytest.raises(TypeError, match="remove the yield"):
         caller_of(handler, DaemonThreads())
-    with pytest.raises(TypeError, match="has a yield"):
+    with pytest.raises(TypeError, match="remove the yield"):
         await caller_of(decorated, DaemonThreads())(ENVELOPE)
 
 

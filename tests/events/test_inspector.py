@@ -79,7 +79,7 @@ def test_what_is_no_type_is_refused():
                 "page.viewed: the route of 'page.*' matches first, and names live",
                 "a publish goes to live",
                 "it cannot be published in a transaction",
-                "nobody can subscribe to it",
+                "it cannot be subscribed to",
             ],
         ),
         (

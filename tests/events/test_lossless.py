@@ -135,7 +135,7 @@ def encode(made):
 @pytest.mark.parametrize("make", [Struct, Model, lambda **fields: RawEvent("a", fields)])
 def test_a_number_that_json_has_no_word_for_is_refused(make, number):
     for fields in ({"a": number}, {"b": number}, {"c": [None, {"x": ({number}, 1)}]}):
-        with pytest.raises(UnknownPayload, match=f"JSON has no {number}"):
+        with pytest.raises(UnknownPayload, match=f"JSON cannot represent {number}"):
             encode(make(**fields))
 
 
@@ -191,7 +191,7 @@ def test_a_class_of_plain_fields_needs_no_look_at_its_events():
 
 def test_a_secret_that_would_be_sent_as_stars_is_refused():
     for made in (Secret(word="hunter2"), Secret(word="", below=[Secret(word="hunter2")])):
-        with pytest.raises(UnknownPayload, match="a secret is written as stars"):
+        with pytest.raises(UnknownPayload, match="a secret would be masked"):
             encode(made)
 
 

@@ -90,7 +90,7 @@ def test_what_names_a_transport_that_there_is_not_is_told(rules, rest, where):
 
 def test_two_that_relay_are_refused():
     relays = {"outbox": "memory", "database": "memory"}
-    with pytest.raises(InvalidConfig, match="two that relay: outbox, database"):
+    with pytest.raises(InvalidConfig, match="more than one relay: outbox, database"):
         Router([Route("*", ["outbox", "database"])], "memory", TRANSPORTS, relays)
 
 
@@ -106,7 +106,7 @@ def test_w55_of_several_transports_the_most_durable_delivers():
 def test_what_is_only_published_cannot_be_subscribed_to():
     made = router(("user.*", ["live"]))
     for wanted in ("user.created", "user.*", "user.c*", "tidegate-dlq.user.created"):
-        with pytest.raises(NoRouteMatched, match="live can be published to, and not subscribed"):
+        with pytest.raises(NoRouteMatched, match=r"\(live\) are publish-only"):
             made.for_subscribe(wanted)
 
 
@@ -131,7 +131,7 @@ def test_a_pattern_is_attached_to_all_transports_that_deliver_some_of_it():
     [
         ([], "the route of 'user.*' names no transport"),
         (["memory", "live", "memory"], "names a transport twice: memory, live, memory"),
-        ("memory", "transports is a list of names"),
+        ("memory", "transports must be a list of names"),
     ],
 )
 def test_w54_a_rule_without_or_with_double_transports_is_refused(transports, problem):
@@ -156,9 +156,9 @@ def test_an_unknown_transport_is_refused_also_where_it_is_never_used():
 def test_w54_a_rule_that_is_never_used_is_warned_about():
     made = router(("user.*", ["memory"]), ("order.*", ["memory"]), ("user.created", ["live"]))
     (warning,) = made.warnings
-    assert warning.startswith("the route of 'user.created' is never used: 'user.*' stands before")
+    assert warning.startswith("the route of 'user.created' is never used: 'user.*' precedes it")
     (warning,) = router(("tidegate-dlq.*", ["memory"])).warnings
-    assert "goes the way of its own type" in warning
+    assert "follows the route of its original type" in warning
 
 
 def test_a_sink_that_forgets_is_warned_about_where_it_is_used():
@@ -166,4 +166,4 @@ def test_a_sink_that_forgets_is_warned_about_where_it_is_used():
     assert router(("*", ["outbox"]), sink="redis_stream").warnings == []
     for made in (router(("a", ["outbox"]), ("b", ["outbox"])), router(default="outbox")):
         (warning,) = made.warnings
-        assert warning.startswith("the sink of outbox is memory, which forgets")
+        assert warning.startswith("the sink of outbox is memory, which loses")

@@ -84,7 +84,7 @@ def test_what_waits_cannot_be_asked_without_an_event_loop():
         async def publish_tx(self, tx, frames):
             await asyncio.sleep(0)
 
-    with pytest.raises(RuntimeError, match=r"waits as user\.created is published"):
+    with pytest.raises(RuntimeError, match=r"needs an event loop to publish user\.created"):
         senders(Waits("one")).send_here(frame(1), ["one"], object())
 
 

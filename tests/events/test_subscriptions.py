@@ -114,10 +114,10 @@ def test_of_two_classes_of_a_type_the_handler_s_comes_first_and_then_the_publish
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"retry": 3}, r"retry is a Retry, such as Retry\(attempts=3\), and not 3"),
-        ({"retry": Retry}, "retry is a Retry"),
-        ({"concurrency": "2"}, "concurrency is a whole number, and not '2'"),
-        ({"concurrency": 2.5}, "concurrency is a whole number"),
+        ({"retry": 3}, r"retry must be a Retry, such as Retry\(attempts=3\), not 3"),
+        ({"retry": Retry}, "retry must be a Retry"),
+        ({"concurrency": "2"}, "concurrency must be an integer, not '2'"),
+        ({"concurrency": 2.5}, "concurrency must be an integer"),
     ],
 )
 def test_an_option_of_another_kind_is_refused_at_once(options, said):
@@ -133,7 +133,9 @@ def test_a_decorator_without_what_is_subscribed_to_says_so():
     for wrong in (handler, None, UserCreated("7"), Attached):
         with pytest.raises(InvalidEventClass):
             EventBus().on(wrong)
-    with pytest.raises(InvalidEventClass, match=r"^handler is no .* as in @bus\.on\(UserCreated\)"):
+    with pytest.raises(
+        InvalidEventClass, match=r"^handler is not .* as in @bus\.on\(UserCreated\)"
+    ):
         EventBus().on(handler)
 
 

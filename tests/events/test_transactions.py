@@ -37,7 +37,7 @@ def test_what_may_be_one_passes_and_the_transport_decides():
     ("tx", "problem"),
     [
         (None, "tx is None; leave it out to publish without one"),
-        (AsyncSession, "tx is the class AsyncSession; give"),
+        (AsyncSession, "tx is the class AsyncSession; pass"),
     ],
 )
 def test_what_cannot_is_refused(tx, problem):

@@ -74,12 +74,12 @@ async def test_a_broker_that_hangs_fails_in_time():
             await asyncio.get_running_loop().create_future()
 
     only = ["heads_are_those_of_the_history"]
-    with pytest.raises(CheckFailed, match="it took too long"):
+    with pytest.raises(CheckFailed, match="timed out"):
         await check_broker(Hangs, only=only, check_timeout=0.2)
 
 
 async def test_a_check_that_there_is_not_is_refused():
-    with pytest.raises(ValueError, match="there are no checks another, some"):
+    with pytest.raises(ValueError, match="unknown checks: another, some"):
         await check_broker(MemoryBroker, only=["some", "another"])
 
 

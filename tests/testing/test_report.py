@@ -32,7 +32,7 @@ def test_all_failures_are_named_at_once():
     text = str(failed)
     assert text.startswith("4 of 5 checks failed:\n")
     assert "one: It is so.\n    found: it is not" in text
-    assert "found: it took too long" in text
+    assert "found: timed out" in text
     assert "found: KeyError: 'x' (" in text
     assert "test_report.py:" in text
     assert "found: an assertion without a message" in text

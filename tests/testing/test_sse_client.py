@@ -98,9 +98,9 @@ async def test_leaving_a_stream_lets_the_server_know(client):
 
 
 async def test_too_few_events_are_shown(client):
-    with pytest.raises(AssertionError, match="2 of 3 events came before the stream ended"):
+    with pytest.raises(AssertionError, match="2 of 3 events arrived before the stream ended"):
         await client.collect("/numbers?n=1", 3)
-    with pytest.raises(AssertionError, match="2 of 3 events came in time\n  n 1\n  message"):
+    with pytest.raises(AssertionError, match="2 of 3 events arrived in time\n  n 1\n  message"):
         await client.collect("/numbers?n=1&stay=1", 3, timeout=0.2)
 
 

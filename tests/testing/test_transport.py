@@ -43,7 +43,7 @@ async def test_all_that_is_wrong_is_said_at_once():
 
 
 async def test_an_unknown_check_is_refused():
-    with pytest.raises(ValueError, match="no checks nothing"):
+    with pytest.raises(ValueError, match="unknown checks: nothing"):
         await check_transport(MemoryTransport, only=["nothing"])
 
 

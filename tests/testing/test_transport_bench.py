@@ -27,7 +27,7 @@ async def test_what_does_not_come_is_told_with_what_came():
     async with subject.started() as transport:
         reader = await subject.subscribe(transport, "a")
         await subject.publish(transport, subject.frame("a", 1))
-        with pytest.raises(TimeoutError, match=r"2 events; there came \[1\]"):
+        with pytest.raises(TimeoutError, match=r"2 events; received \[1\]"):
             await reader.got(2)
 
 

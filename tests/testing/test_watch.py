@@ -51,7 +51,7 @@ def test_a_gap_a_repetition_and_another_epoch_are_problems():
     for wrong in (event("4", "3"), event("2", "1"), event("3", "2", epoch="f")):
         watch = watched(opened(a=("e", "1")), event("2", "1"), wrong)
         assert len(watch.problems) == 1
-        assert "as the one before it" in watch.problems[0]
+        assert "has prev" in watch.problems[0]
 
 
 def test_what_follows_a_resync_links_to_its_place():

@@ -1,4 +1,4 @@
-"""The section ``[events]`` and those within it, with their keys and defaults. Pure."""
+"""The keys and defaults of ``[events]`` and its subsections. No I/O."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ _pattern = string("a pattern", r"[!-~]{1,256}")
 
 
 class Route(Struct, frozen=True):
-    """A rule of routing: events whose type matches go through these transports."""
+    """A routing rule: events whose type matches go through these transports."""
 
     pattern: str
     """A glob of event types, with ``*``, ``?``, ``[abc]``, ``[^x]`` and ``\\``."""
     transports: Sequence[str]
-    """Their names, in the order in which they are published to."""
+    """Transport names, in publish order."""
     channel: str | Sequence[str] = ()
     """Channels for ``live``, such as ``user:{user_id}``, for events that declare none."""
 
@@ -90,7 +90,7 @@ def _url(schemes: str) -> FieldType:
 
 def _source() -> FieldType:
     def check(value: Any) -> str | None:
-        # As that of an event: what is allowed here must not fail at each publish.
+        # Match the envelope's validation, so that an accepted value cannot fail every publish.
         fits = isinstance(value, str) and 1 <= len(value) <= _MAX_SOURCE and value.isprintable()
         return value if fits else None
 
@@ -101,36 +101,36 @@ class MemoryTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     """The section ``[events.transports.memory]``: delivery in this process."""
 
     queue_size: Annotated[int, integer(1, 10_000_000)] = 1024
-    """Events that may wait for one subscription."""
+    """The queue capacity per subscription."""
     full_policy: Annotated[FullPolicy, choice("error", "block", "drop_oldest")] = "error"
-    """What happens to a publish when it is full."""
+    """What a publish does when a queue is full."""
     publish_timeout: Annotated[float | None, duration()] = None
-    """How long ``block`` waits for room; ``None``: as long as a publish may take."""
+    """How long ``block`` waits for space; ``None`` uses ``events.publish_timeout``."""
 
 
 class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The section ``[events.transports.outbox]``: events in the database of the caller."""
+    """The section ``[events.transports.outbox]``: the transactional outbox."""
 
     enabled: Annotated[bool, boolean()] = False
-    """Whether there is one."""
+    """Whether the transport is enabled."""
     relay: Annotated[bool, boolean()] = True
     """Whether a started bus and ``tidegate serve`` run a relay."""
     sink: Annotated[str, _transport] = "memory"
     """The transport that events are relayed to if their route names no other."""
     relay_interval: Annotated[float, duration()] = 10.0
-    """The longest time between two looks for new events."""
+    """The maximum interval between polls for new events."""
     max_retries: Annotated[int, integer(1, 1000)] = 10
-    """How often an event is sent before it is given up."""
+    """The number of attempts before an event is dead-lettered."""
     batch_size: Annotated[int, integer(1, 10_000)] = 100
-    """Events that are read at once."""
+    """The number of events per read."""
     lease_multiplier: Annotated[int, integer(1, 1000)] = 4
-    """A relay's lease, in times of ``relay_interval``."""
+    """A relay's lease, as a multiple of ``relay_interval``."""
     min_lease: Annotated[float, duration()] = 15.0
     """The shortest lease."""
     cleanup_interval: Annotated[float, duration()] = 3600.0
-    """The time between two clean-ups."""
+    """The interval between cleanups."""
     completed_ttl: Annotated[float, duration(zero=True)] = 604800.0
-    """How long events that were sent are kept; 0: not at all."""
+    """How long relayed events are retained; 0 retains none."""
     notify: Annotated[Literal["on", "off"], choice("on", "off")] = "on"
     """Whether an insert wakes the relays, where the database can do that."""
 
@@ -139,35 +139,35 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     """The section ``[events.transports.redis_stream]``: delivery between processes by Redis."""
 
     enabled: Annotated[bool, boolean()] = False
-    """Whether there is one."""
+    """Whether the transport is enabled."""
     stream_prefix: Annotated[str, string("visible ASCII", r"[!-~]{1,128}")] = "tidegate:events:"
-    """What stands before the type in a stream's key."""
+    """The prefix before the event type in stream keys."""
     max_len_approx: Annotated[int, integer(0)] = 100_000
     """The length to trim streams to, keeping unacknowledged entries; 0 never trims."""
     block_timeout: Annotated[float, duration()] = 5.0
     """How long a read waits for events."""
     claim_idle: Annotated[float, duration()] = 60.0
-    """After how long without a sign of life an event is taken from its consumer."""
+    """The time without a heartbeat after which another consumer may claim an event."""
     claim_interval: Annotated[float, duration()] = 30.0
-    """The time between two looks for such events."""
+    """The interval between scans for events to claim."""
     claim_batch_size: Annotated[int, integer(1, 10_000)] = 64
-    """How many are taken at once."""
+    """The number of events per claim."""
     reaper_concurrency: Annotated[int, integer(1, 1000)] = 4
-    """For how many subscriptions that is done at once."""
+    """The number of subscriptions scanned concurrently."""
     handler_timeout: Annotated[float, duration(zero=True)] = 0.0
-    """How long a handler may take; 0: as long as it likes."""
+    """The time allowed for one attempt; 0 for no limit."""
     setup_timeout: Annotated[float, duration()] = 5.0
-    """How long making a group may take."""
+    """The time allowed for creating a consumer group."""
     consumer_id: Annotated[str, string("1 to 64 of A-Z a-z 0-9 . _ -", _NAME)] = "tidegate"
-    """What the names of consumers begin with."""
+    """The prefix of consumer names."""
     start_id: Annotated[
         str, string('"0", "$" or the id of an entry', r"\$|[0-9]{1,20}(?:-[0-9]{1,20})?")
     ] = "0"
-    """Where a new group begins: at the oldest event, at the next one, or behind an entry."""
+    """Where a new group starts: at the oldest event, at the next one, or after an entry id."""
     idle_group_retention: Annotated[float, duration(zero=True)] = 0.0
-    """After how long without consumers a group is removed; 0: never."""
+    """The time without consumers after which a group is removed; 0 never removes it."""
     idle_group_sweep_interval: Annotated[float, duration()] = 600.0
-    """The time between two looks for such groups."""
+    """The interval between scans for idle groups."""
     partitions: Annotated[int, integer(1, 1024)] = 1
     """Streams per event type. With more than one, each is assigned to one consumer of a group."""
 
@@ -176,7 +176,7 @@ class JetStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unknow
     """The section ``[events.transports.jetstream]``: delivery between processes by NATS."""
 
     enabled: Annotated[bool, boolean()] = False
-    """Whether there is one."""
+    """Whether the transport is enabled."""
     max_len_approx: Annotated[int, integer(0)] = 100_000
     """The length to trim the stream to, keeping unacknowledged events; 0 never trims."""
     claim_idle: Annotated[float, duration()] = 30.0
@@ -193,7 +193,7 @@ class LiveTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fie
     """The section ``[events.transports.live]``: to browsers, through the gateway's channels."""
 
     enabled: Annotated[bool, boolean()] = False
-    """Whether there is one."""
+    """Whether the transport is enabled."""
     url: Annotated[str | None, _url("http|https|redis|rediss|unix|nats|tls")] = None
     """A gateway's or a shared broker's URL. Without it, ``tidegate serve`` uses its own gateway."""
     token: Annotated[
@@ -214,41 +214,41 @@ class TransportsConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class InboxConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The section ``[events.inbox]``: what remembers which events were handled."""
+    """The section ``[events.inbox]``: deduplication of deliveries."""
 
     mode: Annotated[
         Literal["lease", "transactional", "off"], choice("lease", "transactional", "off")
     ] = "lease"
-    """How: with a lease beside the handler, or in the handler's own transaction; or not at all."""
+    """Whether to deduplicate with a lease, in the handler's transaction, or not at all."""
     retention: Annotated[float, duration()] = 604800.0
-    """How long it remembers."""
+    """How long the ids of handled events are retained."""
     processing_lease: Annotated[float, duration()] = 600.0
-    """After how long without a sign of life an event is taken from its consumer."""
+    """The time without a heartbeat after which another consumer may claim an event."""
     cleanup_interval: Annotated[float, duration()] = 3600.0
-    """The time between two clean-ups."""
+    """The interval between cleanups."""
     lock_timeout: Annotated[float, duration()] = 5.0
-    """How long a repeat waits for the one that is being handled."""
+    """How long a duplicate waits for the delivery in progress."""
 
 
 class MiddlewareConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The section ``[events.middleware]``: what is done around publishes and handlers."""
+    """The section ``[events.middleware]``: the built-in middleware."""
 
     recover: Annotated[bool, boolean()] = True
-    """Nothing that a handler raises ends a worker."""
+    """Wrap handler exceptions so that none stops a worker."""
     tracing: Annotated[bool, boolean()] = False
-    """Traces go on from publishers to handlers."""
+    """Propagate trace context from publishers to handlers."""
     tracing_strict: Annotated[bool, boolean()] = False
-    """Traces from outside are not trusted."""
+    """Distrust incoming trace context."""
     logging: Annotated[bool, boolean()] = False
-    """Publishes and deliveries are logged."""
+    """Log publishes and deliveries."""
     metrics: Annotated[bool, boolean()] = False
-    """They are counted and timed."""
+    """Count and time publishes and deliveries."""
     inbox: Annotated[bool, boolean()] = True
-    """Repeats are recognised, where a transport can deliver twice and there is a database."""
+    """Deduplicate on at-least-once transports, if a database is configured."""
 
 
 class DatabaseConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The section ``[events.database]``: where outbox and inbox are."""
+    """The section ``[events.database]``: the database of the outbox and inbox."""
 
     url: Annotated[str | None, _url("postgresql|postgres|mysql|mariadb|sqlite")] = None
     """Its URL, with or without a driver name."""
@@ -260,31 +260,31 @@ class RedisConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
     """The section ``[events.redis]``."""
 
     url: Annotated[str | None, _url("redis|rediss|unix")] = None
-    """Its URL."""
+    """The server URL."""
 
 
 class NatsConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events.nats]``."""
 
     url: Annotated[str | None, _url("nats|tls|ws|wss")] = None
-    """Its URL."""
+    """The server URL."""
 
 
 class EventsConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events]``: a bus of domain events. Durations are in seconds."""
 
     source: Annotated[str, _source()] = "tidegate"
-    """Who publishes: the ``source`` of events."""
+    """The default ``source`` of published events."""
     default_transport: Annotated[str, _transport] = "memory"
     """The transport of events that no route matches."""
     async_queue_size: Annotated[int, integer(1, 10_000_000)] = 4096
-    """Events that may wait to be published in the background."""
+    """The capacity of the background publish queue."""
     async_workers: Annotated[int, integer(1, 1000)] = 4
-    """How many of them are published at once."""
+    """The number of concurrent background publishes."""
     publish_timeout: Annotated[float, duration()] = 5.0
     """How long one transport may take for a publish."""
     routing: Annotated[tuple[Route, ...], _routes()] = ()
-    """The rules, ``[[events.routing]]``: the first that matches counts."""
+    """The ``[[events.routing]]`` rules. The first match wins."""
     transports: TransportsConfig = TransportsConfig()
     inbox: InboxConfig = InboxConfig()
     middleware: MiddlewareConfig = MiddlewareConfig()

@@ -33,16 +33,12 @@ _handling: Final[ContextVar[Attachments | None]] = ContextVar("tidegate_handling
 
 
 class Attachments:
-    """Attaches handlers to the transports that deliver what they want.
+    """Attaches a bus's subscriptions to the transports that deliver their events.
+
+    ``gave_up`` is called for events that will not be handled.
 
     Attributes:
-        pending: whether some are on their way to their transports.
-
-    Args:
-        transports: by name.
-        router: says which of them that are.
-        pipelines: builds what the transports call.
-        gave_up: is told of events that will not be handled.
+        pending: the tasks that are still attaching subscriptions.
     """
 
     def __init__(
@@ -60,18 +56,18 @@ class Attachments:
         self.subscriptions: list[HandlerSubscription] = []
         self._started = asyncio.Event()
         self._stopped = False
-        # Where the bus was started: a handler's calls have the variables of that, and not those of
-        # a request in which it was subscribed.
+        # Handlers inherit the context in which the bus started, not that of a request that
+        # subscribed them.
         self._context = Context()
 
     def add(self, subscription: HandlerSubscription) -> None:
-        """Take a subscription, to be attached by `start`.
+        """Register a subscription for `start` to attach.
 
         Raises:
             GroupRequired: a transport needs a group.
-            NoRouteMatched: its events cannot be subscribed to, or not where it asks for.
-            SubscribeUnsupported: the transport that it asks for only publishes.
-            TransportNotFound: there is none of that name.
+            NoRouteMatched: the route lacks the requested transport or is publish-only.
+            SubscribeUnsupported: the requested transport is publish-only.
+            TransportNotFound: a transport name is unknown.
         """
         for name in self._names(subscription):
             if subscription.group is None and self._transports[name].capabilities.at_least_once:
@@ -79,19 +75,19 @@ class Attachments:
         self.subscriptions.append(subscription)
 
     def forget(self, subscription: HandlerSubscription) -> None:
-        """Let go of a subscription that has ended."""
+        """Remove a subscription that has ended."""
         if subscription in self.subscriptions:
             self.subscriptions.remove(subscription)
 
     async def start(self) -> None:
-        """Attach all, in the order in which they came; or none, and raise what went wrong.
+        """Attach all subscriptions in order. On an error, detach them again and raise.
 
-        Their handlers are called after `open` only; if that never comes, `fail` is to be called.
+        Handlers run only after `open`. The caller must follow up with `open` or `fail`.
         """
         self._context = copy_context()
         done: list[HandlerSubscription] = []
         try:
-            # There may come more meanwhile, and others may go.
+            # Subscriptions may be added or removed during the awaits.
             while todo := [one for one in self.subscriptions if one not in done]:
                 done.append(todo[0])
                 await self._attach(todo[0])
@@ -101,32 +97,32 @@ class Attachments:
             raise
 
     def open(self) -> None:
-        """Let events through."""
+        """Start delivering events to handlers."""
         self._started.set()
         for subscription in self.subscriptions:
             subscription.settle(None)
 
     def begin(self) -> None:
-        """A start begins: what went wrong with the one before does not matter any more."""
+        """Reset the state left by the previous start."""
         self._stopped = False
         self._started = asyncio.Event()
         for subscription in self.subscriptions:
             subscription.unsettle()
 
     def fail(self, error: BaseException) -> None:
-        """Tell those who wait for `HandlerSubscription.ready` that the start has failed."""
+        """Raise the startup error in callers of `HandlerSubscription.ready`."""
         for subscription in self.subscriptions:
             subscription.settle(error if isinstance(error, Exception) else BusNotStarted())
 
     def attach_soon(self, subscription: HandlerSubscription) -> None:
-        """Attach one to transports that run, in a task."""
-        if self._stopped:  # since a thread asked for it
+        """Attach a subscription to running transports, in a task."""
+        if self._stopped:  # the bus stopped after another thread scheduled this
             subscription.settle(BusStopped())
             return
 
         def settle(task: asyncio.Task[None]) -> None:
             self.pending.discard(task)
-            # Perhaps before it began.
+            # The task may have been cancelled before it started.
             error = BusStopped() if task.cancelled() else task.exception()
             subscription.settle(error)
             if error is not None and not task.cancelled():
@@ -138,17 +134,17 @@ class Attachments:
         task.add_done_callback(settle)
 
     def cancel(self) -> None:
-        """Attach nothing more: the bus stops."""
+        """Stop attaching subscriptions because the bus is stopping."""
         self._stopped = True
         for task in self.pending:
             task.cancel()
 
     def is_handling(self) -> bool:
-        """Whether a handler of these runs here, or something that one began."""
+        """Return whether the caller is a handler of this bus, or a task that one started."""
         return _handling.get() is self
 
     async def _attach(self, subscription: HandlerSubscription) -> None:
-        # What calls the handler begins here, in this context.
+        # Delivery tasks inherit this context.
         token = _handling.set(self)
         try:
             for name in self._names(subscription):
@@ -169,7 +165,7 @@ class Attachments:
             _handling.reset(token)
 
     def _names(self, subscription: HandlerSubscription) -> tuple[str, ...]:
-        """The transports that deliver what a subscription wants."""
+        """Return the names of the transports that deliver a subscription's events."""
         asked, pattern = subscription.transport, subscription.pattern
         if asked is None:
             return self._router.for_subscribe(pattern)
@@ -184,9 +180,9 @@ class Attachments:
         return (asked,)
 
     async def _deliver_to(self, subscription: HandlerSubscription, transport: str) -> Deliver:
-        """What a transport calls with each event for a handler."""
+        """Build the callback through which a transport delivers to a handler."""
         deliver = await self._pipelines.build(subscription, transport)
-        # Others deliver nothing before there was a publish.
+        # Only durable transports can deliver before the first publish.
         early = not self._started.is_set() and self._transports[transport].capabilities.durable
         several = subscription.transport is None and is_pattern(subscription.pattern)
         if not early and not several:
@@ -196,6 +192,6 @@ class Attachments:
             await self._started.wait()
             if not several or self._router.way(frame.envelope.type).subscribe == transport:
                 await deliver(frame, attempt)
-            # Else it comes by another transport too.
+            # Otherwise another transport delivers this event.
 
         return deliver_own

@@ -1,4 +1,4 @@
-"""Publishes in the background: a bounded queue, and a few at a time, each key in order."""
+"""Background publishing: a bounded queue with limited concurrency and per-key order."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ _ONCE: Final = Retry(attempts=1)
 
 
 class _Job(Frame, frozen=True, kw_only=True):
-    """A frame, and what was true where it was published."""
+    """A frame with the publisher's context variables."""
 
     context: contextvars.Context
 
 
 class Background:
-    """Publishes frames later than they came. The publisher's end does not matter to them.
+    """Publishes frames in the background, independently of the publisher's task.
 
     Args:
         publish: publishes one frame, or raises.
-        gave_up: is told of each frame that could not be published.
-        size: how many may wait.
-        workers: how many are published at once.
-        patience: how long, in seconds, a frame that waits for room bears that nothing at all is
-            published.
+        gave_up: called for each frame that could not be published.
+        size: the queue capacity.
+        workers: the number of concurrent publishes.
+        patience: a frame waiting for queue space fails after this many seconds without any
+            successful publish.
     """
 
     def __init__(
@@ -53,12 +53,12 @@ class Background:
         self._size = size
         self._limit = size + workers
         self._patience = patience
-        # How many of each key are here: queued, waiting for room, or published on the spot.
+        # Frames per key that are queued, waiting for space or being published inline.
         self._keys: Counter[str] = Counter()
-        # What waits for room, and who waits for that. While there is any, the queue is full.
+        # Frames waiting for space, by their publisher's future. If any, the queue counts as full.
         self._line: OrderedDict[asyncio.Future[None], _Job] = OrderedDict()
         self._published_at = float("-inf")
-        # How many are published on the spot, beside the queue.
+        # The number of inline publishes, which bypass the queue.
         self._direct = 0
         self._dispatcher = Dispatcher(
             "publish in the background",
@@ -70,12 +70,12 @@ class Background:
 
     @property
     def name(self) -> str:
-        """What it is called if it does not end in time."""
+        """The name shown in `ShutdownTimeout`."""
         return self._dispatcher.name
 
     @property
     def dispatchers(self) -> tuple[Dispatcher]:
-        """What publishes."""
+        """The dispatcher that runs the publishes."""
         return (self._dispatcher,)
 
     @property
@@ -84,16 +84,16 @@ class Background:
         return self._dispatcher.size
 
     def waiting(self) -> AbstractContextManager[None]:
-        """Have others published while one only waits for room: it holds back its own key alone."""
+        """Add a worker while a publish waits for queue space, so it delays only its own key."""
         return self._dispatcher.lent()
 
     async def add(self, frame: Frame) -> None:
-        """Queue a frame, or publish it now if the queue is full. What goes wrong is reported.
+        """Queue a frame, or publish it inline if the queue is full. Failures are reported.
 
-        If others of its key come first, it waits for room instead.
+        If earlier frames have the same key, wait for space instead of publishing inline.
 
         Raises:
-            BusStopped: it publishes nothing more.
+            BusStopped: the queue is closed.
         """
         if self._dispatcher.closed:
             raise BusStopped
@@ -106,12 +106,12 @@ class Background:
         else:
             await self._publish_here(frame)
 
-    async def settle(self, timeout: float) -> None:  # noqa: ASYNC109 - it goes on after that
+    async def settle(self, timeout: float) -> None:  # noqa: ASYNC109 - work continues
         """Wait until nothing is left to be published, for ``timeout`` seconds at the most."""
         await settle(self.dispatchers, timeout)
 
-    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - it ends in good order
-        """Publish what waits, as long as there is time; what is left is given up."""
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - a grace period
+        """Publish queued frames until the timeout, and report the rest as failed."""
         try:
             await finish(self.dispatchers, timeout)
         finally:
@@ -121,7 +121,7 @@ class Background:
                 turn.set_result(None)
 
     async def _wait_for_room(self, frame: Frame) -> None:
-        """Queue a frame as soon as that is possible, in the order in which they came."""
+        """Queue a frame once there is space, in arrival order."""
         loop = asyncio.get_running_loop()
         turn: asyncio.Future[None] = loop.create_future()
         self._line[turn] = _job(frame)
@@ -142,14 +142,14 @@ class Background:
                 self._refuse(reason, frame)
 
     async def _publish_here(self, frame: Frame) -> None:
-        """Publish a frame on the spot. Others of its key that come meanwhile wait for it."""
+        """Publish a frame inline. Later frames with the same key wait for it."""
         self._count(frame.envelope.key)
         self._dispatcher.hold(frame)
         self._direct += 1
         try:
             await self._publish(frame)
             self._published_at = asyncio.get_running_loop().time()
-        except Exception as error:  # noqa: BLE001 - it is reported, as for all in the background
+        except Exception as error:  # noqa: BLE001 - reported to the error sink
             self._refuse(error, frame)
         except asyncio.CancelledError as cancelled:
             self._refuse(cancelled, frame)
@@ -173,7 +173,7 @@ class Background:
         except asyncio.CancelledError:
             if not task.done() or task.cancelled() or task.exception() is not None:
                 raise
-            # It was published at that very moment.
+            # The publish succeeded just before the cancellation.
         finally:
             self._uncount(job.envelope.key)
             if self._line and not self._dispatcher.closed:

@@ -1,4 +1,4 @@
-"""The bus of domain events: publishes through transports, and calls handlers."""
+"""`EventBus`: publishes domain events through transports and calls handlers."""
 
 from __future__ import annotations
 
@@ -62,37 +62,36 @@ _State = Literal["new", "starting", "running", "stopping", "stopped"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _UNDO_SECONDS: Final = 1.0
-"""What a `EventBus.stop` gives a start at least to be undone."""
+"""The minimum time that `EventBus.stop` allows for rolling back a start."""
 
 
 class EventBus:
-    """Publishes typed events through transports, and calls those who subscribed to them.
+    """Publishes typed events through transports and calls the subscribed handlers.
 
-    Use it as an async context manager, or call `start` and `stop`. All of it belongs to the event
-    loop that it was started on, but for `publish_sync`.
+    Use it as an async context manager, or call `start` and `stop`. Except for `publish_sync`, use
+    it only in the event loop that started it.
 
     Args:
-        routes: which transports events go through; the first that matches counts. They stand in
-            place of those of ``config``. Each is a `Route`, or a ``dict`` as in a file.
-        transports: your own. There is always one called ``memory``, and one that a route names and
-            an installed package has is found among the entry points ``tidegate.transports``.
-        middlewares: your own, beside those that ``config`` switches on.
-        error_sink: is told of events that were accepted and will not be handled. By default they
-            are logged.
-        recorder: where metrics go; it switches them on.
+        routes: `Route` objects or dicts as in the configuration file. They replace the routes in
+            ``config``. The first match wins.
+        transports: custom transports. ``memory`` always exists. Other names in routes are looked up
+            in the entry point group ``tidegate.transports``.
+        middlewares: added to those that ``config`` enables.
+        error_sink: called for accepted events that will not be handled. The default logs them.
+        recorder: enables and receives metrics.
         session_factory: creates the SQLAlchemy sessions that the transactional inbox passes to
             handlers as ``tx``. By default they connect to ``events.database.url``.
         config: the rest of the settings; `from_config` reads them from a file or a ``dict``.
         relay: whether this process runs the outbox relay; overrides the configuration.
 
     Raises:
-        InvalidConfig: routes, transports or settings make no sense.
-        TransportNotFound: a route names a transport that there is not.
-        TypeError: an argument is of another kind.
+        InvalidConfig: a route, transport or setting is invalid.
+        TransportNotFound: a transport name is unknown.
+        TypeError: an argument has the wrong type.
 
     Attributes:
         dlq: lists, requeues and purges dead letters.
-        inspector: answers questions about routes.
+        inspector: shows how events are routed.
         stream_inspector: lists the streams that transports keep outside of this process.
     """
 
@@ -165,16 +164,16 @@ class EventBus:
     def from_config(
         cls, source: Config | Path | str | Mapping[str, Any] | None = None, **options: Any
     ) -> Self:
-        """Make a bus as a configuration says.
+        """Create a bus from a configuration.
 
         Args:
-            source: the path of a ``tidegate.toml``, or what one would have: ``{"events": {...}}``.
-                Settings of the environment go before those of a file; ``None``: those alone.
-            options: see the class.
+            source: the path of a ``tidegate.toml``, or its contents as ``{"events": {...}}``.
+                Environment variables override a file. ``None`` reads only the environment.
+            options: passed to the constructor.
 
         Raises:
-            InvalidConfig: it cannot be read, or makes no sense.
-            TransportNotFound: a route names a transport that there is not.
+            InvalidConfig: the configuration is unreadable or invalid.
+            TransportNotFound: a transport name is unknown.
         """
         config = read_config(source)
         bus = cls(config=config.events, **options)
@@ -206,7 +205,7 @@ class EventBus:
         except Exception as problem:
             if error is None:
                 raise
-            error.add_note(f"then the bus did not stop in good order: {problem!r}")
+            error.add_note(f"the bus also failed to stop gracefully: {problem!r}")
 
     async def start(self) -> None:
         """Start the transports and attach all subscriptions, or neither.
@@ -233,7 +232,7 @@ class EventBus:
             await self._begin(begun)
         except BaseException as error:
             for problem in await end_all(begun, 0):
-                error.add_note(f"as it was undone: {problem!r}")
+                error.add_note(f"while rolling back the start: {problem!r}")
             await self._pipelines.close()
             if not self._is_stopping():
                 self._attachments.fail(error)
@@ -250,19 +249,18 @@ class EventBus:
         for one in self._relays:
             one.start_relay()
 
-    async def stop(self, timeout: float = 10.0) -> None:  # noqa: ASYNC109 - it ends in good order
-        """Take no more events, and handle those that were accepted.
+    async def stop(self, timeout: float = 10.0) -> None:  # noqa: ASYNC109 - a grace period
+        """Stop accepting events and finish handling the accepted ones.
 
-        What handlers publish meanwhile is accepted too, as long as there are others to handle.
-        Handlers that still run after ``timeout`` seconds are cancelled. What was accepted and not
-        handled by then is reported to the `ErrorSink`, unless a durable transport has it. If this
-        is cancelled, that is the deadline. Before `start` and after another `stop` it does nothing;
-        a start that is under way is undone.
+        Handlers can still publish until the queues are empty. After ``timeout`` seconds, or when
+        this call is cancelled, running handlers are cancelled. Unhandled events are then reported
+        to the `ErrorSink`, unless a durable transport holds them. A start in progress is rolled
+        back. On a new or stopped bus this does nothing.
 
         Raises:
-            RuntimeError: a handler awaits this, which would wait for the handler.
-            ShutdownTimeout: handlers were still running; it names them. One that ignores its
-                cancellation, or runs in a thread, runs on.
+            RuntimeError: a handler awaited this, which would deadlock.
+            ShutdownTimeout: names the handlers that were still running. A handler that ignores
+                cancellation or runs in a thread keeps running.
         """
         check_caller(self._transports.values())
         if self._state == "starting":
@@ -300,45 +298,44 @@ class EventBus:
         id: str | None = None,  # noqa: A002 - as the envelope calls it
         background: bool = False,
     ) -> list[SendResult]:
-        """Hand an event to all transports of its route, one after another.
+        """Validate an event, then send it to each transport of its route in turn.
 
-        Says nothing about handlers. Before anything is sent, all of the event is checked.
+        Success does not mean that a handler has run.
 
         Args:
             event: an instance of a class declared with `event`, or a `RawEvent`.
-            tx: the transaction to publish in; only transports that can take part get the event.
-            source: who publishes it, if not what the configuration says.
-            occurred_at: when it happened, with its time zone, if not now.
-            correlation_id: what it belongs to, if not what `correlation_id` says.
-            headers: what else travels with it.
-            key: events of one key are handled in order; by default the declared one.
-            deliver_at: not before then.
-            id: its id, by default a new one. A repeat with the same id is known as one by an inbox.
-            background: check it now, and publish it soon. Errors go to the `ErrorSink`.
+            tx: the transaction to publish in. Only transactional transports receive the event.
+            source: overrides the configured source.
+            occurred_at: a timezone-aware time; now by default.
+            correlation_id: overrides the `correlation_id` context variable.
+            headers: extra metadata.
+            key: overrides the declared key. Events with the same key are handled in order.
+            deliver_at: the earliest delivery time.
+            id: generated by default. The inbox detects duplicates by this id.
+            background: validate now and publish later. Later errors go to the `ErrorSink`.
 
         Returns:
-            What each transport did. Empty in the background, or if a middleware dropped the event.
+            One result per transport. Empty with ``background`` or if middleware dropped the event.
 
         Raises:
-            BusNotStarted: the bus was not started yet, or in another event loop.
-            BusStopped: it was stopped.
-            TxBackgroundConflict: ``tx`` and ``background`` exclude each other.
-            TxRequired: ``tx`` is ``None`` or no transaction, or no transport of the route can take
-                part in one.
+            BusNotStarted: the bus is not started, or runs in another event loop.
+            BusStopped: the bus was stopped.
+            TxBackgroundConflict: both ``tx`` and ``background`` were given.
+            TxRequired: ``tx`` is ``None`` or not a transaction, or the route has no transactional
+                transport.
             DelayUnsupported: the route has no outbox.
             InvalidEventClass: the event's class was not declared.
-            InvalidEventType: its type is none.
-            PayloadTooLarge: its payload or headers are over a limit.
-            UnknownPayload: it cannot be written as JSON, or a field has a value that no handler
-                could read.
-            ValueError: another argument is not allowed.
-            Exception: what the first transport raised that refused it; ``results`` has them all.
+            InvalidEventType: the event type is invalid.
+            PayloadTooLarge: the payload or headers exceed a limit.
+            UnknownPayload: the event cannot be encoded as JSON and decoded again.
+            ValueError: another argument is invalid.
+            Exception: the first transport error. Its ``results`` attribute has all results.
         """
         loop = self._loop
         if (
             self._state != "running"
             or background
-            # To ask which loop runs here would take several times as long.
+            # Comparing threads is several times faster than looking up the running loop.
             or self._thread != get_ident()
             or loop is None
             or not loop.is_running()
@@ -370,7 +367,7 @@ class EventBus:
             await self._background.add(frame)
             return []
         if self._attachments.pending:
-            # Who subscribed just now, in this process, gets the event.
+            # Let a subscription that was just added attach first.
             await asyncio.sleep(0)
         elif tx is NO_TX and (results := self._senders.send_now(frame, names)) is not None:
             return results
@@ -389,13 +386,13 @@ class EventBus:
         deliver_at: datetime | None = None,
         background: bool = False,
     ) -> list[list[SendResult]]:
-        """Publish several events, each transport being asked once.
+        """Publish several events with one call per transport; see `publish`.
 
-        All of them are checked before the first is sent. No events are always fine, also before
-        `start`. For the rest see `publish`.
+        All events are validated before any is sent. An empty batch always succeeds, even before
+        `start`.
 
         Returns:
-            For each event what each transport did with it.
+            For each event, one result per transport.
         """
         events = list(events)
         if not events:
@@ -420,33 +417,29 @@ class EventBus:
         return await self._senders.send_all(prepared, tx)
 
     def publish_sync(self, event: Any, *, tx: Any = NO_TX, **options: Any) -> list[SendResult]:
-        """Publish from a thread other than that of the bus's event loop, and wait until it is done.
+        """Blocking `publish`, for threads other than that of the bus's event loop.
 
-        With ``tx`` that happens in this thread, and the bus need not have been started: a script,
-        Flask or Celery never does. Without ``tx`` the bus has to run.
-
-        Args:
-            event: see `publish`.
-            tx: see `publish`; not one that is awaited, as an ``AsyncSession`` is.
-            options: see `publish`.
+        With ``tx`` it publishes in the calling thread and needs no started bus, which suits
+        scripts, Flask and Celery. ``tx`` must be synchronous, not an ``AsyncSession``. Without
+        ``tx`` the bus must be running.
 
         Raises:
-            RuntimeError: this is the thread of the bus's own event loop; or there is a ``tx``, and
-                a transport or a middleware has to wait for something.
-            TimeoutError: the event loop did not answer. Unless it says that nothing was done, the
-                event may have been published.
+            RuntimeError: called in the event loop's thread, or with ``tx`` while a transport or
+                middleware needs an event loop.
+            TimeoutError: the event loop did not respond. The event may have been published, unless
+                the message says that nothing was done.
             Exception: see `publish`.
         """
         if self._state in ("stopping", "stopped") or tx is NO_TX:
             self._check(tx, background=False)
-        # Also between two runs of the event loop: nobody would answer.
+        # This would also deadlock between two runs of this thread's event loop.
         if self._is_here() or (tx is NO_TX and self._thread == get_ident()):
             raise RuntimeError(
                 "publish_sync would wait for the event loop that it blocks; await bus.publish()"
             )
         if tx is not NO_TX:
             return self._publish_here(event, tx, **options)
-        assert self._loop is not None  # noqa: S101 - it runs
+        assert self._loop is not None  # noqa: S101 - the bus is running
         patience = (len(self._transports) + 1) * self._config.publish_timeout
         return call_in_loop(self._loop, lambda: self.publish(event, **options), patience)
 
@@ -460,33 +453,30 @@ class EventBus:
         retry: Retry | None = None,
         transport: str | None = None,
     ) -> HandlerSubscription:
-        """Have a handler called with events, from `start` on, or from now on if that was before.
+        """Subscribe a handler. Delivery begins at `start`, or now if the bus is running.
 
         Args:
             pattern_or_type: a declared class, a type, or a glob of types such as ``user.*``.
             handler: an ``async def``, or a plain function, which runs in a thread. A parameter
                 annotated `Envelope` gets the envelope, the other one the event: an instance of the
                 declared class, or decoded JSON.
-            group: who shares the events, where the transport has groups. Keep the name.
-            concurrency: how many events are handled at once. Those of one key never are.
-            retry: what happens to an event that the handler failed on. Without one it is tried
-                once in this process, and five times by a transport that delivers at least once.
-            transport: which one of the route is to deliver the events, by default the most durable.
-
-        Returns:
-            What ends the subscription.
+            group: the consumer group, on transports that support groups. Keep the name stable.
+            concurrency: the maximum number of concurrent calls. Calls for one key never overlap.
+            retry: the retry policy. The default is one attempt in memory and five on an
+                at-least-once transport.
+            transport: which of the route's transports delivers; the most durable by default.
 
         Raises:
             BusStopped: the bus was stopped.
             GroupRequired: the transport needs a group.
             InvalidConfig: the pattern is malformed.
             InvalidEventClass: the class was not declared.
-            InvalidEventType: the type is none.
-            NoRouteMatched: the route has no such transport, or all of it only publish.
-            SubscribeUnsupported: ``transport`` only publishes.
-            TransportNotFound: there is no such ``transport``.
-            TypeError: the handler takes something else too.
-            ValueError: the concurrency or the group is not allowed.
+            InvalidEventType: the event type is invalid.
+            NoRouteMatched: the route lacks the requested transport or is publish-only.
+            SubscribeUnsupported: the requested transport is publish-only.
+            TransportNotFound: a transport name is unknown.
+            TypeError: the handler has an unsupported parameter.
+            ValueError: ``concurrency`` or ``group`` is invalid.
         """
         if self._state in ("stopping", "stopped"):
             raise BusStopped
@@ -517,8 +507,8 @@ class EventBus:
         retry: Retry | None = None,
         transport: str | None = None,
     ) -> Callable[[_HandlerT], _HandlerT]:
-        """Subscribe the function below; it stays what it is. For the rest see `subscribe`."""
-        # At once: without parentheses this is the function, and nobody calls what is returned.
+        """Decorator form of `subscribe`. The function is returned unchanged."""
+        # Validate now: a bare `@bus.on` passes the handler here and never calls `decorate`.
         wanted(pattern_or_type)
 
         def decorate(handler: _HandlerT) -> _HandlerT:
@@ -544,7 +534,7 @@ class EventBus:
         )
 
     async def _begin(self, begun: list[Transport]) -> None:
-        # Without a limit, until `stop` sets one.
+        # No timeout until `stop` sets one.
         async with asyncio.timeout(None) as self._starting:
             for transport in self._transports.values():
                 begun.append(transport)
@@ -553,10 +543,10 @@ class EventBus:
         if self._is_stopping():
             raise BusStopped
 
-    async def _stop_start(self, timeout: float) -> None:  # noqa: ASYNC109 - it has to be undone
+    async def _stop_start(self, timeout: float) -> None:  # noqa: ASYNC109 - a grace period
         patience = max(timeout, _UNDO_SECONDS)
         self._state = "stopping"
-        with contextlib.suppress(RuntimeError):  # it failed, and is being undone already
+        with contextlib.suppress(RuntimeError):  # the start failed and is already rolling back
             self._starting.reschedule(0)
         try:
             async with asyncio.timeout(patience):
@@ -589,7 +579,7 @@ class EventBus:
     def _prepare(
         self, event: Any, options: Options, tx: Any, deliver_at: datetime | None
     ) -> tuple[Frame, tuple[str, ...]] | None:
-        """Check all of an event, and find its transports."""
+        """Validate and encode an event, and resolve its transports."""
         if tx is not NO_TX:
             check_tx(event, tx)
         envelope = self._preparer.envelope(event, options)

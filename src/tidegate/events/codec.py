@@ -1,12 +1,12 @@
-"""Envelopes as CloudEvents 1.0 in JSON, and back. Pure.
+"""Encodes and decodes envelopes as CloudEvents 1.0 JSON. No I/O.
 
-The attributes of an envelope travel as those of CloudEvents and of its documented extensions:
-``partitionkey``, ``correlationid``, ``traceparent``, ``tracestate``. Headers travel as one JSON
-text in ``tidegateheaders``, since extensions' names allow lower-case letters and digits only.
+Envelope fields map to CloudEvents attributes and the documented extensions ``partitionkey``,
+``correlationid``, ``traceparent`` and ``tracestate``. Headers are one JSON string in
+``tidegateheaders``, because extension names allow only lowercase letters and digits.
 
-An envelope without headers is read and written as it is, one with headers by way of `_Headed`; both
-in one pass with the payload, if msgspec knows its class. Any event of others is read as a `_Wire`,
-and so is one of ours that has got more attributes on its way.
+An envelope without headers is serialized directly, one with headers through `_Headed`. Both take a
+single pass if msgspec supports the payload class. Third-party events, and events that gained
+attributes in transit, are decoded as `_Wire`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _PayloadT = TypeVar("_PayloadT")
 _UNREADABLE: Final = (msgspec.MsgspecError, ValueError, IndexError, OverflowError, RecursionError)
 _NULL: Final = Raw(b"null")
 _NO_HEADERS: Final = "{}"
-# The letter at this place tells a frame with headers from one that begins with the id.
+# The byte at this offset shows whether a frame starts with headers or with the id.
 _FIRST: Final = len('{"specversion":"1.0","')
 _HEADED: Final = ord("t")
 
@@ -49,7 +49,7 @@ class _Headed(
     tag_field="specversion",
     rename={"payload": "data"},
 ):
-    """The frame of an envelope with headers. They come first, so that it is known by them."""
+    """The wire form of an envelope with headers. They come first for quick detection."""
 
     tidegateheaders: str
     id: str
@@ -83,9 +83,9 @@ class _Wire(Struct, kw_only=True, tag="1.0", tag_field="specversion", rename={"p
 
 
 class _Readers(dict[Declaration | None, Callable[[bytes], Any]]):
-    """What reads frames of one form, by the declaration of their payload.
+    """Decoders for one wire form, cached by payload declaration.
 
-    It does all in one pass if msgspec knows the payload's class.
+    Decoding takes a single pass if msgspec supports the payload class.
     """
 
     def __init__(self, form: Any) -> None:
@@ -112,12 +112,7 @@ _decode_members = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 def encode(envelope: Envelope, body: bytes) -> bytes:
-    """Write an envelope as a CloudEvents JSON object.
-
-    Args:
-        envelope: its attributes; its ``payload`` is not looked at.
-        body: the payload as JSON, which goes in as it is.
-    """
+    """Encode an envelope as CloudEvents JSON, with ``body`` verbatim in place of its payload."""
     if not envelope.headers:
         return _encode(replace(envelope, payload=Raw(body)))
     headers = envelope.headers.copy()
@@ -144,19 +139,19 @@ def _utc_now() -> datetime:
 def decode(
     frame: bytes, declaration: Declaration | None = None, *, now: Callable[[], datetime] = _utc_now
 ) -> Envelope:
-    """Read an envelope from a CloudEvents JSON object, ours or another's.
+    """Decode a CloudEvents JSON object from any producer.
 
-    Another's attributes that an envelope has no field for become headers, and a time without its
-    zone is one in UTC. Nothing is held against the limits of `tidegate.events.envelope`.
+    Unknown attributes become headers. Naive times are read as UTC. The limits in
+    `tidegate.events.envelope` are not enforced.
 
     Args:
         frame: the JSON.
-        declaration: of the class that the payload becomes an instance of. Without one it stays a
-            `msgspec.Raw`: the JSON, not decoded yet.
-        now: asked for the time of an event that has none.
+        declaration: selects the payload class. Without it the payload stays a `msgspec.Raw`.
+        now: supplies the time of an event that has none.
 
     Raises:
-        UnknownPayload: it is no CloudEvents 1.0 event, or its data is no JSON or not the class's.
+        UnknownPayload: the frame is not CloudEvents 1.0, or its data is not JSON or does not match
+            the class.
     """
     try:
         if frame[_FIRST] == _HEADED:
@@ -167,14 +162,14 @@ def decode(
         in_utc = envelope.occurred_at.tzinfo is envelope.published_at.tzinfo is UTC
         if in_utc and envelope.key != "":
             return envelope
-    except Exception:  # noqa: BLE001, S110 - whatever a class of others raises
-        pass  # it is another's, or what is wrong with it is found below
+    except Exception:  # noqa: BLE001, S110 - user code can raise anything
+        pass  # a third-party or invalid event; the general decoder handles both
     envelope = _decode_any(frame, now)
     return envelope if declaration is None else _typed(envelope, declaration)
 
 
 def _typed(envelope: Any, declaration: Declaration) -> Any:
-    """The same with its payload decoded."""
+    """Return a copy of the envelope with its payload decoded."""
     return replace(envelope, payload=declaration.decode(envelope.payload))
 
 
@@ -207,11 +202,11 @@ def _decode_any(frame: bytes, now: Callable[[], datetime]) -> Envelope:
         published = wire.tidegatepublished or wire.time or now()
         occurred = wire.time or published
         envelope = _envelope(wire, _in_utc(occurred), _in_utc(published))
-        # Another's may have attributes that the struct has no place for, and so may ours, if
-        # something in between added them. The publisher's headers go before those.
+        # Other producers and intermediaries may add attributes. The publisher's headers take
+        # precedence over them.
         envelope.headers.update({**_others(frame), **envelope.headers})
     except _UNREADABLE as error:
-        raise UnknownPayload("a frame", f"it is no CloudEvents 1.0 event: {error}") from error
+        raise UnknownPayload("a frame", f"it is not a CloudEvents 1.0 event: {error}") from error
     if wire.data_base64 is None:
         return envelope
     return replace(envelope, payload=_binary(wire, wire.data_base64))
@@ -226,7 +221,7 @@ def _binary(wire: _Wire, text: str) -> Raw:
         data = binascii.a2b_base64(text, strict_mode=True)
         msgspec.json.decode(data)
     except _UNREADABLE as error:
-        problem = f"its binary data of {wire.datacontenttype or 'no type'} is no JSON"
+        problem = f"its binary data ({wire.datacontenttype or 'no type'}) is not JSON"
         raise UnknownPayload(wire.type, problem) from error
     return Raw(data)
 

@@ -1,4 +1,4 @@
-"""What the section ``[events]`` says, as transports and middlewares."""
+"""Builds routes, transports and middleware from the ``[events]`` settings."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ __all__ = [
 ]
 
 ENTRY_POINTS: Final = "tidegate.transports"
-"""The group of entry points among which a transport is looked for by its name."""
+"""The entry point group of third-party transports."""
 
 _SETTING: Final = "TIDEGATE__"
 _METHODS: Final = ("start", "stop", "publish")
@@ -52,14 +52,10 @@ _BUILT_IN: Final[dict[str, Callable[[EventsConfig], Transport]]] = {
 
 
 def config_of(source: EventsConfig | Path | str | Mapping[str, Any] | None) -> EventsConfig:
-    """Read the settings of a bus.
-
-    Args:
-        source: a file's path, what stands in one, or ``None`` for the environment alone; or
-            settings that a program made, which nobody has checked yet.
+    """Load and validate the bus settings. ``None`` reads only the environment.
 
     Raises:
-        InvalidConfig: it cannot be read, or makes no sense.
+        InvalidConfig: the configuration is unreadable or invalid.
     """
     return read_config(source).events
 
@@ -73,7 +69,7 @@ def read_config(source: Config | EventsConfig | Path | str | Mapping[str, Any] |
     try:
         if not isinstance(source, Mapping):
             return load_config(source)
-        # What is given is all; but for secrets it may name variables.
+        # The environment does not override a mapping, but still resolves "env:NAME" secrets.
         variables = {name: one for name, one in os.environ.items() if not name.startswith(_SETTING)}
         return load_config(environ=variables, overrides=source)
     except ConfigError as error:
@@ -81,7 +77,7 @@ def read_config(source: Config | EventsConfig | Path | str | Mapping[str, Any] |
 
 
 def _as_mapping(section: Section) -> dict[str, Any]:
-    """A section as it stands in a file."""
+    """Convert a section to the mapping that a file would contain."""
     values = {name: getattr(section, name) for name in section.__struct_fields__}
     return {
         name: _as_mapping(value) if isinstance(value, Section) else value
@@ -90,18 +86,18 @@ def _as_mapping(section: Section) -> dict[str, Any]:
 
 
 def given_config(config: EventsConfig | None) -> EventsConfig:
-    """Return the settings that a bus was given, or else the defaults.
+    """Validate the bus's ``config`` argument, or return the defaults.
 
     Raises:
-        InvalidConfig: they make no sense.
-        TypeError: they are something else, such as a file's path.
+        InvalidConfig: a setting is invalid.
+        TypeError: the argument has the wrong type, such as a path.
     """
     if config is None:
         return EventsConfig()
     if not isinstance(config, EventsConfig):
         raise TypeError(
-            f"config is an EventsConfig, and not a {type(config).__name__}; "
-            "EventBus.from_config(...) takes the path of a file, or a dict of what stands in one"
+            f"config must be an EventsConfig, not a {type(config).__name__}; use "
+            "EventBus.from_config(...) for a file path or a dict"
         )
     return config_of(config)
 
@@ -109,11 +105,11 @@ def given_config(config: EventsConfig | None) -> EventsConfig:
 def given_routes(
     config: EventsConfig, routes: Iterable[Route | Mapping[str, Any]] | None
 ) -> tuple[Route, ...]:
-    """Return the routes that a bus was given, or else those of its settings.
+    """Validate the bus's ``routes`` argument, or return the configured routes.
 
     Raises:
-        InvalidConfig: one is a ``dict`` that could not stand in a file.
-        TypeError: one is something else, such as a tuple.
+        InvalidConfig: a ``dict`` is not a valid route.
+        TypeError: a route has the wrong type, such as a tuple.
     """
     found: list[Route] = []
     for one in config.routing if routes is None else routes:
@@ -122,17 +118,17 @@ def given_routes(
         elif isinstance(one, Route):
             found.append(one)
         else:
-            raise TypeError(f'a route is a Route("order.*", ["memory"]), and not {one!r:.80}')
+            raise TypeError(f'a route must be a Route("order.*", ["memory"]), not {one!r:.80}')
     return tuple(found)
 
 
 def middlewares_of(
     config: EventsConfig, own: Iterable[Middleware], recorder: MetricsRecorder | None
 ) -> list[Middleware]:
-    """The middlewares that are switched on and the user's own, the outermost first.
+    """Return the enabled and custom middleware, outermost first.
 
     Raises:
-        TypeError: one of the user's own cannot be called as such, or is a class.
+        TypeError: a custom middleware is a class or has invalid hooks.
     """
     own = tuple(own)
     for one in (*own, recorder):
@@ -155,17 +151,13 @@ def middlewares_of(
 def transports_of(
     config: EventsConfig, own: Iterable[Transport], routes: Iterable[Route]
 ) -> dict[str, Transport]:
-    """The user's own transports, ``memory``, and those of other packages, by name.
+    """Return the custom, built-in and third-party transports by name.
 
-    Args:
-        config: the settings.
-        own: the user's.
-        routes: what they name and is none of the above is looked for among the entry points of
-            installed packages.
+    Unknown names in ``routes`` are looked up in the entry points of installed packages.
 
     Raises:
-        InvalidConfig: two have one name, one is enabled that there is not, or lacks something.
-        TypeError: one of the user's own is a class.
+        InvalidConfig: a name is duplicated, or a transport is unavailable or incomplete.
+        TypeError: a custom transport is a class.
     """
     found: dict[str, Transport] = {}
     for transport in own:
@@ -200,16 +192,16 @@ def transports_of(
 
 
 def _check_object(one: object) -> None:
-    """Refuse a class, which a framework would call by itself, and whose methods would not run."""
+    """Reject a class passed instead of an instance. The bus does not instantiate it."""
     if isinstance(one, type):
-        raise TypeError(f"{one.__name__} is a class, and the bus takes an object: {one.__name__}()")
+        raise TypeError(f"{one.__name__} is a class; pass an instance: {one.__name__}()")
 
 
 def _check_transport(one: Any) -> None:
-    """Refuse a transport without all that it promises, which would be missed at a publish only."""
+    """Reject an incomplete transport now, rather than at the first publish."""
     what = f"the transport {type(one).__name__}"
     if not isinstance(getattr(one, "name", None), str):
-        raise InvalidConfig(f"{what} has no name, which is a text that routes call it by")
+        raise InvalidConfig(f"{what} has no name; set it to the string that routes use")
     has = getattr(one, "capabilities", None)
     if not isinstance(has, Capabilities):
         raise InvalidConfig(f"{what} has no capabilities, such as Capabilities(durable=True)")
@@ -222,11 +214,11 @@ def _check_transport(one: Any) -> None:
         methods += ["bind", "start_relay", "stop_relay"]
     for method in methods:
         if not callable(getattr(one, method, None)):
-            raise InvalidConfig(f"{what} has no method {method}, as one with its capabilities does")
+            raise InvalidConfig(f"{what} has no method {method}, which its capabilities require")
 
 
 def _installed(name: str) -> dict[str, Transport]:
-    """What an installed package has under a name: a class or function that makes a transport."""
+    """Create the transport that an installed package registers under ``name``, if any."""
     made: dict[str, Transport] = {}
     for point in entry_points(group=ENTRY_POINTS, name=name):
         transport = made[name] = point.load()()

@@ -1,4 +1,4 @@
-"""What the events of one request have in common: the correlation id."""
+"""The correlation id shared by the events of one request."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from tidegate.events.envelope import MAX_CORRELATION_ID
 __all__ = ["CorrelationMiddleware", "correlation_id", "tidied"]
 
 correlation_id: Final[ContextVar[str]] = ContextVar("tidegate_correlation_id", default="")
-"""That of what runs now. Events that are published without one of their own get it; while a
-handler runs it is that of the event, so that what follows from an event belongs to it too."""
+"""The default correlation id of published events.
+
+Inside a handler it is that of the handled event, so follow-up events inherit it.
+"""
 
 _Scope = MutableMapping[str, Any]
 _Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -22,18 +24,13 @@ _App = Callable[[_Scope, _Receive, _Send], Awaitable[None]]
 
 
 def tidied(given: object) -> str:
-    """Make an allowed correlation id of what was given, such as a UUID: it may be cut."""
+    """Convert a value such as a UUID to a valid correlation id, truncating if needed."""
     text = str(given)[:MAX_CORRELATION_ID]
     return text if text.isprintable() else "".join(char for char in text if char.isprintable())
 
 
 class CorrelationMiddleware:
-    """ASGI middleware that takes `correlation_id` from each request.
-
-    Args:
-        app: the application.
-        header: of the request; without it a request gets a new id.
-    """
+    """ASGI middleware that sets `correlation_id` from a request header, or generates one."""
 
     def __init__(self, app: _App, header: str = "X-Request-ID") -> None:
         self._app = app

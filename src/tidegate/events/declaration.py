@@ -1,4 +1,4 @@
-"""Which classes are events: their types, keys and channels, and their JSON. No I/O."""
+"""Event class declarations: type, key, channels and JSON encoding. No I/O."""
 
 from __future__ import annotations
 
@@ -48,34 +48,30 @@ class RawEvent(msgspec.Struct, frozen=True):
     """Its payload: anything that msgspec can write as JSON."""
 
     def encode(self) -> bytes:
-        """The JSON of ``data``.
-
-        Raises:
-            UnknownPayload: a value in it cannot be written as JSON.
-        """
+        """Encode ``data`` as JSON, or raise `UnknownPayload`."""
         try:
             body = dump_json(self.data)
             if type(self.data) is msgspec.Raw:
-                msgspec.json.decode(body)  # it was taken as it is
+                msgspec.json.decode(body)  # the encoder does not validate Raw
             elif body.find(b"null") >= 0:
                 check_body(self.data, body, msgspec.json.decode, to_builtins)
-        except Exception as error:  # whatever an object of others raises
+        except Exception as error:  # user code can raise anything
             raise _unwritable(self.type, error) from error
         return body
 
 
 class Declaration:
-    """What ``@event`` says of a class.
+    """The metadata that ``@event`` registers for a class.
 
     Attributes:
         type: the event's type.
         cls: the class.
-        is_native: msgspec reads and writes it, and not pydantic.
-        may_lose: whether an event can hold what JSON has no word for, such as NaN. It is known
-            after the first `encode`.
-        key: the field whose value is an event's key, or a text with fields in braces.
-        key_of: returns the key of an event; ``None`` if it has none, or a field of it is empty.
-        channel: the same for the channels that the transport ``live`` publishes to.
+        is_native: whether msgspec, rather than pydantic, encodes it.
+        may_lose: whether it can hold values that JSON cannot represent, such as NaN. Known after
+            the first `encode`.
+        key: the key's field name, or a template with fields in braces.
+        key_of: returns an event's key; ``None`` if it has none or a key field is empty.
+        channel: the channel templates for the ``live`` transport.
     """
 
     __slots__ = (
@@ -99,56 +95,50 @@ class Declaration:
         self._plain: _Plain = to_builtins
 
     def encode(self, event: Any) -> bytes:
-        """The JSON of an event of this class.
+        """Encode an event as JSON.
 
         Raises:
             InvalidEventClass: the class cannot be read or written as JSON.
-            UnknownPayload: a value of it cannot be written as JSON, or is not what its field says.
+            UnknownPayload: a value cannot be encoded or does not match its field's type.
         """
         encode = self._encode or self._make_codec()[0]
         try:
             body = encode(event)
-        except Exception as error:  # whatever a class of others raises
+        except Exception as error:  # user code can raise anything
             raise _unwritable(self.type, error) from error
         if self.is_native:
-            # Structs and dataclasses take any value when they are made: only this tells.
+            # Structs and dataclasses do not validate on construction, so decode to check types.
             try:
                 self._decode(body)  # type: ignore[misc]
             except Exception as error:
-                self.check(event, body)  # it may know why
+                self.check(event, body)  # may raise a more specific error
                 raise UnknownPayload(self.type, f"no handler could read it: {error}") from error
         return body
 
     def check(self, event: Any, body: bytes) -> None:
-        """Refuse an event of which something gets lost in its JSON; see `may_lose`.
-
-        Raises:
-            UnknownPayload: JSON has no word for a value of it, or nobody could read it.
-        """
-        if body.find(b"null") >= 0 or _STAR in body:  # what stands for such a value
-            assert self._decode is not None  # noqa: S101 - it was made with `encode`
+        """Raise `UnknownPayload` if the JSON loses a value or is undecodable; see `may_lose`."""
+        if body.find(b"null") >= 0 or _STAR in body:  # how lost values are encoded
+            assert self._decode is not None  # noqa: S101 - set by `encode`
             try:
                 check_body(event, body, self._decode, self._plain)
-            except Exception as error:  # whatever a class of others raises
+            except Exception as error:  # user code can raise anything
                 raise _unwritable(self.type, error) from error
 
     def decode(self, body: bytes | msgspec.Raw) -> Any:
-        """A new instance of the class, from its JSON.
-
-        Raises:
-            UnknownPayload: the JSON is none, or is not that of the class.
-        """
+        """Decode JSON into a new instance of the class, or raise `UnknownPayload`."""
         try:
             decode = self._decode or self._make_codec()[1]
             return decode(body)
         except Exception as error:
-            raise UnknownPayload(self.type, f"it is no {self.cls.__name__}: {error}") from error
+            raise UnknownPayload(
+                self.type, f"it is not a valid {self.cls.__name__}: {error}"
+            ) from error
 
     def channels_of(self, event: Any) -> list[str]:
-        """The channels that an event of this class belongs to.
+        """Return an event's channels.
 
         Raises:
-            UnknownPayload: a field that a channel is named by is ``None``, unset or empty.
+            UnknownPayload: a field in a channel template is ``None``, unset or empty.
         """
         channels = []
         for template in self._channels:
@@ -159,11 +149,11 @@ class Declaration:
         return channels
 
     def _make_codec(self) -> tuple[_Encode, _Decode, _Plain]:
-        # At the first event, as a class's hints may name what is defined after it.
+        # Deferred to the first event, because type hints may contain forward references.
         try:
             codec = _native(self.cls) if self.is_native else _pydantic(self.cls)
             self.may_lose = not (self.is_native and is_plain(self.cls))
-        except Exception as error:  # of hints that make no sense, or name what there is not
+        except Exception as error:  # invalid or unresolvable type hints
             problem = f"it cannot be read and written as JSON: {error}"
             raise InvalidEventClass(self.cls.__name__, problem) from error
         self._encode, self._decode, self._plain = codec
@@ -174,12 +164,12 @@ class Declaration:
 
 
 class _ByClass(dict[type, Declaration]):
-    """All declarations. One that is missing is an error."""
+    """Declarations by class. A missing class raises `InvalidEventClass`."""
 
     def __missing__(self, cls: type) -> Declaration:
         problem = "declare it with @event, or publish a RawEvent"
         if issubclass(cls, type):
-            problem = "that is the class of a class; publish an instance of yours, and not itself"
+            problem = "publish an instance of the event class, not the class itself"
         raise InvalidEventClass(cls.__name__, problem)
 
 
@@ -193,26 +183,26 @@ def event(
     key: str | None = None,
     channel: str | Sequence[str] = (),
 ) -> Callable[[_Class], _Class]:
-    """Declare a class to be that of a domain event.
+    """Declare a msgspec struct, pydantic model or dataclass as an event class.
 
-    The class is a msgspec struct, a pydantic model or a dataclass; it is returned as it is.
+    The class is returned unchanged.
 
     Args:
         type: the event's type, such as ``user.created``: 1 to 115 of ``A-Z a-z 0-9 . _ -``.
-        key: the field that orders events, such as ``user_id``: those with the same value are
-            handled in the order in which they were published. Or a text with fields in braces.
-        channel: the gateway's channel that the transport ``live`` publishes such events to, with
-            fields in braces: ``user:{user_id}``; or several.
+        key: a field name such as ``user_id``, or a template with fields in braces. Events with the
+            same key are handled in publish order.
+        channel: one or more gateway channel templates for the ``live`` transport, such as
+            ``user:{user_id}``.
 
     Raises:
-        InvalidEventType: the type is none.
-        InvalidEventClass: the class is none of the above, or has no such field.
+        InvalidEventType: the event type is invalid.
+        InvalidEventClass: the class is unsupported or lacks a named field.
     """
     check_type(type)
     channels = (channel,) if isinstance(channel, str) else tuple(channel)
 
     def declare(cls: _Class) -> _Class:
-        # The last one wins: a module may be loaded again, and a consumer may have its own view.
+        # The last declaration wins: modules get reloaded, and a consumer may have its own class.
         _BY_CLASS[cls] = _BY_TYPE[type] = Declaration(type, cls, key, channels)
         return cls
 
@@ -220,14 +210,11 @@ def event(
 
 
 declaration_of: Final = _BY_CLASS.__getitem__
-"""What ``@event`` said of a class; that of a base class does not count.
-
-Raises `InvalidEventClass` if that was nothing.
-"""
+"""Return a class's own (not inherited) declaration, or raise `InvalidEventClass`."""
 
 
 def named_by(hint: object) -> list[Declaration]:
-    """The declarations of the classes that an annotation names: a class, or a text."""
+    """Return the declarations named by a class or string annotation."""
     if isinstance(hint, str):
         words = set(_WORD.findall(hint))
         return [one for cls, one in _BY_CLASS.items() if cls.__name__ in words]
@@ -244,7 +231,7 @@ def declaration_of_type(event_type: str, event: object = None) -> Declaration | 
 
 
 class _Template:
-    """A text with fields in braces, to be filled from an event."""
+    """A string with ``{field}`` placeholders, filled from an event."""
 
     __slots__ = ("_alone", "_fields", "_form", "text")
 
@@ -253,17 +240,19 @@ class _Template:
         fields = _BRACED.findall(text)
         rest = _BRACED.sub("", text)
         if not text or "{" in rest or "}" in rest:
-            raise InvalidEventClass(cls.__name__, f"{text!a} is no text with fields in braces")
+            raise InvalidEventClass(
+                cls.__name__, f"{text!a} is not a valid template with fields in braces"
+            )
         for name in fields:
             if name not in names:
                 raise InvalidEventClass(cls.__name__, f"it has no field {name!a}, as in {text!a}")
         self._fields = [attrgetter(name) for name in fields]
         self._form = _BRACED.sub("%s", text.replace("%", "%%"))
-        # Most texts are one field, and most fields are texts.
+        # Fast path: most templates are a single string field.
         self._alone = self._fields[0] if self._form == "%s" else None
 
     def fill(self, event: Any) -> str | None:
-        """The text with an event's values; ``None`` if one is ``None``, unset or empty."""
+        """Fill the template. Return ``None`` if a field is ``None``, unset or empty."""
         alone = self._alone
         if alone is not None:
             value = alone(event)
@@ -290,17 +279,18 @@ def _text(value: Any) -> str:
 
 def _fields(cls: type) -> Sequence[str]:
     if not isinstance(cls, type):
-        raise InvalidEventClass(repr(cls), "it is no class")
+        raise InvalidEventClass(repr(cls), "it is not a class")
     if issubclass(cls, msgspec.Struct):
         return cls.__struct_fields__
     check_fields(cls)
     if _is_model(cls):
         return list(cls.model_fields)  # type: ignore[attr-defined]
-    # Not a subclass of one, whose own fields would be lost.
+    # Exclude undecorated subclasses of a dataclass, whose own fields would be lost.
     if dataclasses.is_dataclass(cls) and "__dataclass_fields__" in vars(cls):
         return [field.name for field in dataclasses.fields(cls)]
     raise InvalidEventClass(
-        cls.__name__, "it is no msgspec struct, pydantic model or dataclass (is @event above it?)"
+        cls.__name__,
+        "it is not a msgspec struct, pydantic model or dataclass (is @event above it?)",
     )
 
 
@@ -315,7 +305,7 @@ def _native(cls: type) -> tuple[_Encode, _Decode, _Plain]:
 
 
 def _pydantic(cls: type) -> tuple[_Encode, _Decode, _Plain]:
-    from pydantic import TypeAdapter  # noqa: PLC0415 - an event of it is at hand
+    from pydantic import TypeAdapter  # noqa: PLC0415 - optional dependency
 
     adapter: TypeAdapter[Any] = TypeAdapter(cls)
 

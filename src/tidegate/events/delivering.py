@@ -114,14 +114,10 @@ def deliver_to(
     threads: DaemonThreads,
     call: Callable[[Envelope], Awaitable[None]] | None = None,
 ) -> Deliver:
-    """Return what a transport is to call with each event for a handler.
+    """Build the callback that decodes a frame and runs the middleware and the handler.
 
-    Args:
-        subscription: whose handler it is.
-        transport: the name of the transport.
-        middlewares: what is around the handler, the outermost first.
-        threads: where it runs if it is a plain function.
-        call: calls the handler, if that takes more than passing its arguments.
+    ``middlewares`` is ordered outermost first. Synchronous handlers run in ``threads``. ``call``
+    replaces the direct handler call.
     """
     call = call or caller_of(subscription.handler, threads)
     decode, name, group = subscription.decode, subscription.name, subscription.group
@@ -130,7 +126,7 @@ def deliver_to(
 
     async def deliver(frame: Frame, attempt: int = 1) -> None:
         came = frame.envelope
-        # All of it is the handler's own: nothing that it changes is seen by anyone else.
+        # Each handler gets a private copy, which it may mutate.
         envelope = replace(came, headers=came.headers.copy(), payload=decode(frame))
         delivery = Delivery(
             envelope=envelope,

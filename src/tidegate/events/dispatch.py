@@ -1,7 +1,6 @@
-"""Hands the frames of one subscription to its handler: a few at a time, each key in order.
+"""Delivers one subscription's frames with limited concurrency and per-key order.
 
-An event that failed waits for its next attempt, and holds back only its own key. There is a task
-only while there is work.
+An event waiting for a retry delays only its own key. Tasks exist only while there is work.
 """
 
 from __future__ import annotations
@@ -26,33 +25,30 @@ if TYPE_CHECKING:
 __all__ = ["Dispatcher", "Undone", "finish", "settle"]
 
 Undone = Callable[[BaseException, "Frame", int], None]
-"""Is told of a frame that will not be handled, why, and how often that was tried."""
+"""Called with the error, the frame and the attempt count when a frame will not be handled."""
 
 _BURST: Final = 64
-"""After so many events in a row a worker lets others have the event loop."""
+"""A worker yields to the event loop after this many consecutive events."""
 
 _GRACE: Final = 0.05
-"""Seconds that cancelled handlers have to end."""
+"""Seconds to wait for cancelled handlers."""
 
 
 class Dispatcher:
-    """The frames that wait for one handler, and the tasks that call it.
+    """The queue and worker tasks of one handler. Not thread-safe.
 
-    Frames of one key are handled one after another, in the order in which they came; frames
-    without a key begin in that order. Each call has a copy of the context in which this was made.
-    Not thread-safe.
+    Frames with the same key are handled one at a time in arrival order. Frames without a key start
+    in arrival order. Each call runs in a copy of the constructor's context.
 
     Attributes:
-        name: of the handler, for people.
-        size: how many frames have come and are not done: waiting, being handled, or to be tried
-            again.
+        size: the number of frames that are queued, running or waiting for a retry.
 
     Args:
-        name: likewise.
-        deliver: the handler. Whatever it raises is a failure, and no reason to stop.
-        concurrency: how many calls of it there are at once.
-        retry: what happens to a frame that failed.
-        undone: is told of each frame that is given up.
+        name: the handler's display name.
+        deliver: the handler. An exception fails the frame but does not stop the dispatcher.
+        concurrency: the maximum number of concurrent calls. Calls for one key never overlap.
+        retry: the retry policy.
+        undone: called for each frame that will not be handled.
     """
 
     __slots__ = (
@@ -82,33 +78,33 @@ class Dispatcher:
         self.size = 0
         self._deliver = deliver
         self._concurrency = concurrency
-        # Whether no two calls can run at once, so that there is no key to look after.
+        # True if calls cannot overlap, so running keys need no tracking.
         self._alone = concurrency == 1
         self._retry = retry
         self._undone = undone
         self._context = copy_context()
         self._queue: deque[Frame] = deque()
-        # What comes before the queue: its turn has come already.
+        # Due retries and unblocked frames. They run before the queue.
         self._due: deque[tuple[Frame, int]] = deque()
-        # By key, what waits for an event of the key that is being handled or will be tried again.
-        # With one worker the former needs no entry.
+        # By key, frames blocked behind a running or retrying frame. With one worker, a running
+        # frame needs no entry.
         self._held: dict[str, deque[Frame]] = {}
         self._later: dict[int, tuple[asyncio.TimerHandle, Frame, int, BaseException]] = {}
         self._serial = count()
         self._running: dict[asyncio.Task[None], tuple[Frame, int] | None] = {}
         self._news: asyncio.Future[None] | None = None
-        # Until when, by the loop's clock, another attempt makes sense.
+        # No retry is scheduled after this loop time.
         self._deadline = float("inf")
         self._cut: ShutdownTimeout | None = None
 
     @property
     def closed(self) -> bool:
-        """Whether it takes no more frames."""
+        """Whether the dispatcher has stopped accepting frames."""
         return self._deadline == float("-inf")
 
     @property
     def is_here(self) -> bool:
-        """Whether it is its own handler that asks."""
+        """Whether the current task is one of this dispatcher's workers."""
         return asyncio.current_task() in self._running
 
     @property
@@ -123,16 +119,16 @@ class Dispatcher:
         return [frame for frame in frames if frame.envelope.key not in delayed]
 
     def put(self, frame: Frame) -> None:
-        """Take a frame, to be handled after those that are here."""
+        """Append a frame to the queue."""
         self.size += 1
         self._queue.append(frame)
         if len(self._running) < self._concurrency:
             self._employ()
 
     def hold(self, frame: Frame) -> None:
-        """Begin none of this frame's key until `release`: it is handled elsewhere, and counts here.
+        """Count a frame that is handled elsewhere, and block its key until `release`.
 
-        There must be no other of the key here.
+        The dispatcher must hold no other frame with that key.
         """
         self.size += 1
         if frame.envelope.key is not None:
@@ -147,7 +143,7 @@ class Dispatcher:
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[None]:
-        """Have one more call at once, as long as one of them only waits for something."""
+        """Raise the concurrency by one while a call is only waiting."""
         self._alone = False
         for job in self._running.values():
             if job is not None and job[0].envelope.key is not None:
@@ -161,12 +157,12 @@ class Dispatcher:
             self._concurrency -= 1
 
     def drop_oldest(self) -> tuple[Frame, int] | None:
-        """Let go of the frame that waits longest, and say how often it was tried.
+        """Remove the oldest waiting frame and return it with its attempt count.
 
-        Returns ``None`` if none waits: all are being handled.
+        Returns ``None`` if all frames are being handled.
         """
         dropped: tuple[Frame, int] | None = None
-        # What was taken from the queue came before all that is in it, and a lane is behind its key.
+        # Oldest first: retries and due frames, the frames blocked behind them, then the queue.
         if self._later:
             handle, frame, attempt, _ = self._later.pop(next(iter(self._later)))
             handle.cancel()
@@ -185,14 +181,14 @@ class Dispatcher:
         return dropped
 
     async def change(self) -> None:
-        """Wait until a frame is done, or all are given up."""
+        """Wait until a frame completes or is discarded."""
         if self._news is None:
             self._news = asyncio.get_running_loop().create_future()
-        # Shared by all who wait: one that is cancelled leaves it to the others.
+        # Waiters share the future, so one waiter's cancellation must not cancel it.
         await asyncio.shield(self._news)
 
     def finish_by(self, deadline: float) -> None:
-        """Give up now what could be tried again only after ``deadline``, by the loop's clock."""
+        """Fail the frames whose next retry is after ``deadline`` (loop time)."""
         self._deadline = min(self._deadline, deadline)
         for serial, (handle, frame, attempt, error) in list(self._later.items()):
             if handle.when() > deadline:
@@ -204,7 +200,7 @@ class Dispatcher:
                 self._undone(error, frame, attempt)
 
     def close(self, reason: BaseException) -> None:
-        """Begin no further call, and give up all frames that wait. Calls that run go on."""
+        """Fail all waiting frames and start no more calls. Running calls continue."""
         self._deadline = float("-inf")
         waiting = [(reason, frame, 0) for frame in self._queue]
         waiting += [(reason, frame, attempt - 1) for frame, attempt in self._due]
@@ -218,14 +214,10 @@ class Dispatcher:
             self._done()
             self._undone(error, frame, attempt)
 
-    async def cut(self, timeout: float) -> bool:  # noqa: ASYNC109 - it ends in good order
-        """End now: cancel calls that run, and give up what is left.
+    async def cut(self, timeout: float) -> bool:  # noqa: ASYNC109 - a grace period
+        """Cancel running calls and fail all frames. Return whether a call was running.
 
-        Args:
-            timeout: how long there was to end in good order.
-
-        Returns:
-            Whether a call was still running.
+        ``timeout`` is the expired grace period, for the error message.
         """
         self._cut = reason = ShutdownTimeout(timeout, [self.name])
         self.close(reason)
@@ -236,7 +228,7 @@ class Dispatcher:
                 task.cancel()
             await asyncio.wait(tasks, timeout=_GRACE)
         for task in tasks:
-            # If it runs on, it ignores its cancellation, and nobody waits for what comes of it.
+            # A task that still runs has ignored cancellation and is abandoned.
             job = self._running.pop(task, None)
             if job is not None:
                 self._done()
@@ -244,10 +236,10 @@ class Dispatcher:
         return late
 
     def _employ(self) -> None:
-        """Have one more worker, if there may be one."""
+        """Start a worker if the concurrency limit allows."""
         if len(self._running) < self._concurrency:
             loop, context = asyncio.get_running_loop(), self._context.copy()
-            # Not by the loop's factory of tasks: an eager one would have it begin right here.
+            # Bypass the loop's task factory: an eager one would run the worker right here.
             task = asyncio.Task(self._work(), loop=loop, name=self.name, context=context)
             self._running[task] = None
             task.add_done_callback(self._left)
@@ -268,11 +260,11 @@ class Dispatcher:
         finally:
             self._running.pop(task, None)
             if (self._queue or self._due) and self._cut is None:
-                with contextlib.suppress(RuntimeError):  # the event loop has ended before
+                with contextlib.suppress(RuntimeError):  # the event loop is closed
                     self._employ()
 
     async def _handle_some(self, task: asyncio.Task[None]) -> bool:
-        """Handle frames in a row, and say whether there may be more for this worker."""
+        """Handle a burst of frames. Return whether this worker should continue."""
         deliver, running, context = self._deliver, self._running, self._context
         for _ in range(_BURST):
             job = self._next()
@@ -288,10 +280,10 @@ class Dispatcher:
                     raise
                 self._settle(task, cancelled)
             except (KeyboardInterrupt, SystemExit, GeneratorExit) as end:
-                with contextlib.suppress(RuntimeError):  # the event loop has ended before
+                with contextlib.suppress(RuntimeError):  # the event loop is closed
                     self._settle(task, end)
                 raise
-            except BaseException as error:  # noqa: BLE001 - whatever it is, the next one comes
+            except BaseException as error:  # noqa: BLE001 - continue with the next frame
                 self._settle(task, error)
             else:
                 if self._held or self._cut is not None:
@@ -300,8 +292,8 @@ class Dispatcher:
                     self._done()
             try:
                 if copy_context() != context:
-                    return False  # the handler set variables: the next one is not to see them
-            except Exception:  # noqa: BLE001 - such as those of arrays, which cannot be compared
+                    return False  # do not leak the handler's context variables to the next call
+            except Exception:  # noqa: BLE001 - values such as arrays cannot be compared
                 return False
             if task.cancelling():
                 break
@@ -309,21 +301,21 @@ class Dispatcher:
         return True
 
     async def _breathe(self, task: asyncio.Task[None]) -> None:
-        """Let others have the event loop."""
+        """Yield to the event loop."""
         if task.cancelling():
-            # By its handler, or by who ends the program: `_work` has another one take its place.
+            # Cancelled by its handler or at program exit. `_work` starts a replacement.
             raise asyncio.CancelledError
         await asyncio.sleep(0)
 
     def _next(self) -> tuple[Frame, int] | None:
-        """What is to be handled now, and the how many-th time that is."""
+        """Return the next runnable frame and its attempt number."""
         if self._due:
             return self._due.popleft()
         if self._alone and not self._held:
-            # There is nobody whose key could be the same.
+            # No key conflict is possible.
             return (self._queue.popleft(), 1) if self._queue else None
         if len(self._running) > self._concurrency:
-            return None  # it came in the place of one that only waited
+            return None  # retire the extra worker that `lent` added
         while self._queue:
             frame = self._queue.popleft()
             key = frame.envelope.key
@@ -338,17 +330,17 @@ class Dispatcher:
         return None
 
     def _settle(self, task: asyncio.Task[None], error: BaseException | None) -> None:
-        """Do with a frame what follows from its call."""
+        """Complete a worker's frame, schedule its retry, or report its failure."""
         job = self._running.get(task)
         if job is None:
-            return  # it was given up meanwhile
+            return  # already reported as failed
         self._running[task] = None
         frame, attempt = job
         if error is not None:
             loop = asyncio.get_running_loop()
             try:
                 delay = self._retry.delay(error, attempt, random.random())  # noqa: S311
-            except Exception as problem:  # noqa: BLE001 - a Retry may be a class of the user's
+            except Exception as problem:  # noqa: BLE001 - Retry may be subclassed
                 delay, error = None, problem
             if delay is not None and loop.time() + delay <= self._deadline:
                 if frame.envelope.key is not None:
@@ -369,7 +361,7 @@ class Dispatcher:
         self._employ()
 
     def _free(self, frame: Frame) -> None:
-        """A frame is done, so that the next one of its key may begin."""
+        """Unblock the next frame with this frame's key."""
         key = frame.envelope.key
         if key is not None:
             lane = self._held.get(key)
@@ -386,19 +378,19 @@ class Dispatcher:
 
 
 async def settle(dispatchers: Sequence[Dispatcher], timeout: float) -> None:  # noqa: ASYNC109
-    """Let dispatchers do their work, for ``timeout`` seconds at the most. They go on after that."""
+    """Wait up to ``timeout`` seconds for dispatchers to drain, without stopping them."""
     deadline = asyncio.get_running_loop().time() + timeout
     for one in dispatchers:
         one.finish_by(deadline)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout_at(deadline):
-            # What one gives up may be work for another.
+            # A dead letter from one dispatcher may be work for another.
             while busy := [one for one in dispatchers if one.size]:
                 await busy[0].change()
 
 
 async def finish(dispatchers: Sequence[Dispatcher], timeout: float) -> None:  # noqa: ASYNC109
-    """Let dispatchers do their work, and end them after ``timeout`` seconds at the latest.
+    """Drain dispatchers, and abort them after ``timeout`` seconds.
 
     Raises:
         ShutdownTimeout: calls were still running, and were cancelled.

@@ -1,4 +1,4 @@
-"""Events that were given up: what is published of them, and the way back. Pure."""
+"""Dead letters: creating them, redacting their errors and restoring their events. No I/O."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _OURS: Final = frozenset(name for name in OWN_HEADERS if name.startswith("tidega
 
 
 def is_dead_letter(envelope: Envelope) -> bool:
-    """Whether an event is one that was given up; it is never given up again."""
+    """Return whether an event is a dead letter. Those are never dead-lettered again."""
     return envelope.type.startswith(DLQ_PREFIX) or "tidegate.dlq" in envelope.headers
 
 
@@ -47,20 +47,11 @@ def describe_error(error: BaseException) -> str:
 def dead_letter(
     envelope: Envelope, error: BaseException, *, attempts: int, group: str | None, now: datetime
 ) -> Envelope | None:
-    """What is published of an event that was given up, as ``tidegate-dlq.`` and its type.
+    """Build the ``tidegate-dlq.TYPE`` event, or return ``None`` if this already is a dead letter.
 
-    It has an id of its own, the same whenever the same group gives the same event up, so that a
-    repeat is known as one and no inbox takes it for the event itself.
-
-    Args:
-        envelope: the event's.
-        error: why it was given up. Its text travels, without secrets.
-        attempts: how often it was tried.
-        group: who gave it up; ``None`` for a relay or a subscription without one.
-        now: when.
-
-    Returns:
-        The envelope; ``None`` if the event is such a one already.
+    Its id derives from the event id and the group, so an inbox detects duplicates without confusing
+    them with the original event. ``group`` is ``None`` for a relay or an ungrouped subscription.
+    The error message is included with secrets redacted.
     """
     if is_dead_letter(envelope):
         return None
@@ -81,14 +72,14 @@ def dead_letter(
 
 
 def revived(envelope: Envelope) -> Envelope:
-    """The event that a dead letter is of, with its own id, to be published again.
+    """Restore a dead letter's original event and id, for republishing.
 
     Raises:
-        ValueError: the envelope is no dead letter.
+        ValueError: the envelope is not a dead letter.
     """
     event_id = envelope.headers.get("tidegate.causation_id")
     if event_id is None or not envelope.type.startswith(DLQ_PREFIX):
-        raise ValueError(f"event {envelope.id} is not one that was given up")
+        raise ValueError(f"event {envelope.id} is not a dead letter")
     return replace(
         envelope,
         id=event_id,

@@ -1,4 +1,4 @@
-"""Ends the parts of a bus, in order and within one deadline."""
+"""Stops the components of a bus in order, within one deadline."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
 __all__ = ["Queues", "Stoppable", "as_one", "check_caller", "end_all", "end_in_order"]
 
 _GRACE: Final = 0.25
-"""Seconds beyond its deadline that one may take: it cancels handlers then, and reports."""
+"""Extra seconds after the deadline for cancelling handlers and reporting failures."""
 
 
 class Stoppable(Protocol):
-    """What can be stopped."""
+    """A component that can be stopped."""
 
     @property
     def name(self) -> str:
-        """What it is called."""
+        """The name shown in `ShutdownTimeout`."""
 
-    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - it ends in good order
-        """Finish its work, within so many seconds."""
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - a grace period
+        """Finish pending work within ``timeout`` seconds."""
 
 
 class _Step(NamedTuple):
@@ -40,54 +40,45 @@ class _Step(NamedTuple):
 
 
 class _Queue(Protocol):
-    """What has dispatchers."""
+    """A component that owns dispatchers."""
 
     @property
     def dispatchers(self) -> Sequence[Dispatcher]:
-        """Those that it has now."""
+        """The current dispatchers."""
 
 
 class Queues:
-    """Queues of this process, which can only end together: handlers of one publish to another."""
+    """The in-process queues. They stop together, because handlers publish across them."""
 
     name = "handlers"
 
     def __init__(self, queues: Sequence[_Queue]) -> None:
         self._queues = queues
 
-    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - it ends in good order
-        """Let them do their work, until none has any; end it after ``timeout`` seconds."""
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - a grace period
+        """Drain all queues, and abort them after ``timeout`` seconds."""
         await finish([one for queue in self._queues for one in queue.dispatchers], timeout)
 
 
 def check_caller(transports: Iterable[Transport]) -> None:
-    """Refuse that a handler of these waits for their end, which waits for the handler.
-
-    Raises:
-        RuntimeError: one does.
-    """
+    """Raise `RuntimeError` if a handler is awaiting the shutdown, which would deadlock."""
     for one in transports:
         if isinstance(one, MemoryTransport | ConsumerTransport) and any(
             queue.is_here for queue in one.dispatchers
         ):
             raise RuntimeError(
-                "a handler cannot await bus.stop(), which waits for the handler; a task of its own "
-                "can: asyncio.create_task(bus.stop())"
+                "a handler cannot await bus.stop(), which waits for the handler; use "
+                "asyncio.create_task(bus.stop())"
             )
 
 
 async def end_in_order(
     background: Background, transports: Iterable[Transport], deadline: float
 ) -> list[Exception]:
-    """Stop a bus's publishes in the background and its transports; return what went wrong.
+    """Stop background publishing and transports by ``deadline`` (loop time). Return the errors.
 
-    First those transports that relay to others. Handlers may publish until all queues of this
-    process are empty. If this is cancelled, there is no more time for anything.
-
-    Args:
-        background: the former.
-        transports: the latter.
-        deadline: by the loop's clock.
+    Relays stop first. Handlers may publish until all in-process queues are empty. Cancellation
+    stops everything immediately.
     """
     relays: list[Stoppable] = []
     last: list[Transport] = []
@@ -122,9 +113,9 @@ async def end_in_order(
 
 
 async def end_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]:  # noqa: ASYNC109
-    """Stop several at once, and return what went wrong.
+    """Stop components concurrently and return their errors.
 
-    One that takes longer than ``timeout`` seconds is cancelled, and so are all if this is.
+    Those still stopping are cancelled after ``timeout`` seconds, or when this call is cancelled.
     """
     timeout = max(timeout, 0)
     tasks = {asyncio.create_task(one.stop(timeout)): one for one in some}
@@ -134,14 +125,14 @@ async def end_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]:
     try:
         done, rest = await asyncio.wait(tasks, timeout=timeout + _GRACE / 2)
         if rest:
-            # A handler may have blocked the event loop all the while: now they can say whose it is.
+            # A handler may have blocked the loop until now. Allow time to report which one.
             done |= (await asyncio.wait(rest, timeout=_GRACE / 2))[0]
         for task, one in tasks.items():
             if task not in done:
                 problems.append(ShutdownTimeout(timeout, [one.name]))
             elif task.cancelled():
-                # Not by us: it waited for a task of its own that it had cancelled.
-                problem = "raised CancelledError; let it catch that of the tasks that it cancels"
+                # The component awaited a task that it had cancelled itself.
+                problem = "raised CancelledError; catch it when awaiting cancelled tasks"
                 problems.append(EventBusError(f"the stop of {one.name} {problem}"))
             elif isinstance(error := task.exception(), Exception):
                 problems.append(error)
@@ -155,12 +146,12 @@ async def end_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]:
 
 
 def as_one(problems: Sequence[Exception], timeout: float) -> Exception | None:
-    """What to raise: one `ShutdownTimeout` with all names, and a group if there is more."""
+    """Merge timeouts into one `ShutdownTimeout`, and several errors into an `ExceptionGroup`."""
     late = [one for one in problems if isinstance(one, ShutdownTimeout)]
     others = [one for one in problems if not isinstance(one, ShutdownTimeout)]
     if late:
         names = dict.fromkeys(name for one in late for name in one.handlers)
         others.insert(0, ShutdownTimeout(timeout, list(names)))
     if len(others) > 1:
-        return ExceptionGroup("the bus did not stop in good order", others)
+        return ExceptionGroup("the bus did not stop gracefully", others)
     return others[0] if others else None

@@ -1,4 +1,4 @@
-"""An event with its metadata, and the limits that hold on every transport. Pure."""
+"""The event envelope and the limits that apply on every transport. No I/O."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ __all__ = [
 ]
 
 MAX_BODY_BYTES: Final = 1024 * 1024
-"""Of the payload's JSON, without the attributes around it."""
+"""The limit for the JSON payload, excluding envelope attributes."""
 MAX_HEADERS: Final = 32
-"""Of the user's; Tidegate's own are not counted."""
+"""The limit for user headers. Tidegate's own are not counted."""
 MAX_HEADER_KEY_BYTES: Final = 128
 MAX_HEADER_VALUE_BYTES: Final = 1024
 MAX_TYPE: Final = 115
@@ -54,7 +54,7 @@ MAX_GROUP: Final = 128
 MAX_KEY_BYTES: Final = 255
 
 DLQ_PREFIX: Final = "tidegate-dlq."
-"""What stands before the type of an event that was given up: with it, 128 characters at most."""
+"""The type prefix of dead letters. A prefixed type has at most 128 characters."""
 
 OWN_HEADERS: Final = frozenset(
     {
@@ -80,7 +80,7 @@ class Envelope(
     Generic[PayloadT],
     frozen=True,
     omit_defaults=True,
-    forbid_unknown_fields=True,  # `tidegate.events.codec` knows what to do with them
+    forbid_unknown_fields=True,  # `tidegate.events.codec` turns them into headers
     tag_field="specversion",
     tag="1.0",
     rename={
@@ -92,16 +92,14 @@ class Envelope(
         "payload": "data",
     },
 ):
-    """An event with its metadata, as handlers and middlewares see it.
+    """An event with its metadata, as handlers and middleware see it.
 
-    ``Envelope[UserCreated]`` says of what class its payload is; without that it may be any.
-
-    To change one, make another: ``msgspec.structs.replace(envelope, headers=...)``. Its headers
-    are to be read only.
+    ``Envelope[UserCreated]`` types the payload; the default is ``Any``. Treat the headers as
+    read-only, and make changes with ``msgspec.structs.replace(envelope, headers=...)``.
     """
 
     id: str
-    """The same through all repeats: what the inbox knows an event by. A UUIDv7, or the caller's."""
+    """A UUIDv7 or the caller's id. It is stable across redeliveries; the inbox relies on it."""
     type: str
     """The event's type, such as ``user.created``."""
     occurred_at: datetime
@@ -109,19 +107,19 @@ class Envelope(
     published_at: datetime
     """When it was published, in UTC."""
     payload: PayloadT
-    """The event: an instance of its declared class, or its JSON decoded, or not yet."""
-    source: str = field(default_factory=lambda: "tidegate")  # not as a value: that is not written
-    """Who published it."""
+    """An instance of the declared class, decoded JSON or raw JSON."""
+    source: str = field(default_factory=lambda: "tidegate")  # a plain default would not be encoded
+    """The name of the publishing service."""
     correlation_id: str = ""
-    """What it belongs to, such as the id of a request; empty if to nothing."""
+    """Links related events, e.g. by request id. May be empty."""
     headers: dict[str, str] = field(default_factory=dict)
-    """What else travels with it."""
+    """Extra metadata."""
     key: str | None = None
-    """Events of one key are handled in order; without one there is none."""
+    """Events with the same key are handled in order. Events without a key are unordered."""
 
     @property
     def trace_id(self) -> str:
-        """The W3C trace that it was published in, 32 hexadecimal digits; empty if in none."""
+        """The W3C trace id (32 hexadecimal digits), or an empty string."""
         return self._trace(1)
 
     @property
@@ -135,35 +133,29 @@ class Envelope(
 
 
 def check_type(event_type: object) -> None:
-    """Refuse what is no event type.
-
-    Raises:
-        InvalidEventType: it is not 1 to 115 of ``A-Z a-z 0-9 . _ -``.
-    """
+    """Raise `InvalidEventType` unless the type is 1 to 115 of ``A-Z a-z 0-9 . _ -``."""
     if not isinstance(event_type, str) or _TYPE.fullmatch(event_type) is None:
         raise InvalidEventType(event_type)
 
 
 def check_group(group: str) -> None:
-    """Refuse what is no name of a group.
-
-    Raises:
-        ValueError: it is not 1 to 128 characters, or one of them is a control character.
-    """
+    """Raise `ValueError` unless the group name is 1 to 128 printable characters."""
     _check_text("group", group, MAX_GROUP)
 
 
 def check_headers(headers: Mapping[Any, Any]) -> None:
-    """Refuse headers that are too many, too long or no texts.
+    """Validate event headers.
 
     Raises:
-        PayloadTooLarge: there are more than 32 of the user's, a name has more than 128 bytes or a
-            value more than 1,024.
-        ValueError: a name is empty, or a name or a value is no text.
+        PayloadTooLarge: more than 32 user headers, a name over 128 bytes or a value over 1,024.
+        ValueError: a name is empty, or a name or value is not a string.
     """
     for name, value in headers.items():
         if not isinstance(name, str) or not isinstance(value, str) or not name:
-            raise ValueError(f"header {name!a} must be a text with a name, and not {value!a}")
+            raise ValueError(
+                f"header {name!a} must have a non-empty string name and a string value, got "
+                f"{value!a}"
+            )
         size = _bytes("header", name)
         if size > MAX_HEADER_KEY_BYTES:
             what = "the name of a header has too many bytes"
@@ -179,35 +171,33 @@ def check_headers(headers: Mapping[Any, Any]) -> None:
 
 
 def check_envelope(envelope: Envelope) -> None:
-    """Refuse an envelope of which anything but the payload is not allowed.
+    """Validate all envelope fields except the payload.
 
     Raises:
-        InvalidEventType: see `check_type`.
+        InvalidEventType: the event type is invalid.
         PayloadTooLarge: see `check_headers`.
-        ValueError: another field is empty, too long, or a time without its zone.
+        ValueError: another field is empty or too long, or a time is naive.
     """
     check_type(envelope.type)
     _check_text("id", envelope.id, 128)
     _check_text("source", envelope.source, MAX_SOURCE)
     if envelope.correlation_id:
         _check_text("correlation_id", envelope.correlation_id, MAX_CORRELATION_ID)
-    # Whatever a publisher gave, or a middleware.
+    # Publishers and middleware can pass any type.
     key: Any = envelope.key
     times: tuple[Any, ...] = envelope.occurred_at, envelope.published_at
     if key is not None and not (isinstance(key, str) and 1 <= _bytes("key", key) <= MAX_KEY_BYTES):
-        raise ValueError(f"an event's key is a text of 1 to {MAX_KEY_BYTES} bytes, and not {key!a}")
+        raise ValueError(
+            f"an event's key must be a string of 1 to {MAX_KEY_BYTES} bytes, not {key!a}"
+        )
     if any(not isinstance(time, datetime) or time.tzinfo is None for time in times):
-        raise ValueError("an event's times are datetimes with their zone; use datetime.now(UTC)")
+        raise ValueError("an event's times must be timezone-aware datetimes; use datetime.now(UTC)")
     if envelope.headers:
         check_headers(envelope.headers)
 
 
 def check_body(event_type: str, body: bytes) -> None:
-    """Refuse a payload whose JSON is too large.
-
-    Raises:
-        PayloadTooLarge: it has more than 1 MiB.
-    """
+    """Raise `PayloadTooLarge` if the JSON payload exceeds 1 MiB."""
     if len(body) > MAX_BODY_BYTES:
         what = f"the payload of {event_type} has too many bytes"
         raise PayloadTooLarge(what, len(body), MAX_BODY_BYTES)
@@ -216,7 +206,9 @@ def check_body(event_type: str, body: bytes) -> None:
 def _check_text(what: str, text: Any, limit: int) -> None:
     if not isinstance(text, str) or not 1 <= len(text) <= limit or not text.isprintable():
         shown = ascii(text)[:80]
-        raise ValueError(f"an event's {what} is 1 to {limit} printable characters, and not {shown}")
+        raise ValueError(
+            f"an event's {what} must be 1 to {limit} printable characters, not {shown}"
+        )
 
 
 def _bytes(what: str, text: str) -> int:
@@ -225,4 +217,4 @@ def _bytes(what: str, text: str) -> int:
     try:
         return len(text.encode())
     except UnicodeEncodeError:
-        raise ValueError(f"an event's {what} has half a character: {text!a}") from None
+        raise ValueError(f"an event's {what} contains a lone surrogate: {text!a}") from None

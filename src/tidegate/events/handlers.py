@@ -1,4 +1,4 @@
-"""What a handler takes, read from its signature, and how it is called."""
+"""Inspects handler signatures and binds their arguments."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSIT
 
 
 def name_of(handler: Handler) -> str:
-    """What people call a handler."""
+    """Return a handler's display name."""
     while isinstance(handler, partial):
         handler = handler.func
     name = getattr(handler, "__qualname__", None) or type(handler).__qualname__
@@ -47,20 +47,16 @@ def name_of(handler: Handler) -> str:
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Whether a function, or an object that is called as one, is an ``async def``."""
+    """Return whether a function or callable object is an ``async def``."""
     return any(map(inspect.iscoroutinefunction, _functions(function)))
 
 
 def caller_of(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope], Awaitable[Any]]:
-    """Return what calls a handler with an envelope and the event that is its payload.
-
-    Args:
-        handler: see `Handler`.
-        threads: where it runs if it is a plain function.
+    """Adapt a handler to an async function of the envelope. Sync handlers run in ``threads``.
 
     Raises:
-        TypeError: it takes more than an event and its envelope, or is a generator.
-        InvalidConfig: it takes a transaction, and there is none.
+        TypeError: the handler has an unsupported parameter or is a generator.
+        InvalidConfig: the handler requires a transaction.
     """
     bound = bind_arguments(handler)
     if is_async(handler):
@@ -72,15 +68,15 @@ def caller_of(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope], 
             # A plain function that returns a coroutine, such as a lambda.
             await result
         elif inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise _yields(handler)  # its kind was hidden by a decorator
+            raise _yields(handler)  # a decorator hid the generator
 
     return call
 
 
 def classes_of(handler: Handler) -> dict[str, Declaration]:
-    """The declared classes that a handler's parameters are annotated with, by event type.
+    """Return the declared classes in a handler's annotations, by event type.
 
-    That of a type is left out if it could be one of several: a text may name two of one name.
+    Ambiguous types are omitted: a string annotation can match two classes with the same name.
     """
     found: dict[str, Declaration] = {}
     several: set[str] = set()
@@ -92,13 +88,13 @@ def classes_of(handler: Handler) -> dict[str, Declaration]:
 
 
 def _functions(function: Callable[..., Any]) -> tuple[Any, Any]:
-    """What may say of which kind a function is: itself, or what an object is called by."""
-    return function, getattr(function, "__call__", None)  # noqa: B004 - not whether it is there
+    """Return a callable and its ``__call__``; either may reveal what kind of function it is."""
+    return function, getattr(function, "__call__", None)  # noqa: B004 - not a callable test
 
 
 def _yields(handler: Handler) -> TypeError:
     return TypeError(
-        f"handler {name_of(handler)} is a generator, of which nothing would run: it has a yield"
+        f"handler {name_of(handler)} is a generator and would never run; remove the yield"
     )
 
 
@@ -135,7 +131,7 @@ def bind_arguments(handler: Handler, *, with_tx: bool = False) -> Callable[..., 
 
 
 def _arguments(handler: Handler, *, with_tx: bool) -> tuple[list[str], dict[str, str]]:
-    """Which arguments are the event and the envelope: by place, and by name."""
+    """Return the role of each positional and keyword parameter."""
     positional: list[str] = []
     keywords: dict[str, str] = {}
     hints = _hints(handler)
@@ -167,8 +163,8 @@ def _arguments(handler: Handler, *, with_tx: bool) -> tuple[list[str], dict[str,
                 skipped = True
                 continue
             raise TypeError(
-                f"handler {name_of(handler)} takes {name} too: it can take the event, and the "
-                "envelope as a parameter annotated Envelope"
+                f"handler {name_of(handler)} has an unsupported parameter {name}: it can take "
+                "the event, and the envelope as a parameter annotated Envelope"
             )
         if kind is parameter.VAR_POSITIONAL or (kind in _POSITIONAL and not skipped):
             positional.append(what)
@@ -183,17 +179,17 @@ def _hints(handler: Handler) -> dict[str, Any]:
     function = handler if inspect.isroutine(handler) else getattr(handler, "__call__", handler)  # noqa: B004
     try:
         return get_type_hints(function, include_extras=True)
-    except Exception:  # noqa: BLE001 - one of them names what only a type checker knows
+    except Exception:  # noqa: BLE001 - a hint uses a TYPE_CHECKING import
         hints = dict(getattr(function, "__annotations__", {}))
     for name, hint in list(hints.items()):
         alone = SimpleNamespace(__annotations__={name: hint}, __wrapped__=function)
-        with suppress(Exception):  # the text of that one must do
+        with suppress(Exception):  # keep the unresolved string
             hints |= get_type_hints(alone, include_extras=True)
     return hints
 
 
 def _names_envelope(hint: ast.expr) -> bool:
-    """Whether a hint that cannot be evaluated is that of an envelope."""
+    """Return whether an unresolvable type hint names `Envelope`."""
     match hint:
         case ast.Name(name) | ast.Attribute(attr=name):
             return name == "Envelope"
@@ -217,7 +213,7 @@ def _is_envelope(hint: Any) -> bool:
             return _names_envelope(ast.parse(hint.strip(), mode="eval").body)
         except SyntaxError:
             return False
-    hint = getattr(hint, "__value__", hint)  # of an alias
+    hint = getattr(hint, "__value__", hint)  # unwrap a type alias
     if get_origin(hint) is Annotated:
         hint = get_args(hint)[0]
     return hint is Envelope or get_origin(hint) is Envelope or any(map(_is_envelope, _union(hint)))
@@ -231,7 +227,7 @@ def _is_event(hint: Any) -> bool:
 
 
 def _events_in(hint: Any) -> list[Declaration]:
-    """The declarations that a hint names, also that of what an `Envelope` has as its payload."""
+    """Return the declarations in a type hint, including an `Envelope`'s payload type."""
     return named_by(hint) + [one for part in get_args(hint) for one in _events_in(part)]
 
 

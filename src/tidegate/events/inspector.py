@@ -1,4 +1,4 @@
-"""What a bus says about its routes, so that a program can check them when it starts. Pure."""
+"""Inspects a bus's routes and its transports' streams."""
 
 from __future__ import annotations
 
@@ -14,10 +14,7 @@ __all__ = ["Inspector"]
 
 
 class Inspector:
-    """Answers questions about routes, also before the bus is started.
-
-    What it is asked about is an event type, or a declared class.
-    """
+    """Shows how an event type or declared class is routed. Works before the bus is started."""
 
     __slots__ = ("_router",)
 
@@ -26,15 +23,15 @@ class Inspector:
 
     @property
     def routes(self) -> list[Way]:
-        """Where the events of each rule go, in the order in which they are tried; last the rest."""
+        """The resolved routes in match order, with the default last."""
         return self._router.ways
 
     def way(self, event_type: str | type) -> Way:
-        """Where the events of a type go.
+        """Return the resolved route of an event type.
 
         Raises:
             InvalidEventClass: the class was not declared.
-            InvalidEventType: the type is none.
+            InvalidEventType: the event type is invalid.
         """
         return self._router.way(_type_of(event_type))
 
@@ -47,12 +44,7 @@ class Inspector:
         return self.way(event_type).subscribe is not None
 
     def explain(self, event_type: str | type) -> str:
-        """Why events of a type go where they go, in a few lines for people.
-
-        Raises:
-            InvalidEventClass: the class was not declared.
-            InvalidEventType: the type is none.
-        """
+        """Describe the routing of an event type in a few lines. Raises the errors of `way`."""
         event_type = _type_of(event_type)
         way = self._router.way(event_type)
         named = ", ".join(way.transports)
@@ -70,7 +62,7 @@ class Inspector:
         if way.subscribe is not None:
             lines.append(f"subscribers are attached to {way.subscribe}")
         else:
-            lines.append("nobody can subscribe to it")
+            lines.append("it cannot be subscribed to")
         return "\n".join(lines)
 
 

@@ -1,6 +1,6 @@
-"""Whether an event comes back from its JSON as it was. Pure.
+"""Checks that an event survives a JSON round trip. No I/O.
 
-What is not seen here would be seen by nobody: its handlers get something else, or nothing.
+Without these checks, handlers would silently receive altered events or none.
 """
 
 from __future__ import annotations
@@ -22,16 +22,14 @@ __all__ = ["check_body", "check_fields", "is_plain"]
 _HOLDERS = (list, set, frozenset, dict, Union, UnionType)
 _PLAIN = (str, int, bool, bytes, datetime, UUID, type(None))
 _HIDDEN = "**********"
-"""What pydantic writes for a secret."""
+"""pydantic's mask for secrets."""
 
 
 def check_fields(cls: type) -> None:
-    """Refuse a pydantic class with a field that gets lost between its JSON and its next instance.
-
-    The same holds for the classes of its fields.
+    """Reject a pydantic class whose fields, including nested ones, would not round-trip.
 
     Raises:
-        InvalidEventClass: a field is excluded, or is written by another name than it is read by.
+        InvalidEventClass: a field is excluded, or its serialization and validation aliases differ.
     """
     waiting: list[Any] = [cls]
     seen = set[type]()
@@ -53,7 +51,7 @@ def check_fields(cls: type) -> None:
 
 
 def is_plain(cls: type) -> bool:
-    """Whether JSON has a word for each value that a class's fields can have, by their hints."""
+    """Return whether JSON can represent every value that a class's type hints allow."""
     return all(map(_is_plain, get_type_hints(cls).values()))
 
 
@@ -69,22 +67,15 @@ def check_body(
     decode: Callable[[bytes], Any],
     plain: Callable[[Any], Any],
 ) -> None:
-    """Refuse JSON that says something else than the event that it was made of.
+    """Raise `ValueError` if ``body`` loses a value of ``event`` or cannot be decoded.
 
-    Args:
-        event: the event.
-        body: its JSON.
-        decode: makes an event of it again.
-        plain: makes lists, dicts and what they hold of an event.
-
-    Raises:
-        ValueError: JSON has no word for a value in it, or nobody could read it.
+    ``plain`` converts an event to built-in lists, dicts and scalars.
     """
     problem = None
     try:
         if decode(body) == event:
             return
-    except Exception as error:  # noqa: BLE001 - whatever a class of others raises
+    except Exception as error:  # noqa: BLE001 - user code can raise anything
         problem = f"no handler could read it: {error}"
     problem = _unsaid(plain(event), json.decode(body)) or problem
     if problem is not None:
@@ -92,14 +83,17 @@ def check_body(
 
 
 def _unsaid(value: Any, written: Any) -> str | None:
-    """What JSON has no word for."""
+    """Describe the first value that was lost in encoding, if any."""
     waiting = [(value, written)]
     while waiting:
         value, written = waiting.pop()
         if written is None and isinstance(value, float):
-            return f"JSON has no {value}"
+            return f"JSON cannot represent {value}"
         if written == _HIDDEN and hasattr(value, "get_secret_value"):
-            return "a secret is written as stars; give its field a serializer, or leave it out"
+            return (
+                "a secret would be masked with asterisks; give its field a serializer, or leave "
+                "it out"
+            )
         waiting += _pairs(value, written)
     return None
 
@@ -113,7 +107,7 @@ def _pairs(value: Any, written: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def _fields(cls: type) -> dict[str, Any]:
-    # The latter is that of models before pydantic 2.10.
+    # Before pydantic 2.10, models have only model_fields.
     return getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", None) or {}
 
 

@@ -18,26 +18,22 @@ __all__ = ["Pattern", "is_pattern"]
 _ALPHABET: Final = frozenset(string.ascii_letters + string.digits + "._-")
 _SPECIAL: Final = frozenset("*?[\\")
 
-# What a pattern is made of: the characters that one place may have, or None for any number of any.
+# The characters allowed at one position, or None for `*`.
 _Token = frozenset[str] | None
 
 
 def is_pattern(text: str) -> bool:
-    r"""Whether a text has any of ``* ? [ \``; without them it is an event type."""
+    r"""Return whether a string is a glob (has any of ``* ? [ \``) rather than an event type."""
     return not _SPECIAL.isdisjoint(text)
 
 
 class Pattern:
-    r"""A glob of event types, matched against the whole type; ``*`` passes over dots too.
+    r"""A glob that matches whole event types. ``*`` also matches dots.
 
-    Types of events that were given up, ``tidegate-dlq.…``, are matched only by patterns that
-    begin so.
-
-    Attributes:
-        text: as given.
+    Dead letters match only patterns that start with ``tidegate-dlq.``.
 
     Raises:
-        InvalidConfig: a class is not closed or has nothing in it, nothing follows a ``\``, or no
+        InvalidConfig: a character class is unclosed or empty, the pattern ends with ``\``, or no
             event type can match.
     """
 
@@ -53,16 +49,16 @@ class Pattern:
         most = MAX_TYPE + len(DLQ_PREFIX) * self._of_dlq
         if len(self._tokens) - self._tokens.count(None) > most:
             raise InvalidConfig(
-                f"pattern {text!a} matches no event type, as none has over {most} letters"
+                f"pattern {text!a} matches no event type: types have at most {most} characters"
             )
 
     def _take(self, tokens: list[_Token]) -> None:
         self._tokens = tokens
         self._form = re.compile(_expression(tokens))
-        # What each type that matches begins with.
+        # The literal prefix of every match.
         letters = takewhile(lambda one: one is not None and len(one) == 1, tokens)
         self._beginning = "".join(letter for one in letters for letter in one or ())
-        # Sets of places are numbers: with as many bits at once two patterns are compared quickly.
+        # Sets of token positions are bitmasks, which makes comparing patterns fast.
         self._stars = sum(1 << at for at, one in enumerate(tokens) if one is None)
         self._covering = _Places(tokens, frozenset.issuperset)
         self._meeting = _Places(tokens, frozenset.intersection)
@@ -74,7 +70,7 @@ class Pattern:
         return self._form.fullmatch(event_type) is not None
 
     def without_dlq(self) -> Pattern:
-        """What it matches of the types of given up events, as a pattern of their own types."""
+        """Return the pattern without its dead-letter prefix."""
         if not self._of_dlq:
             return self
         plain = Pattern("*")
@@ -82,10 +78,10 @@ class Pattern:
         return plain
 
     def covers(self, other: Pattern) -> bool:
-        """Whether all that matches ``other`` surely matches this one too."""
+        """Return true only if every match of ``other`` also matches this pattern."""
         if not other._beginning.startswith(self._beginning) or other._of_dlq > self._of_dlq:
             return False
-        # How far this one can have come with all texts of what is read of `other`.
+        # Positions reachable here for every string that matches the consumed part of `other`.
         ends = self._skip(1)
         for token in other._tokens:
             took = 0 if token is None else (ends & self._covering[token]) << 1
@@ -98,11 +94,11 @@ class Pattern:
         """Whether an event type can match both."""
         if other._of_dlq != self._of_dlq:
             return False
-        # How far `other` can have come with a text of what is read of this one.
+        # Positions reachable in `other` for some string that matches the consumed tokens.
         ends, everywhere = 1, (2 << len(other._tokens)) - 1
         for token in self._tokens:
             if token is None:
-                ends = everywhere & -(ends & -ends)  # from the first place on
+                ends = everywhere & -(ends & -ends)  # all positions from the lowest set bit
             else:
                 ends = other._skip(ends)
                 ends = ends & other._stars | (ends & other._meeting[token]) << 1
@@ -111,7 +107,7 @@ class Pattern:
         return bool(other._skip(ends) >> len(other._tokens))
 
     def _skip(self, ends: int) -> int:
-        """With them, those that are reached as a ``*`` takes nothing in. No two stand together."""
+        """Add the positions reached when a ``*`` matches nothing. Stars are never adjacent."""
         return ends | (ends & self._stars) << 1
 
     def __repr__(self) -> str:
@@ -119,7 +115,7 @@ class Pattern:
 
 
 class _Places(dict[frozenset[str], int]):
-    """Where a pattern has characters that fit some others, as bits."""
+    """Maps a character set to the bitmask of the token positions that fit it."""
 
     def __init__(
         self,
@@ -160,12 +156,12 @@ def _parse(text: str) -> list[_Token]:
             raise InvalidConfig(f"pattern {text!a} matches no event type: see character {at}")
         tokens.append(allowed)
     if not tokens:
-        raise InvalidConfig("a pattern is empty; all event types are *")
+        raise InvalidConfig("a pattern is empty; use * to match all event types")
     return tokens
 
 
 def _parse_char(text: str, at: int) -> tuple[str, int]:
-    """The character at a place, escaped or not, and the place behind it."""
+    """Parse one possibly escaped character. Return it and the next index."""
     if text[at : at + 1] == "\\":
         at += 1
     if at >= len(text):
@@ -174,7 +170,7 @@ def _parse_char(text: str, at: int) -> tuple[str, int]:
 
 
 def _parse_class(text: str, at: int) -> tuple[frozenset[str], int]:
-    """The characters of a class whose ``[`` is before ``at``, and the place behind its ``]``."""
+    """Parse a character class from just after its ``[``. Return it and the next index."""
     negated = text[at : at + 1] == "^"
     if negated:
         at += 1
@@ -196,7 +192,7 @@ def _parse_class(text: str, at: int) -> tuple[frozenset[str], int]:
 
 
 def _expression(tokens: list[_Token]) -> str:
-    """The regular expression. Its time grows with the text's length only, however many ``*``."""
+    """Build a regular expression that runs in linear time for any number of ``*``."""
     parts = [""]
     for token in tokens:
         if token is None:
@@ -206,5 +202,5 @@ def _expression(tokens: list[_Token]) -> str:
     if len(parts) == 1:
         return parts[0]
     first, *middle, last = parts
-    # The first place where a part fits is as good as any later one: no way back is kept.
+    # The earliest match of each part is always enough, so atomic groups avoid backtracking.
     return f"{first}{''.join(f'(?>.*?{part})' for part in middle)}.*{last}"

@@ -27,7 +27,7 @@ _LOG: Final = logging.getLogger("tidegate.events")
 
 
 class Options(Struct, frozen=True, kw_only=True):
-    """What a publisher says of an event beside its payload; ``None`` where it says nothing."""
+    """Metadata overrides for one publish. ``None`` selects the default."""
 
     source: str | None = None
     occurred_at: datetime | None = None
@@ -38,15 +38,11 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 NO_OPTIONS: Final = Options()
-"""Says nothing."""
+"""No overrides."""
 
 
 class Preparer:
-    """Makes envelopes of events.
-
-    Args:
-        source: who publishes.
-        middlewares: their `Middleware.prepare` sees each event.
+    """Wraps events in envelopes and runs the `Middleware.prepare` hooks.
 
     Raises:
         MissingExtra: uuid-utils is not installed.
@@ -65,21 +61,16 @@ class Preparer:
         ]
 
     def envelope(self, event: Any, options: Options = NO_OPTIONS) -> Envelope | None:
-        """Check all of an event but its payload, which stays as it is.
+        """Build and validate an envelope, or return ``None`` if middleware drops the event.
 
-        Args:
-            event: an instance of a declared class, or a `RawEvent`.
-            options: what else is said of it.
-
-        Returns:
-            The event with its metadata; ``None`` if a middleware dropped it.
+        The payload is not checked or encoded.
 
         Raises:
             InvalidEventClass: its class was not declared.
-            InvalidEventType: a `RawEvent` has a type that is none.
+            InvalidEventType: the event type is invalid.
             PayloadTooLarge: its headers are over a limit.
-            TypeError: a middleware returned no envelope.
-            ValueError: another option is not allowed.
+            TypeError: a middleware did not return an envelope.
+            ValueError: another option is invalid.
         """
         if type(event) is RawEvent:
             event_type, key, sure = event.type, None, False
@@ -87,7 +78,7 @@ class Preparer:
             declaration = declaration_of(type(event))
             event_type, key_of = declaration.type, declaration.key_of
             key = key_of(event)
-            # Of what we fill in ourselves only the key can be wrong.
+            # Among the generated fields, only the key can be invalid.
             sure = key is None or (len(key) <= MAX_KEY_BYTES and key.isascii())
         now = datetime.now(UTC)
         correlation = ambient_correlation_id.get()
@@ -130,17 +121,17 @@ class Preparer:
                 _LOG.info("%s dropped %s %s", name, envelope.type, envelope.id)
                 return None
             else:
-                # Who adds a header to an event does not mean to drop it.
+                # A hook that added a header and returned None forgot its return statement.
                 kind = "None" if changed is None else type(changed).__name__
-                raise TypeError(f"{name} returned {kind}: return the envelope that is to be sent")
+                raise TypeError(f"{name} returned {kind}: return the envelope to send")
         if self._hooks:
-            # Also if it is the same one: its headers may be others now.
+            # A hook may also have changed the headers in place.
             check_envelope(envelope)
         return envelope
 
 
 def _in_utc(time: Any) -> Any:
-    # Without a zone it is refused, and not taken for a time of this machine.
+    # Leave naive times for validation to reject, instead of assuming local time.
     aware = isinstance(time, datetime) and time.tzinfo is not None
     return time.astimezone(UTC) if aware else time
 
@@ -149,9 +140,9 @@ def frame_of(envelope: Envelope) -> Frame:
     """Encode the payload of an envelope.
 
     Raises:
-        InvalidEventClass: a middleware made it something else than an event.
+        InvalidEventClass: a middleware replaced it with an undeclared class.
         PayloadTooLarge: its JSON has more than 1 MiB.
-        UnknownPayload: it cannot be written as JSON, or no handler could read that.
+        UnknownPayload: it cannot be encoded as JSON and decoded again.
     """
     event = envelope.payload
     if type(event) is RawEvent:

@@ -1,4 +1,4 @@
-"""Who is told of events that will not be handled."""
+"""Reports events that will not be handled to the error sink."""
 
 from __future__ import annotations
 
@@ -20,20 +20,17 @@ if TYPE_CHECKING:
 __all__ = ["ErrorSink", "Reporter", "log_error"]
 
 ErrorSink = Callable[[BaseException, Envelope], None]
-"""Is told of each event that was accepted and will not be handled, and why.
+"""Called for each accepted event that will not be handled. Must not block or raise.
 
-Such as one whose handler failed for good, or that a stop left no time for. It neither waits nor
-raises. The envelope has the event as its payload.
+Causes include a permanent handler failure and a shutdown timeout. The envelope's payload is the
+event.
 """
 
 _LOG: Final = logging.getLogger("tidegate.events")
 
 
 class Reporter:
-    """Tells an `ErrorSink` of frames.
-
-    Args:
-        sink: who is told. What it raises is logged.
+    """Passes failed frames to an `ErrorSink`, and logs errors that the sink raises.
 
     Raises:
         TypeError: the sink is an ``async def``.
@@ -42,28 +39,28 @@ class Reporter:
     def __init__(self, sink: ErrorSink) -> None:
         if is_async(sink):
             raise TypeError(
-                "error_sink is called where nobody can wait for it: give a plain function, which "
-                "may put what it gets into a queue"
+                "error_sink cannot be async: pass a plain function, which can put its "
+                "arguments on a queue"
             )
         self._sink = sink
 
     def __call__(self, error: BaseException, frame: Frame) -> None:
-        """Say why a frame will not be handled."""
-        # The sink's own, as a handler's is: there may be others that still have the event.
+        """Report a frame that will not be handled."""
+        # The sink gets a private copy, because other subscriptions may still hold the event.
         envelope = replace(frame.envelope, headers=frame.envelope.headers.copy())
-        # As it was published: its publisher may have changed the object meanwhile.
+        # Decode from the body, because the publisher may have mutated the original object.
         try:
             event = event_of(frame)
-        except Exception:  # noqa: BLE001 - nothing may keep it from being told
+        except Exception:  # noqa: BLE001 - the failure must still be reported
             event = RawEvent(envelope.type, Raw(frame.body))
         try:
             self._sink(error, replace(envelope, payload=event))
         except (KeyboardInterrupt, SystemExit):
             raise
-        except BaseException:  # noqa: BLE001 - nobody is left to be told, and others wait for it
+        except BaseException:  # noqa: BLE001 - must not interrupt delivery
             _LOG.exception("the error sink failed on %s %s", envelope.type, envelope.id)
 
 
 def log_error(error: BaseException, envelope: Envelope) -> None:
-    """Log it at level ERROR: the sink of who gave none."""
+    """The default error sink: log at level ERROR."""
     _LOG.error("%s %s was not handled: %s", envelope.type, envelope.id, error, exc_info=error)

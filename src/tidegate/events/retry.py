@@ -1,4 +1,4 @@
-"""When a failed handler is tried again. Pure: the caller brings the random number."""
+"""The retry policy for handlers. No I/O; the caller supplies the random number."""
 
 from __future__ import annotations
 
@@ -11,55 +11,50 @@ from tidegate.errors import HandlerCrashed, Permanent, UnknownPayload
 
 __all__ = ["Retry"]
 
-# 2.0 to that power is far beyond every cap, and still a float.
+# 2.0 ** 512 exceeds any cap without overflowing a float.
 _MAX_DOUBLINGS: Final = 512
 
 
 class Retry(Struct, frozen=True):
-    """How often and when a handler is given an event again that it failed on.
-
-    The first repeat comes after ``base`` seconds, each further one after twice the time before.
+    """A retry policy with exponential backoff: the delay starts at ``base`` and doubles.
 
     Raises:
-        ValueError: a value makes no sense.
+        ValueError: a field is invalid.
     """
 
     attempts: int | None = 5
-    """How often it is called, the first time included; ``None`` for no end."""
+    """The maximum number of calls, including the first; ``None`` for no limit."""
     base: float = 1.0
-    """Seconds before the first repeat."""
+    """Seconds before the first retry."""
     cap: float = 3600.0
-    """The most seconds between two calls."""
+    """The maximum delay in seconds."""
     jitter: float = 0.2
-    """The part by which a delay is made longer or shorter at random, 0 to 1."""
+    """The fraction, 0 to 1, by which a delay varies randomly in either direction."""
     on: type[BaseException] | tuple[type[BaseException], ...] = (Exception,)
-    """What is worth another try; all else is final, as `tidegate.events.Permanent` always is.
+    """The exceptions to retry. `tidegate.events.Permanent` is never retried.
 
-    Both what the handler raised counts, and the `HandlerCrashed` around it. So a handler that ends
-    with a `CancelledError` or `SystemExit`, which are no ``Exception``, is tried again too.
+    Both the handler's exception and its `HandlerCrashed` wrapper are matched, so the default also
+    retries `CancelledError` and `SystemExit`.
     """
 
     def __post_init__(self) -> None:
         if self.attempts is not None and self.attempts < 1:
             raise ValueError(f"attempts counts the first call too, so it cannot be {self.attempts}")
         if not (0 <= self.base < math.inf and 0 <= self.cap < math.inf):
-            raise ValueError("base and cap are seconds, 0 or more")
+            raise ValueError("base and cap must be finite seconds, 0 or more")
         if not 0 <= self.jitter <= 1:
-            raise ValueError(f"jitter is a part from 0 to 1, and not {self.jitter}")
+            raise ValueError(f"jitter must be between 0 and 1, not {self.jitter}")
         kinds = self.on if isinstance(self.on, tuple) else (self.on,)
         if not all(issubclass(kind, BaseException) for kind in kinds):
-            raise ValueError("on is a class of exceptions, or several")
+            raise ValueError("on must be an exception class or a tuple of them")
 
     def delay(self, error: BaseException, attempt: int, random: float) -> float | None:
-        """How long to wait before the next call.
+        """Return the seconds until the next attempt, or ``None`` if there is none.
 
         Args:
-            error: what the handler raised, as it is or as the cause of a `HandlerCrashed`.
-            attempt: how often it was called, 1 after the first time.
+            error: the handler's exception, possibly wrapped in `HandlerCrashed`.
+            attempt: the number of calls so far.
             random: a number from 0 to 1.
-
-        Returns:
-            Seconds; ``None`` if there is no next call.
         """
         raised = error.__cause__ if isinstance(error, HandlerCrashed) else None
         if any(isinstance(one, Permanent | UnknownPayload) for one in (error, raised)):
@@ -71,14 +66,14 @@ class Retry(Struct, frozen=True):
         return self._after(attempt, 1 + self.jitter * (2 * random - 1))
 
     def longest(self) -> float:
-        """The most seconds that all delays together can take; infinite if there is no end."""
+        """Return the maximum total delay in seconds; infinite with unlimited attempts."""
         if self.attempts is None:
             return math.inf
         longest = 0.0
         for attempt in range(1, self.attempts):
             delay = self._after(attempt, 1 + self.jitter)
             if delay in (self.cap, 0) or attempt > _MAX_DOUBLINGS:
-                # So are all that follow.
+                # All remaining delays are the same.
                 return longest + delay * (self.attempts - attempt)
             longest += delay
         return longest

@@ -1,4 +1,4 @@
-"""Which transports an event goes through, by its type. Pure."""
+"""Routes events to transports by event type. No I/O."""
 
 from __future__ import annotations
 
@@ -24,46 +24,44 @@ _MAX_REMEMBERED: Final = 4096
 
 
 class Way(Struct, frozen=True, kw_only=True):
-    """Where the events of one type go."""
+    """The transports that publish, relay and deliver one event type."""
 
     rule: str
-    """The pattern of the rule that says so, or ``default_transport``."""
+    """The matching route's pattern, or ``default_transport``."""
     transports: tuple[str, ...]
-    """What the rule names."""
+    """The transports listed in the route."""
     publish: tuple[str, ...]
-    """What a publish hands the event to, in this order: to a relaying transport alone, if the rule
-    names one, else to all."""
+    """The targets of a publish, in order: only the relay if there is one, otherwise all."""
     transactional: tuple[str, ...]
-    """What a publish in a transaction hands it to; empty if that is not possible."""
+    """The targets of a transactional publish; empty if that is unsupported."""
     relay: str | None
-    """The transport that keeps the event first, and relays it: the outbox."""
+    """The transport that stores and forwards the event, i.e. the outbox."""
     relayed: tuple[str, ...]
-    """What that one relays it to."""
+    """The relay's targets."""
     subscribe: str | None
-    """What its subscribers are attached to: the most durable transport that delivers it."""
+    """The transport that subscribers use: the most durable one that delivers."""
     channel: tuple[str, ...] = ()
     """Channel templates for events that declare none."""
 
 
 class Router:
-    """Finds the way of each event type: the first rule that matches counts, else the default.
+    """Resolves an event type to the first matching route, or to the default transport.
 
-    The type of an event that was given up goes the way of its own type.
+    A dead letter follows the route of its original type.
 
     Attributes:
-        warnings: sentences about what is allowed and most likely not meant.
+        warnings: messages about valid but probably unintended routes.
 
     Args:
-        routes: the rules.
+        routes: in match order.
         default: the transport of types that no rule matches.
         transports: the capabilities of each transport, by name.
-        relays: the transports that relay to others, each with its sink: where it relays to if the
-            rule names nobody else.
+        relays: maps each relaying transport to its sink, the target when a route names no other.
 
     Raises:
-        InvalidConfig: a pattern is malformed; a rule names no transport, one twice or two that
-            relay; a sink is the relay itself or only publishes.
-        TransportNotFound: a name is that of no transport.
+        InvalidConfig: a pattern is malformed; a route has no transport, a duplicate or two relays;
+            a sink is the relay itself or is publish-only.
+        TransportNotFound: a transport name is unknown.
     """
 
     def __init__(
@@ -82,30 +80,26 @@ class Router:
 
     @property
     def ways(self) -> list[Way]:
-        """The way of each rule, in their order, and that of all other types."""
+        """The resolved routes in match order, with the default last."""
         return [*(way for _, way in self._rules), self._default]
 
     def way(self, event_type: str) -> Way:
-        """The way of an event type."""
+        """Resolve the route of an event type."""
         way = self._found.get(event_type)
         if way is None:
             plain = event_type.removeprefix(DLQ_PREFIX)
             rules = (way for pattern, way in self._rules if pattern.matches(plain))
             way = next(rules, self._default)
             if len(self._found) >= _MAX_REMEMBERED:
-                self._found.clear()  # types that are made up without end
+                self._found.clear()  # bound the cache if types are generated dynamically
             self._found[event_type] = way
         return way
 
     def for_publish(self, event_type: str, *, transactional: bool = False) -> tuple[str, ...]:
-        """The transports to hand an event to, in order.
-
-        Args:
-            event_type: its type.
-            transactional: whether it is published in a transaction.
+        """Return the transports to publish to, in order.
 
         Raises:
-            TxRequired: none of them takes part in a transaction.
+            TxRequired: ``transactional`` is set, but no transport of the route supports it.
         """
         way = self._found.get(event_type) or self.way(event_type)
         if not transactional:
@@ -116,20 +110,21 @@ class Router:
         return way.transactional
 
     def for_subscribe(self, wanted: str) -> tuple[str, ...]:
-        """The transports that deliver an event type: one; or those that match a pattern.
+        """Return the transport that delivers an event type, or all that a pattern needs.
 
-        A pattern can need several. What each of them delivers of it is what has its way there:
-        `Way.subscribe` says it of each type, so that no event comes twice.
+        To avoid duplicates, each event must be taken only from its route's `Way.subscribe`.
 
         Raises:
-            NoRouteMatched: all of them only publish.
+            NoRouteMatched: all the transports are publish-only.
             InvalidConfig: the pattern is malformed.
         """
         ways = self._ways_of(Pattern(wanted)) if is_pattern(wanted) else [self.way(wanted)]
         found = dict.fromkeys(way.subscribe for way in ways if way.subscribe is not None)
         if not found:
             named = ", ".join(dict.fromkeys(name for way in ways for name in way.transports))
-            problem = f"{named} can be published to, and not subscribed to; add one that can be"
+            problem = (
+                f"its transports ({named}) are publish-only; add one that supports subscriptions"
+            )
             raise NoRouteMatched(wanted, problem)
         return tuple(found)
 
@@ -147,7 +142,7 @@ class Router:
         names = route.transports
         where = f"the route of {route.pattern!a}"
         if isinstance(names, str):
-            raise InvalidConfig(f"{where}: transports is a list of names, not one text")
+            raise InvalidConfig(f"{where}: transports must be a list of names, not a string")
         if not names:
             raise InvalidConfig(f"{where} names no transport")
         if len(set(names)) < len(names):
@@ -160,7 +155,9 @@ class Router:
             self._known(name, where)
         relays = [name for name in names if name in self._relays]
         if len(relays) > 1:
-            raise InvalidConfig(f"the route of {rule!a} has two that relay: {', '.join(relays)}")
+            raise InvalidConfig(
+                f"the route of {rule!a} has more than one relay: {', '.join(relays)}"
+            )
         relay = relays[0] if relays else None
         others = tuple(name for name in names if name != relay)
         if relay is not None:
@@ -187,7 +184,7 @@ class Router:
             raise InvalidConfig(f"the sink of {relay} is {relay} itself; name another transport")
         if self._known(sink, f"the sink of {relay}").publish_only:
             raise InvalidConfig(
-                f"the sink of {relay} is {sink}, which nobody can subscribe to; name another "
+                f"the sink of {relay} is {sink}, which is publish-only; name another "
                 "transport, or name it in the route"
             )
         return sink
@@ -206,14 +203,14 @@ class Router:
         for index, (later, _) in enumerate(self._rules):
             if later.without_dlq() is not later:
                 found.append(
-                    f"the route of {later.text!a} is never used: an event that was given up goes "
-                    "the way of its own type"
+                    f"the route of {later.text!a} is never used: a dead letter follows the "
+                    "route of its original type"
                 )
             for earlier, _ in self._rules[:index]:
                 if earlier.covers(later):
                     found.append(
-                        f"the route of {later.text!a} is never used: {earlier.text!a} stands "
-                        "before it and matches all that it does"
+                        f"the route of {later.text!a} is never used: {earlier.text!a} "
+                        "precedes it and matches all its events"
                     )
                     break
         return found
@@ -227,6 +224,6 @@ class Router:
             if not self._transports[name].durable
         }
         return [
-            f"the sink of {relay} is {name}, which forgets what it has when the process ends"
+            f"the sink of {relay} is {name}, which loses its events when the process exits"
             for relay, name in sorted(lossy)
         ]

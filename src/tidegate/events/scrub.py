@@ -8,7 +8,7 @@ from typing import Final
 __all__ = ["MAX_ERROR_BYTES", "scrub", "text_of"]
 
 MAX_ERROR_BYTES: Final = 256
-"""What is left of an error's text."""
+"""The maximum size of a stored error message."""
 
 _MAX_READ: Final = 4096
 _HIDDEN: Final = "***"
@@ -18,7 +18,7 @@ _NAMES: Final = (
     r"credentials?|session[-_ ]?id|signature|authorization|cookie"
 )
 _RULES: Final = (
-    # https://user:password@host, and what a password with an @ in it leaves over
+    # https://user:password@host, including passwords that contain @
     (re.compile(r"(://)[^\s/?#\"']{1,512}@"), rf"\1{_HIDDEN}@"),
     # Authorization: Bearer abc, and the scheme alone
     (re.compile(r"(?i)\b(bearer|basic|digest)[ :=]+[^\s\"',;]+"), rf"\1 {_HIDDEN}"),
@@ -47,24 +47,24 @@ _RULES: Final = (
 
 
 def text_of(error: BaseException) -> str:
-    """Return the name of an error with its text, if it has one, and can say it."""
+    """Return an exception's class name and, if available, its message."""
     name = type(error).__name__
     try:
         text = str(error)
-    except Exception:  # noqa: BLE001 - it was made by others
+    except Exception:  # noqa: BLE001 - __str__ can raise anything
         return name
     return f"{name}: {text}" if text else name
 
 
 def scrub(text: str) -> str:
-    """Hide passwords, tokens, keys, credentials in URLs and addresses.
+    """Redact passwords, tokens, keys, URL credentials and IP addresses before storing an error.
 
-    What it hides is known by its form, so that some secret may look like none.
+    Detection is pattern-based and can miss secrets.
 
     Returns:
         One line that is valid UTF-8 and has at most `MAX_ERROR_BYTES`.
     """
-    # Bounded before it is searched, and cut after: half a secret is not known as one.
+    # Bound the search, but truncate only afterwards: a partial secret would not match.
     text = " ".join(text[:_MAX_READ].split())
     for form, shown in _RULES:
         text = form.sub(shown, text)

@@ -1,4 +1,4 @@
-"""Hands frames to the transports of their routes, and says of each what became of it."""
+"""The publish path: validates and encodes events, then sends them to their transports."""
 
 from __future__ import annotations
 
@@ -24,29 +24,29 @@ if TYPE_CHECKING:
 __all__ = ["NO_TX", "SendResult", "Senders"]
 
 NO_TX: Final[Any] = type("NoTx", (), {"__repr__": lambda _: "<no transaction>"})()
-"""Stands for no transaction, which ``None`` does not: it is what a forgotten one looks like."""
+"""The default of ``tx``. ``None`` is rejected, since it suggests a forgotten transaction."""
 
 
 class SendResult(Struct, frozen=True):
-    """What a transport did with an event. Handlers are another matter."""
+    """Whether a transport accepted an event. This says nothing about handlers."""
 
     transport: str
-    """Its name."""
+    """The transport's name."""
     accepted: bool
-    """Whether it took the event."""
+    """Whether it accepted the event."""
     error: BaseException | None = None
-    """Why it did not."""
+    """The reason for a rejection."""
 
 
 class Senders:
-    """The ways to all transports, through the middlewares.
+    """Sends frames to transports through the middleware.
 
     Args:
         transports: by name.
         middlewares: the outermost first.
         timeout: how long one transport may take for a publish, in seconds.
-        waiting: entered while a frame waits for room in the queues of this process; without it the
-            frame is refused.
+        waiting: entered while a frame waits for space in an in-process queue. Without it, the frame
+            is rejected.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Senders:
         for name, one in transports.items():
             if waiting is not None and type(one) is MemoryTransport:
                 self._sends[name] = self._way(name, partial(one.publish, waiting=waiting))
-        # Where nothing is around it, what has room takes a frame without any waiting.
+        # Without send middleware, a memory queue with space can accept a frame synchronously.
         plain = not overriding(middlewares, "around_send")
         self._puts: dict[tuple[str, ...], tuple[Callable[[Frame], bool], SendResult]] = {
             (name,): (one.put, SendResult(name, accepted=True))
@@ -73,23 +73,19 @@ class Senders:
         }
 
     def send_now(self, frame: Frame, names: tuple[str, ...]) -> list[SendResult] | None:
-        """Give a frame to transports if that is possible without waiting; else do nothing."""
+        """Send a frame synchronously if possible. Otherwise do nothing and return ``None``."""
         found = self._puts.get(names)
         return [found[1]] if found is not None and found[0](frame) else None
 
     async def send(
         self, frame: Frame, names: Sequence[str], tx: Any = NO_TX, *, timed: bool = True
     ) -> list[SendResult]:
-        """Give a frame to transports, one after another, whatever the ones before did.
+        """Send a frame to each named transport in turn, even if an earlier one fails.
 
-        Args:
-            frame: the frame.
-            names: those of the transports.
-            tx: the caller's transaction.
-            timed: whether a transport has a limited time for it, which takes an event loop.
+        ``timed`` applies the publish timeout, which needs an event loop.
 
         Raises:
-            Exception: why the first one refused that did. Its ``results`` are those of all.
+            Exception: the first transport error. Its ``results`` attribute has all results.
         """
         frames = (frame,)
         results = [(await self._ask(name, frames, tx, timed=timed))[0] for name in names]
@@ -101,10 +97,10 @@ class Senders:
         return self._sends[name](frames)
 
     def send_here(self, frame: Frame, names: Sequence[str], tx: Any) -> list[SendResult]:
-        """Do `send` without an event loop, in a transaction that is not awaited.
+        """Run `send` without an event loop, in a synchronous transaction.
 
         Raises:
-            RuntimeError: a transport or a middleware has to wait for something.
+            RuntimeError: a transport or middleware tried to suspend.
         """
         sending = self.send(frame, names, tx, timed=False)
         try:
@@ -114,20 +110,17 @@ class Senders:
             return results
         sending.close()
         raise RuntimeError(
-            f"a transport or middleware waits as {frame.envelope.type} is published, and there is "
-            "no event loop here; await bus.publish() in one"
+            f"a transport or middleware needs an event loop to publish {frame.envelope.type}; "
+            "use await bus.publish()"
         )
 
     async def send_all(
         self, frames: Sequence[tuple[Frame, Sequence[str]] | None], tx: Any = NO_TX
     ) -> list[list[SendResult]]:
-        """Give frames to their transports, in the order of their routes. See `send`.
+        """Send each frame to its named transports in route order; see `send`.
 
-        Each transport is asked once, unless one route names two in another order than the next.
-
-        Args:
-            frames: each with the names of its transports; ``None`` for one that was dropped.
-            tx: the caller's transaction.
+        Each transport is called once, unless routes list transports in conflicting orders. A
+        ``None`` item is a dropped event.
         """
         results: list[list[SendResult]] = [[] for _ in frames]
         routed = [(place, *one) for place, one in enumerate(frames) if one is not None]
@@ -147,7 +140,7 @@ class Senders:
             send = self._way(name, self._within(name, tx), timed=timed)
         try:
             answers = await send(frames)
-        except Exception as error:  # noqa: BLE001 - the other transports are asked all the same
+        except Exception as error:  # noqa: BLE001 - still try the other transports
             return [SendResult(name, accepted=False, error=error)] * len(frames)
         return [SendResult(name, answer is None, answer) for answer in answers]
 
@@ -166,12 +159,12 @@ class Senders:
                 answers = await publish(frames)
             if not fitting(answers, frames):
                 raise EventBusError(
-                    f"transport {name} answered {answers!r:.80} to {len(frames)} events, and not "
-                    "once to each"
+                    f"transport {name} returned {answers!r:.80} for {len(frames)} events; it "
+                    "must return one result per event"
                 )
             return answers
 
-        # That one keeps the time itself, and can say what it waited for.
+        # The memory transport applies the timeout itself, with a more specific error.
         ours = type(self._transports[name]) is MemoryTransport
         return send_through(self._middlewares, name, publish if ours else ask)
 
@@ -187,7 +180,7 @@ _Routed = tuple[int, "Frame", "Sequence[str]"]
 
 
 def _in_turn(routed: Sequence[_Routed]) -> Iterator[tuple[str, Sequence[_Routed]]]:
-    """Which transport is asked next, and with what."""
+    """Yield each transport with its batch, in an order that satisfies every route."""
     order: TopologicalSorter[str] = TopologicalSorter()
     for names in dict.fromkeys(tuple(names) for _, _, names in routed):
         for index, name in enumerate(names):
@@ -195,7 +188,7 @@ def _in_turn(routed: Sequence[_Routed]) -> Iterator[tuple[str, Sequence[_Routed]
     try:
         for name in [*order.static_order()]:
             yield name, [one for one in routed if name in one[2]]
-    except CycleError:  # one event after another is in the order of all routes
+    except CycleError:  # the routes conflict, so send events one by one
         for one in routed:
             for name in one[2]:
                 yield name, [one]
@@ -206,9 +199,8 @@ def _raise_first(results: Iterable[SendResult], all_results: Sequence[Any]) -> N
         if one.error is not None:
             if not isinstance(one.error, BaseException):
                 raise EventBusError(
-                    f"transport {one.transport}, or a middleware around it, answered "
-                    f"{one.error!r:.80}: it is to be None for an event that was taken, and else an "
-                    "exception"
+                    f"transport {one.transport} or its middleware returned {one.error!r:.80}; "
+                    "each result must be None (accepted) or an exception"
                 )
             with contextlib.suppress(AttributeError):  # it may have slots
                 one.error.results = all_results  # type: ignore[attr-defined]

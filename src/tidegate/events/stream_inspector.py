@@ -13,11 +13,7 @@ __all__ = ["StreamInspector"]
 
 
 class StreamInspector:
-    """Tells how long streams are, who reads them, and how far behind that is.
-
-    Args:
-        transports: those of the bus. One without a method ``streams`` keeps none.
-    """
+    """Reports stream lengths, consumer groups and lag for transports with ``streams()``."""
 
     __slots__ = ("_keepers",)
 
@@ -34,10 +30,10 @@ class StreamInspector:
         return bool(self._keepers)
 
     async def streams(self) -> list[StreamInfo]:
-        """List the streams with their groups; none where no transport keeps any.
+        """List all streams with their consumer groups.
 
         Raises:
-            Exception: a transport could not be asked. If it could not say everything of one
-                stream, that stream has an ``error`` instead.
+            Exception: a transport could not be queried. A failure that affects one stream is
+                returned in its ``error`` instead.
         """
         return [info for one in self._keepers for info in await one.streams()]

@@ -1,4 +1,4 @@
-"""A handler and what it is subscribed to, before, while and after the bus runs."""
+"""Subscriptions: their lifecycle, delivery pipeline and attachment to transports."""
 
 from __future__ import annotations
 
@@ -24,17 +24,12 @@ __all__ = ["HandlerSubscription", "event_of", "wanted"]
 
 
 class HandlerSubscription:
-    """What `EventBus.subscribe` returns.
+    """A handler's subscription. `EventBus.subscribe` returns it and describes its options.
 
     Attributes:
         pattern: the type of the events, or a glob of types.
-        handler: what is called.
         name: the handler's name.
-        group: who shares the events.
-        concurrency: how many events are handled at once.
-        retry: what happens to failed ones; ``None`` as the transport does.
-        transport: the transport that it asks for; ``None`` for the most durable.
-        active: whether it was not ended.
+        active: false after `unsubscribe`.
     """
 
     def __init__(
@@ -50,13 +45,15 @@ class HandlerSubscription:
     ) -> None:
         if isinstance(handler, type):
             name = handler.__name__
-            raise TypeError(f"the handler {name} is a class: give a function, or an object of it")
+            raise TypeError(
+                f"the handler {name} is a class: pass a function or a callable instance"
+            )
         if not isinstance(concurrency, int):
-            raise TypeError(f"concurrency is a whole number, and not {concurrency!r}")
+            raise TypeError(f"concurrency must be an integer, not {concurrency!r}")
         if concurrency < 1:
-            raise ValueError(f"concurrency is 1 or more, and not {concurrency}")
+            raise ValueError(f"concurrency must be 1 or more, not {concurrency}")
         if retry is not None and not isinstance(retry, Retry):
-            raise TypeError(f"retry is a Retry, such as Retry(attempts=3), and not {retry!r}")
+            raise TypeError(f"retry must be a Retry, such as Retry(attempts=3), not {retry!r}")
         if group is not None:
             check_group(group)
         self.pattern, self._declaration = wanted(events)
@@ -74,21 +71,21 @@ class HandlerSubscription:
         self._error: BaseException | None = None
 
     async def ready(self) -> None:
-        """Wait until events are delivered, which is not before the bus has started.
+        """Wait until the bus has started and this subscription is attached.
 
         Raises:
-            BusStopped: the bus was stopped before that.
-            Exception: what went wrong as it was attached to its transport, or as the bus started.
+            BusStopped: the bus stopped first.
+            Exception: attaching the subscription or starting the bus failed.
         """
         await self._settled.wait()
         if self._error is not None:
             raise self._error
 
     async def unsubscribe(self) -> None:
-        """Begin no further call of the handler. Idempotent, at any time, also inside the handler.
+        """Stop calling the handler. Idempotent and safe at any time, even inside the handler.
 
-        Calls that run go on, and are not waited for. Events that the transport keeps in this
-        process alone, and that wait for the handler, are reported to the `ErrorSink`.
+        Running calls continue and are not awaited. Waiting events that exist only in memory are
+        reported to the `ErrorSink`.
         """
         self.active = False
         self._forget(self)
@@ -96,45 +93,41 @@ class HandlerSubscription:
         await self.detach()
 
     def decode(self, frame: Frame) -> Any:
-        """Return what the handler gets as the event.
-
-        Raises:
-            UnknownPayload: the JSON is not that of the event's class.
-        """
+        """Decode the event for the handler, or raise `UnknownPayload`."""
         if self._declaration is not None:
             return self._declaration.decode(frame.body)
         return event_of(frame, self._classes)
 
     async def attach(self, subscription: TransportSubscription) -> None:
-        """Keep what a transport returned; if it is not wanted any more, end it."""
+        """Store a transport's subscription, or end it if already unsubscribed."""
         self._attached.append(subscription)
         if not self.active:
             await self.detach()
 
     async def detach(self) -> None:
-        """Let go of all transports."""
+        """Unsubscribe from all transports."""
         while self._attached:
             await self._attached.pop().unsubscribe()
 
     def settle(self, error: BaseException | None) -> None:
-        """Say whether events are delivered now, or what went wrong."""
+        """Make `ready` return, or raise ``error``."""
         self._error = error
         self._settled.set()
 
     def unsettle(self) -> None:
-        """Let those who ask from now on wait for the next `settle`."""
+        """Make later calls to `ready` wait for the next `settle`."""
         self._attached.clear()  # their transports have stopped
         if self._settled.is_set():
             self._settled = asyncio.Event()  # a restart may use another event loop
 
 
 def wanted(events: object) -> tuple[str, Declaration | None]:
-    """Return the type or the pattern that is subscribed to, and what was said of its class.
+    """Validate a subscription target. Return its type or pattern, and a class's declaration.
 
     Raises:
         InvalidConfig: the pattern is malformed.
-        InvalidEventClass: it is a class that was not declared, or nothing of all that.
-        InvalidEventType: the type is none.
+        InvalidEventClass: the target is neither a declared class nor a string.
+        InvalidEventType: the event type is invalid.
     """
     if isinstance(events, type):
         declaration = declaration_of(events)
@@ -151,17 +144,13 @@ def wanted(events: object) -> tuple[str, Declaration | None]:
 
 
 def event_of(frame: Frame, classes: Mapping[str, Declaration] | None = None) -> Any:
-    """Decode a payload: an instance of the class declared for its type, else plain JSON.
+    """Decode a payload into the class declared for its type, or into plain JSON values.
 
-    If there are several, it is the publisher's, where that is known: two modules may have a class
-    of their own for one type.
-
-    Args:
-        frame: what the payload is of.
-        classes: those that go before all others, by type.
+    Several modules may declare the same type. ``classes`` takes precedence, then the publisher's
+    class if known.
 
     Raises:
-        UnknownPayload: the JSON is not that of the class, or is none.
+        UnknownPayload: the JSON is invalid or does not match the class.
     """
     event_type = frame.envelope.type
     plain = event_type.removeprefix(DLQ_PREFIX)
@@ -174,8 +163,8 @@ def event_of(frame: Frame, classes: Mapping[str, Declaration] | None = None) -> 
         except UnknownPayload:
             if plain == event_type:
                 raise
-            # That may be why it was given up.
+            # The mismatch may be why it was dead-lettered.
     try:
         return json.decode(frame.body)
     except (ValueError, RecursionError) as error:
-        raise UnknownPayload(event_type, f"it is no JSON: {error}") from error
+        raise UnknownPayload(event_type, f"it is not valid JSON: {error}") from error

@@ -1,4 +1,4 @@
-"""Threads for handlers that are plain functions. The end of the process does not wait for them."""
+"""Daemon threads for synchronous handlers, and calls from threads into the event loop."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 __all__ = ["DaemonThreads", "call_in_loop", "running_loop"]
 
 _IDLE_SECONDS: Final = 10.0
-"""After so long without work a thread ends."""
+"""A thread exits after this many idle seconds."""
 
 _ResultT = TypeVar("_ResultT")
 _Done = Callable[[Any, BaseException | None], None]
@@ -32,16 +32,15 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 def call_in_loop(
     loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[_ResultT]], patience: float
 ) -> _ResultT:
-    """Call a coroutine function in the event loop of another thread, and return its result.
+    """Run a coroutine function in another thread's event loop and return its result.
 
-    The call has the context variables of this thread. It does not begin after this has ended.
+    The call inherits this thread's context variables. It never starts after this function exits.
 
     Raises:
-        TimeoutError: there was no result within ``patience`` seconds. It says whether the call had
-            begun.
-        Exception: what the call raised.
+        TimeoutError: no result within ``patience`` seconds. The message says whether the call
+            started.
     """
-    # Who takes it first decides whether the call begins: the event loop, or who does not wait on.
+    # The call starts only if the event loop takes this lock before the caller times out.
     turn = threading.Lock()
 
     async def begin() -> _ResultT:
@@ -64,10 +63,9 @@ def call_in_loop(
 
 
 class DaemonThreads:
-    """Runs plain functions, each in a thread that no other one uses meanwhile.
+    """A pool with one daemon thread per concurrent call. Callers bound the concurrency.
 
-    There are as many threads as calls at once: who calls sets the bound. Those of
-    `concurrent.futures` would hold up the end of the process.
+    Threads from `concurrent.futures` would delay process exit.
     """
 
     def __init__(self) -> None:
@@ -76,9 +74,9 @@ class DaemonThreads:
         self._started = 0
 
     async def run(self, call: Callable[[], Any]) -> Any:
-        """Call a function in a thread, with the context variables of the caller.
+        """Call a function in a thread, with the caller's context variables.
 
-        If this is cancelled, the function runs on, and nobody learns what comes of it.
+        On cancellation the function keeps running and its result is discarded.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[tuple[Any, BaseException | None]] = loop.create_future()
@@ -99,7 +97,7 @@ class DaemonThreads:
         try:
             value, error = await future
         except asyncio.CancelledError:
-            if not future.cancelled():  # it came at that very moment
+            if not future.cancelled():  # the result arrived just before the cancellation
                 _let_go(future.result()[0])
             raise
         if error is not None:
@@ -107,7 +105,7 @@ class DaemonThreads:
         return value
 
     def _take(self) -> SimpleQueue[_Job]:
-        """The queue of a thread that has nothing to do."""
+        """Return the job queue of an idle or new thread."""
         with self._lock:
             if self._idle:
                 return self._idle.pop()
@@ -126,11 +124,11 @@ class DaemonThreads:
                     if jobs in self._idle:
                         self._idle.remove(jobs)
                         return
-                continue  # taken at this very moment: a job is on its way
+                continue  # just claimed by `_take`, so a job is coming
             value, error = None, None
             try:
                 value = context.run(call)
-            except BaseException as raised:  # noqa: BLE001 - it goes to who waits
+            except BaseException as raised:  # noqa: BLE001 - re-raised in the caller
                 error = raised
             with self._lock:
                 self._idle.append(jobs)
@@ -139,6 +137,6 @@ class DaemonThreads:
 
 
 def _let_go(value: Any) -> None:
-    """Close the coroutine that a plain function returned, as nobody awaits it any more."""
+    """Close a returned coroutine that will never be awaited."""
     if inspect.iscoroutine(value):
         value.close()

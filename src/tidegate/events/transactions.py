@@ -15,32 +15,23 @@ from tidegate.events.declaration import RawEvent, declaration_of
 __all__ = ["check_sync_tx", "check_tx"]
 
 _ENDS: Final = ("commit", "commit_transaction")
-"""How sessions and connections end a transaction."""
+"""The commit methods of sessions and connections."""
 
 
 def check_tx(event: Any, tx: Any) -> None:
-    """Refuse what is surely no transaction.
+    """Raise `TxRequired` if ``tx`` is ``None`` or a class.
 
-    Args:
-        event: what is to be published in it.
-        tx: what was given.
-
-    Raises:
-        TxRequired: it is ``None`` or a class.
+    Only the transport knows which objects suit its database; a test transport accepts any.
     """
     if tx is None:
         raise _refusal(event, "tx is None; leave it out to publish without one")
     if isinstance(tx, type):
-        problem = f"tx is the class {tx.__name__}; give the session or the connection itself"
+        problem = f"tx is the class {tx.__name__}; pass a session or connection instance"
         raise _refusal(event, problem)
 
 
 def check_sync_tx(event: Any, tx: Any) -> None:
-    """Refuse what `check_tx` does, and a transaction that is awaited: it belongs to an event loop.
-
-    Raises:
-        TxRequired: see there; or its ``commit`` is a coroutine function.
-    """
+    """Like `check_tx`, but also reject an async transaction, which needs its event loop."""
     check_tx(event, tx)
     if any(inspect.iscoroutinefunction(getattr(tx, name, None)) for name in _ENDS):
         problem = f"{type(tx).__name__} belongs to an event loop; await bus.publish() there"

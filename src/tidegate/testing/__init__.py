@@ -1,7 +1,7 @@
-"""For users' tests: contract suites, faults to inject, a client of streams, a bus that remembers.
+"""Test utilities: contract suites, fault injection, an SSE client and a recording bus.
 
-Nothing here needs a test framework: checks raise `AssertionError`.
-Each name is imported when it is first asked for, so that it needs only its own extra.
+Checks raise `AssertionError`, so no test framework is required. Names are imported on first use, so
+each needs only its own extra.
 """
 
 from __future__ import annotations

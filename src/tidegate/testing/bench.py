@@ -1,4 +1,4 @@
-"""What a check of the broker's contract works with."""
+"""The harness and assertions shared by the broker contract checks."""
 
 from __future__ import annotations
 
@@ -39,23 +39,18 @@ __all__ = [
 ]
 
 Check = Callable[["Bench"], Awaitable[None]]
-"""One check: an async function whose name and first line of docstring are shown."""
+"""A contract check. Reports show its name and the first line of its docstring."""
 
 
 class Bench:
-    """Makes brokers for the checks, and names of channels that no one has used.
+    """Creates brokers and unique channel names for the checks.
 
     Args:
-        make_broker: returns a fresh broker; it is given a ``clock`` if it takes one.
-        faults: what can be done to the broker's store from outside.
-        seed: of all randomness.
-        patience: how long a check waits for what has to happen, in seconds.
-        clock: what the brokers are to go by, if ``make_broker`` takes one.
-
-    Attributes:
-        patience: as given.
-        rng: seeded.
-        clock: what the brokers go by, or ``None`` where they have a clock of their own.
+        make_broker: returns a new broker.
+        faults: injects faults into the broker's store.
+        seed: seeds `rng`.
+        patience: seconds to wait for an expected condition.
+        clock: passed to ``make_broker``; ``None`` if brokers use their own clock.
     """
 
     def __init__(
@@ -71,18 +66,18 @@ class Bench:
         self._faults = faults
         self.patience = patience
         self.rng = random.Random(seed)  # noqa: S311 - nothing secret
-        # Names are unique per run, so that what a durable store kept of others does not matter.
+        # Names are unique per run, so data left in a durable store does not interfere.
         self._run = f"{time.time_ns():x}"
         self._serial = 0
         self.clock = clock
 
     def channel(self) -> str:
-        """Return a name that no one has used."""
+        """Return an unused channel name."""
         self._serial += 1
         return f"check:{self._run}.{self._serial}"
 
     def channels(self, count: int) -> list[str]:
-        """Return names that no one has used."""
+        """Return unused channel names."""
         return [self.channel() for _ in range(count)]
 
     def make(self) -> Broker:
@@ -103,63 +98,43 @@ class Bench:
 
     @asynccontextmanager
     async def broker(self) -> AsyncIterator[tuple[Broker, RecordingSink]]:
-        """Run a fresh broker, and keep what it tells."""
+        """Run a new broker with a `RecordingSink`."""
         sink = RecordingSink()
         async with self.started(sink) as broker:
             yield broker, sink
 
     @property
     def faults(self) -> BrokerFaults:
-        """What can be done to the store.
-
-        Raises:
-            CheckSkipped: nothing.
-        """
+        """The fault injector. Raises `CheckSkipped` if there is none."""
         if self._faults is None:
             raise CheckSkipped("no faults were given")
         return self._faults
 
     def need_durable(self) -> None:
-        """Go on only where the history survives its broker.
-
-        Raises:
-            CheckSkipped: it does not.
-        """
+        """Skip the check unless the broker is durable."""
         if not self.make().capabilities.durable:
             raise CheckSkipped("the broker is not durable")
 
     def need_shared(self) -> None:
-        """Go on only where several brokers share a store.
-
-        Raises:
-            CheckSkipped: they cannot.
-        """
+        """Skip the check unless several brokers can share a store."""
         if not self.make().capabilities.shared:
             raise CheckSkipped("the broker is not shared")
 
     def need_clock(self) -> ManualClock:
-        """Return the clock.
-
-        Raises:
-            CheckSkipped: the brokers have one of their own.
-        """
+        """Return the manual clock, or skip the check if brokers use their own."""
         if self.clock is None:
             raise CheckSkipped("make_broker takes no clock")
         return self.clock
 
     async def pass_time(self, seconds: float) -> None:
-        """Let so much time pass for the broker."""
+        """Advance the manual clock, or sleep if there is none."""
         if self.clock is not None:
             self.clock.advance(seconds)
         else:
             await asyncio.sleep(seconds)
 
     async def eventually(self, condition: Callable[[], Awaitable[object]], what: str) -> None:
-        """Ask again until the answer is yes.
-
-        Raises:
-            AssertionError: it was not within `patience`; ``what`` says what was waited for.
-        """
+        """Poll ``condition``. After `patience` seconds, raise an `AssertionError` with ``what``."""
         now = asyncio.get_running_loop().time
         deadline = now() + self.patience
         while not await condition():
@@ -168,7 +143,7 @@ class Bench:
 
 
 def takes_clock(make_broker: Callable[..., Broker]) -> bool:
-    """Tell whether brokers can be given a clock."""
+    """Return whether the factory accepts a ``clock`` argument."""
     try:
         parameters = inspect.signature(make_broker).parameters.values()
     except (TypeError, ValueError):
@@ -183,7 +158,7 @@ def takes_clock(make_broker: Callable[..., Broker]) -> bool:
 def requests_for(
     channel: str, texts: Iterable[object], *, size: int = 1000, ttl: float = 3600.0, **more: Any
 ) -> list[PublishRequest]:
-    """Make one request for each text; ``more`` goes into each of them."""
+    """Build one request per item of ``texts``, each with the fields in ``more``."""
     policy = HistoryPolicy(size=size, ttl=ttl, idempotency_ttl=more.pop("idempotency_ttl", 3600.0))
     return [
         PublishRequest(
@@ -200,11 +175,7 @@ def requests_for(
 def stored(
     results: Sequence[PublishResult | PublishError], many: int | None = None
 ) -> list[PublishResult]:
-    """Return the results if all are of stored events.
-
-    Raises:
-        AssertionError: one is an error, or there are not as many as wanted.
-    """
+    """Assert that all publishes succeeded and, if given, that there are ``many`` results."""
     found: list[PublishResult] = []
     for result in results:
         assert isinstance(result, PublishResult), f"a publish failed: {result}"
@@ -216,38 +187,28 @@ def stored(
 def assert_linked(
     publications: Sequence[Publication], *, prev: str | None = None, epoch: str | None = None
 ) -> None:
-    """Check that events stand in one chain.
+    """Assert that events, oldest first, link by ``prev``, share an epoch and ascend.
 
-    Args:
-        publications: oldest first.
-        prev: the position before the first; ``None`` for any.
-        epoch: their epoch; ``None`` for any.
-
-    Raises:
-        AssertionError: a link or an epoch does not fit, or positions do not grow.
+    If given, ``prev`` is the expected position before the first event and ``epoch`` the expected
+    epoch.
     """
     for index, event in enumerate(publications):
         if prev is not None:
             assert event.prev == prev, (
-                f"event {index} at {event.position} names {event.prev!r} as the one before it, "
-                f"which is {prev!r}"
+                f"event {index} at {event.position} has prev {event.prev!r}, expected {prev!r}"
             )
         assert event.prev < event.position, f"{event.position} sorts before its prev {event.prev}"
         epoch = event.epoch if epoch is None else epoch
-        assert event.epoch == epoch, f"{event.position} is of epoch {event.epoch}, not {epoch}"
+        assert event.epoch == epoch, f"{event.position} has epoch {event.epoch}, not {epoch}"
         prev = event.position
 
 
 def linked_from(
     delivered: Iterable[Publication], epoch: str, position: str, head: str
 ) -> list[Publication] | None:
-    """Order what was delivered into the chain from a place to a head; ``None`` if one is missing.
+    """Return the chain of events after ``position`` up to ``head``, or ``None`` if it has a gap.
 
-    Args:
-        delivered: in any order, perhaps with others and some twice.
-        epoch: the place's.
-        position: the place; its event is not part of the answer.
-        head: the last one wanted.
+    ``delivered`` may be unordered and may contain duplicates and unrelated events.
     """
     following = {event.prev: event for event in delivered if event.epoch == epoch}
     chain: list[Publication] = []
@@ -269,5 +230,5 @@ async def read_all(broker: Broker, channel: str, *, limit: int = 1000) -> list[H
         pages.append(page)
         if page.complete:
             return pages
-        assert page.publications, "an empty page says that something lies beyond it"
+        assert page.publications, "an empty page must be complete"
         after = page.publications[-1].position

@@ -1,4 +1,4 @@
-"""The contract suite of brokers: whatever passes it can stand under a gateway."""
+"""The contract suite that a gateway broker must pass."""
 
 from __future__ import annotations
 
@@ -49,40 +49,36 @@ async def check_broker(
     patience: float = 15.0,
     check_timeout: float = 60.0,
 ) -> CheckReport:
-    """Check that a broker keeps the contract of `tidegate.gateway.brokers.Broker`.
+    """Check a broker against the contract of `tidegate.gateway.brokers.Broker`.
 
-    Each check makes brokers of its own, with channels that no one has used: what a durable
-    store holds already does not matter. They run one after another. Cancelling the call stops
-    the broker that is being checked.
+    Checks run sequentially, each with new brokers and unused channels, so existing data in a
+    durable store does not interfere. Cancelling the call stops the broker under test.
 
     Args:
-        make_broker: returns a fresh broker that has not been started, of a durable or shared
-            store always on the same data. If it takes an argument ``clock``, it is given one
-            that returns seconds since 1970, and the suite moves it; else it waits in places.
-        faults: what can be done to the store from outside; more is checked then.
+        make_broker: returns a new, unstarted broker. Durable or shared brokers must all use the
+            same data. If it accepts ``clock``, it receives a Unix-time clock that the suite
+            advances; otherwise some checks sleep.
+        faults: injects faults into the store, which enables more checks.
         only: the names of the checks to run; ``None`` for all.
-        seed: of what is left to chance. Which task of the broker runs first is not.
-        patience: seconds to wait for what has to happen in the end.
+        seed: seeds the random choices, but not the scheduling of the broker's tasks.
+        patience: seconds to wait for an expected condition.
         check_timeout: seconds that one check may take.
 
-    Returns:
-        Which checks held, and which were skipped and why.
-
     Raises:
-        CheckFailed: some did not hold; it lists them all.
-        ValueError: ``only`` names a check that there is not.
-        RuntimeError: Python runs with ``-O``, without ``assert``: nothing would be checked.
+        CheckFailed: lists all failed checks.
+        ValueError: ``only`` names an unknown check.
+        RuntimeError: Python runs with ``-O``, which disables assertions.
     """
     if not __debug__:
         raise RuntimeError("the checks are assertions; run Python without -O")
     known = {check.__name__ for check in BROKER_CHECKS}
     unknown = set(only or ()) - known
     if unknown:
-        raise ValueError(f"there are no checks {', '.join(sorted(unknown))}")
+        raise ValueError(f"unknown checks: {', '.join(sorted(unknown))}")
     passed: list[str] = []
     skipped: dict[str, str] = {}
     failures: list[Failure] = []
-    # One for all: a store that several brokers share goes by one clock.
+    # Brokers that share a store must share a clock.
     clock = ManualClock(time.time()) if takes_clock(make_broker) else None
     for check in BROKER_CHECKS:
         name = check.__name__

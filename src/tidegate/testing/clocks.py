@@ -6,14 +6,7 @@ __all__ = ["ManualClock"]
 
 
 class ManualClock:
-    """Shows what it is told to: an argument for whatever takes a ``clock``.
-
-    Args:
-        now: seconds since 1970.
-
-    Attributes:
-        now: what it shows; to be changed at will.
-    """
+    """A ``clock`` argument that returns the writable attribute `now`, in Unix seconds."""
 
     def __init__(self, now: float) -> None:
         self.now = now
@@ -23,5 +16,5 @@ class ManualClock:
         return self.now
 
     def advance(self, seconds: float) -> None:
-        """Go on, or with a negative number go back."""
+        """Move the clock forward, or backward if ``seconds`` is negative."""
         self.now += seconds

@@ -1,4 +1,4 @@
-"""What a suite may do to a broker's store from outside."""
+"""The fault injection interface of the broker contract suite."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ __all__ = ["BrokerFaults"]
 
 
 class BrokerFaults:
-    """How to hurt the store that a broker stands on. Derive from it, and define what you can.
+    """Injects faults into a broker's store. Subclass it and override the faults you support.
 
-    The suite finds out which methods a class defines, and leaves out the checks that need
-    others. Each method returns when the harm is done.
+    The suite skips checks that need other methods. Each method returns once the fault has taken
+    effect.
 
     Attributes:
         offline: `checkpoint` and `lose_tail` are called while no broker runs on the store.
@@ -18,7 +18,7 @@ class BrokerFaults:
     offline: bool = False
 
     async def kill(self) -> None:
-        """End the store at once, as ``kill -9`` does; all that it acknowledged must survive."""
+        """Kill the store, as ``kill -9`` does. Acknowledged writes must survive."""
         raise NotImplementedError
 
     async def restart(self) -> None:
@@ -26,19 +26,19 @@ class BrokerFaults:
         raise NotImplementedError
 
     async def freeze(self) -> None:
-        """Keep the store from answering, without closing connections."""
+        """Make the store unresponsive without closing connections."""
         raise NotImplementedError
 
     async def thaw(self) -> None:
-        """Let it go on after `freeze`."""
+        """Resume the store after `freeze`."""
         raise NotImplementedError
 
     async def checkpoint(self) -> None:
-        """Remember the store's present state, as a replica or a backup would."""
+        """Save the store's current state, as a replica or a backup would."""
         raise NotImplementedError
 
     async def lose_tail(self) -> None:
-        """Go back to what `checkpoint` remembered, as a promoted replica or a backup does."""
+        """Roll back to the `checkpoint`, as a failover or a restore does."""
         raise NotImplementedError
 
     async def trim(self, channel: str, keep: int) -> None:
@@ -46,11 +46,11 @@ class BrokerFaults:
         raise NotImplementedError
 
     async def forget(self, channel: str) -> None:
-        """Drop everything that the store knows of a channel, as a flush or an eviction does."""
+        """Delete all data of a channel, as a flush or an eviction does."""
         raise NotImplementedError
 
     def can(self, *methods: str) -> bool:
-        """Tell whether all of these are defined."""
+        """Return whether the subclass overrides all these methods."""
         return all(
             getattr(type(self), method) is not getattr(BrokerFaults, method) for method in methods
         )

@@ -1,4 +1,4 @@
-"""A store for several nodes, in this process, that does what real ones do on a bad day."""
+"""An in-process store for several nodes that simulates the failures of real stores."""
 
 from __future__ import annotations
 
@@ -48,24 +48,24 @@ _KINDS: Final = (
 
 
 class StoreFaults(msgspec.Struct, kw_only=True):
-    """How bad the day is; all of it may be changed at any time.
+    """Fault probabilities of a `FaultyStore`. They can be changed at any time.
 
-    The shares from ``trim`` to ``disconnect`` are asked once for each event that is published.
+    ``trim`` through ``disconnect`` are drawn once per published event.
 
     Attributes:
-        messages: how badly what nodes are told travels.
-        latency: how many seconds a call takes at most until it takes effect, and again
-            until its answer comes.
-        refuse: the share of calls that fail and do nothing.
-        lose_answer: the share of calls that take effect, and whose answer is lost.
-        trim: a history loses its oldest events, below what its policy says.
+        messages: faults of the messages sent to nodes.
+        latency: the maximum delay in seconds before a call takes effect, and again before its
+            response.
+        refuse: a call fails without effect.
+        lose_answer: a call takes effect, but its response is lost.
+        trim: a history is trimmed below the size in its policy.
         new_epoch: a history is removed, and a new epoch begins.
         clock_back: the store's clock goes back, by up to an hour.
-        lose_tail: the store goes back to its last copy and continues, as a promoted replica
-            does: the same epoch, and numbers repeat.
-        copy: the copy is renewed.
-        disconnect: one node's connection is away for up to a second.
-        short_page: the share of pages that end early, and say that they are not complete.
+        lose_tail: the store rolls back to its checkpoint, as in a failover. The epoch stays and
+            sequence numbers repeat.
+        copy: a new checkpoint is taken.
+        disconnect: one node is disconnected for up to a second.
+        short_page: a history page ends early and is marked incomplete.
     """
 
     messages: MessageFaults = msgspec.field(default_factory=MessageFaults)
@@ -81,14 +81,14 @@ class StoreFaults(msgspec.Struct, kw_only=True):
     short_page: float = 0.0
 
     def stop(self) -> None:
-        """From now on all is well, but for what is under way."""
+        """Stop injecting faults. Faults in progress continue."""
         self.messages.stop()
         self.refuse = self.lose_answer = self.trim = self.new_epoch = 0.0
         self.clock_back = self.lose_tail = self.copy = self.disconnect = self.short_page = 0.0
 
 
 class Appended(NamedTuple):
-    """What truly happened: an event was appended behind another one.
+    """An entry in the store's fault-free log of appended events.
 
     Attributes:
         serial: counts the events of all channels, from 0.
@@ -111,21 +111,20 @@ class _State(NamedTuple):
 
 
 class FaultyStore:
-    """One store for the brokers of several nodes, with faults that happen by a seeded schedule.
+    """A store shared by the brokers of several nodes, with seeded random faults.
 
-    Nothing is shared between processes, nothing is written. With the same seed, in a
-    `tidegate.testing.SimulatedLoop`, the same happens in each run.
+    It lives in this process's memory. In a `tidegate.testing.SimulatedLoop`, runs with the same
+    seed are identical.
 
     Args:
-        seed: of all randomness.
-        faults: how bad the day is; by default good.
+        seed: seeds all random choices.
+        faults: the fault probabilities; no faults by default.
         clock: returns seconds since 1970.
-        random_bytes: the random parts of positions, and epochs; by default seeded, too.
+        random_bytes: generates epochs and the random part of positions; seeded by default.
 
     Attributes:
-        faults: as given.
-        counts: how often each fault happened; those of messages are counted by each broker.
-        appended: all that was ever published, in order; what a lost tail has lost is still here.
+        counts: occurrences of each fault. Each broker counts its own message faults.
+        appended: every published event in order, including those lost in a rollback.
     """
 
     def __init__(
@@ -137,7 +136,7 @@ class FaultyStore:
         random_bytes: Callable[[int], bytes] | None = None,
     ) -> None:
         self._seed = seed
-        self._rng = random.Random(f"store {seed}")  # noqa: S311 - to be repeated, not secret
+        self._rng = random.Random(f"store {seed}")  # noqa: S311 - reproducible, not secret
         self.faults = StoreFaults() if faults is None else faults
         self._clock = clock
         self._clock_offset = 0.0
@@ -150,12 +149,12 @@ class FaultyStore:
         self.counts: dict[str, int] = dict.fromkeys(_KINDS, 0)
 
     def broker(self, name: str = "node") -> FaultyBroker:
-        """Return a broker for a node, not yet started; a node that restarts takes a new one."""
+        """Return an unstarted broker. A restarted node needs a new one."""
         self._made += 1
         return FaultyBroker(self, name, random.Random(f"{name} {self._made} {self._seed}"))  # noqa: S311
 
     def now(self) -> float:
-        """Return what the store's clock shows, in seconds since 1970."""
+        """Return the store's time in Unix seconds."""
         return self._clock() + self._clock_offset
 
     def head(self, channel: str) -> Head:
@@ -167,14 +166,14 @@ class FaultyStore:
         return self._tips.get(channel)
 
     def message_counts(self) -> dict[str, int]:
-        """Return how many messages travelled badly, to all nodes that run."""
+        """Return the message fault counts, summed over all running nodes."""
         totals: dict[str, int] = {}
         for broker in self._brokers:
             for kind, count in broker.message_counts().items():
                 totals[kind] = totals.get(kind, 0) + count
         return totals
 
-    # -- faults by hand --------------------------------------------------------------------
+    # Manual fault injection
 
     def trim(self, channel: str, keep: int) -> None:
         """Drop all events of a history but the ``keep`` newest ones."""
@@ -184,7 +183,7 @@ class FaultyStore:
         self.counts["trimmed"] += 1
 
     def new_epoch(self, channel: str) -> Head:
-        """Remove a history: a new epoch begins, and the nodes are told."""
+        """Remove a history, start a new epoch and notify the nodes."""
         head = self._store.remove_history(channel, self.now())
         self._tips[channel] = None
         self.counts["epochs"] += 1
@@ -193,7 +192,7 @@ class FaultyStore:
         return head
 
     def forget(self, channel: str) -> None:
-        """Lose all that is known of a channel, as a flush does; nobody is told."""
+        """Delete all data of a channel, as a flush does, without notifying the nodes."""
         self._channels.pop(channel, None)
         self._store._to_sweep = []  # noqa: SLF001
         self._tips.pop(channel, None)
@@ -210,38 +209,34 @@ class FaultyStore:
         self.counts["copies"] += 1
 
     def lose_tail(self) -> bool:
-        """Go back to the last copy, and continue from there; nobody is told.
-
-        Returns:
-            Whether there was a copy.
-        """
+        """Roll back to the checkpoint without notifying the nodes. Return whether there was one."""
         if self._copy is None:
             return False
         state = self._copy
-        # The copy may be gone back to again.
+        # The checkpoint may be restored again.
         self._store = _copy_store(state.store)
         self._tips = dict(state.tips)
         self.counts["tails_lost"] += 1
         return True
 
     def disconnect(self, broker: FaultyBroker, seconds: float) -> None:
-        """Cut one node's connection: its calls fail, and what it would be told is lost."""
+        """Disconnect one node: its calls fail and messages to it are lost."""
         self.counts["disconnected"] += 1
         broker.disconnect(seconds)
 
-    # -- what brokers call, each at one moment ---------------------------------------------
+    # Atomic operations called by brokers
 
     def attach(self, broker: FaultyBroker) -> None:
-        """A broker has started."""
+        """Register a started broker."""
         self._brokers.append(broker)
 
     def detach(self, broker: FaultyBroker) -> None:
-        """A broker has stopped."""
+        """Unregister a stopped broker."""
         if broker in self._brokers:
             self._brokers.remove(broker)
 
     def append(self, request: PublishRequest) -> PublishResult | PublishError:
-        """Append an event and tell all nodes; then perhaps something bad happens."""
+        """Append an event, notify all nodes, then inject random faults."""
         result, publication = self._store.append(request, self.now())
         if publication is not None:
             channel = request.channel
@@ -266,17 +261,17 @@ class FaultyStore:
         """Return a snapshot."""
         return self._store.get_snapshot(channel)
 
-    # -- the rest --------------------------------------------------------------------------
+    # Internals
 
     @property
     def _channels(self) -> dict[str, Any]:
-        return self._store._channels  # noqa: SLF001 - this is its evil twin
+        return self._store._channels  # noqa: SLF001 - faults need the internals
 
     def _state(self) -> _State:
         return _State(_copy_store(self._store), dict(self._tips))
 
     def _happen(self, channel: str) -> None:
-        """Ask for each fault whether it happens now."""
+        """Inject each fault with its probability."""
         faults = self.faults
         draw = self._rng.random
         if draw() < faults.copy:
@@ -315,13 +310,7 @@ def _twins(channels: dict[str, Any]) -> dict[str, Any]:
 class FaultyBroker:
     """One node's broker over a `FaultyStore`; see `tidegate.gateway.brokers.Broker`.
 
-    Args:
-        store: shared with the other nodes.
-        name: the node's.
-        rng: decides when a call fails, and how long it takes.
-
-    Attributes:
-        name: as given.
+    ``name`` is the node's name. ``rng`` decides each call's latency and whether it fails.
     """
 
     capabilities: Final = BrokerCapabilities(durable=True, shared=True)
@@ -337,18 +326,18 @@ class FaultyBroker:
         self._publishing = asyncio.Lock()
 
     def message_counts(self) -> dict[str, int]:
-        """Return how many messages to this node travelled badly."""
+        """Return this node's message fault counts."""
         return {} if self._sink is None else dict(self._sink.counts)
 
-    # -- what the store calls --------------------------------------------------------------
+    # Called by the store
 
     def tell(self, channel: str, publication: Publication) -> None:
-        """Tell the node of an event, if it has subscribed, more or less well."""
+        """Send an event to the node if it is subscribed, subject to message faults."""
         if self._sink is not None and self._connected and channel in self._subscribed:
             self._sink.on_publication(channel, publication)
 
     def tell_reset(self, channel: str, head: Head) -> None:
-        """Tell the node of a new epoch, more or less well."""
+        """Notify the node of a new epoch, subject to message faults."""
         if self._sink is not None and self._connected and channel in self._subscribed:
             self._sink.on_reset(channel, head)
 
@@ -366,14 +355,10 @@ class FaultyBroker:
             self._connected = True
             self._sink.on_reconnected()
 
-    # -- a broker --------------------------------------------------------------------------
+    # The Broker interface
 
     async def start(self, sink: BrokerSink) -> None:
-        """Tell ``sink`` from now on.
-
-        Raises:
-            RuntimeError: it is already running.
-        """
+        """Start delivering to ``sink``. Raises `RuntimeError` if already running."""
         if self._sink is not None:
             raise RuntimeError("the broker is already running")
         self._sink = FaultySink(sink, self._store.faults.messages, self._rng)
@@ -381,7 +366,7 @@ class FaultyBroker:
         self._store.attach(self)
 
     async def stop(self) -> None:
-        """Let go of everything. Idempotent."""
+        """Detach from the store and drop all subscriptions. Idempotent."""
         self._store.detach(self)
         if self._sink is not None:
             self._sink.close()
@@ -394,7 +379,7 @@ class FaultyBroker:
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Append events and deliver them; see `Broker.publish`."""
         try:
-            # One after another: in the order of the calls.
+            # The lock preserves call order.
             async with self._publishing:
                 await self._pause()
                 self._refuse()
@@ -407,7 +392,7 @@ class FaultyBroker:
         return results
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
-        """Be told of the events of ``channels``; see `Broker.subscribe`."""
+        """Start receiving the events of ``channels``; see `Broker.subscribe`."""
         names = list(channels)
 
         def subscribe() -> dict[str, Head]:
@@ -417,7 +402,7 @@ class FaultyBroker:
         return await self._call(subscribe)
 
     async def unsubscribe(self, channels: Iterable[str]) -> None:
-        """Not be told any more."""
+        """Stop receiving the events of ``channels``."""
         names = list(channels)
         await self._call(lambda: self._subscribed.difference_update(names))
 
@@ -456,7 +441,7 @@ class FaultyBroker:
         """Return the stored state, if there is one."""
         return await self._call(lambda: self._store.get_snapshot(channel))
 
-    # -- how calls fail --------------------------------------------------------------------
+    # Call failures
 
     async def _call(self, effect: Callable[[], T]) -> T:
         await self._pause()
@@ -480,22 +465,22 @@ class FaultyBroker:
 
     def _refuse(self) -> None:
         if self._sink is None:
-            raise BrokerUnavailable("the broker does not run")
+            raise BrokerUnavailable("the broker is not running")
         if not self._connected:
             raise BrokerUnavailable("the broker is not connected")
         if self._rng.random() < self._store.faults.refuse:
             self._store.counts["refused"] += 1
-            raise BrokerUnavailable("the broker refuses the call")
+            raise BrokerUnavailable("the broker rejected the call")
 
     async def _answer(self) -> None:
         await self._pause()
         if self._rng.random() < self._store.faults.lose_answer:
             self._store.counts["answers_lost"] += 1
-            raise _AnswerLostError("the broker's answer is lost")
+            raise _AnswerLostError("the broker's response was lost")
 
 
 class _AnswerLostError(BrokerUnavailable):
-    """The call has taken effect."""
+    """The call took effect, but its response was lost."""
 
 
 def _failed(request: PublishRequest, error: Exception, *, certain: bool) -> PublishError:

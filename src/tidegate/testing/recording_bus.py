@@ -1,4 +1,4 @@
-"""A bus for users' tests: it is the real one, and remembers what was published."""
+"""An `EventBus` for application tests that records published events."""
 
 from __future__ import annotations
 
@@ -34,26 +34,26 @@ _PATIENCE: Final = 10.0
 
 
 class RecordingBus(EventBus):
-    """Delivers in this process, whatever the routes of the application are.
+    """An event bus that delivers in this process, ignoring the application's routes.
 
-    At the end of its ``async with`` all events have been handled, also those that handlers
-    published, and what the first failed handler raised is raised there:
+    Leaving ``async with`` waits until all events are handled, including those that handlers
+    publish, and raises the first handler error:
 
         async with RecordingBus() as bus:
             bus.subscribe(UserCreated, greet)
             await bus.publish(UserCreated("7"))
 
-    Events that are published in a transaction are delivered at once, whatever becomes of that. An
-    event that a handler failed on is tried again as often as its `Retry` says, and at once too.
+    Events published in a transaction are delivered immediately, even if it rolls back. Failed
+    events are retried as often as their `Retry` allows, without delay.
 
     Args:
         middlewares: see `EventBus`.
-        config: see `EventBus`; its routes and transports do not count. `from_config` reads one.
-        timeout: how many seconds the handlers may take in all.
+        config: see `EventBus` and `from_config`. Its routes and transports are ignored.
+        timeout: total seconds to wait for handlers.
 
     Attributes:
         published: the envelopes of all events that were published, in order.
-        errors: why events were given up, in order.
+        errors: the errors of permanently failed events, in order.
     """
 
     def __init__(
@@ -97,17 +97,17 @@ class RecordingBus(EventBus):
         """Wait until all events have been handled.
 
         Raises:
-            Exception: what the first failed handler raised. It is forgotten then.
-            TimeoutError: some handler is still at it, and none has failed.
+            Exception: the first handler error, which is then removed from `errors`.
+            TimeoutError: a handler is still running and none has failed.
         """
         try:
             async with asyncio.timeout(self._timeout):
-                # Each of them may have the others do something again.
+                # Each of these can create work for the others.
                 while self._attachments.pending or self._background.pending or self._memory.pending:  # noqa: ASYNC110
                     await asyncio.sleep(0.001)
         except TimeoutError:
             for failure in self._recorder.failed.values():
-                raise failure from None  # that is why it takes so long: it is tried without end
+                raise failure from None  # endless retries of this error caused the timeout
             raise
         if self.errors:
             error = self.errors.pop(0)
@@ -121,14 +121,14 @@ class RecordingBus(EventBus):
         trace: TracebackType | None,
     ) -> None:
         if error is not None:
-            # That is what the test is about, and not what handlers make of it.
+            # Do not mask the test's own error with handler errors.
             with contextlib.suppress(Exception):
                 await self.stop(0)
             return
         try:
             await self.settled()
         except TimeoutError:
-            await self.stop(self._timeout)  # it says which handlers are still at it
+            await self.stop(self._timeout)  # its error names the running handlers
             raise
         except BaseException:
             with contextlib.suppress(Exception):
@@ -138,7 +138,7 @@ class RecordingBus(EventBus):
 
 
 class _Memory(MemoryTransport):
-    """Takes part in every transaction, by not caring about it."""
+    """A memory transport that accepts and ignores any transaction."""
 
     _loop: asyncio.AbstractEventLoop | None = None
 
@@ -159,13 +159,13 @@ class _Memory(MemoryTransport):
         del tx
         if self._loop is None or self._loop is running_loop():
             return await self.publish(frames)
-        # By `EventBus.publish_sync`, in a thread that may wait. The handlers are here.
+        # `EventBus.publish_sync` calls from a thread that may block; handlers run on the loop.
         sent = asyncio.run_coroutine_threadsafe(self.publish(frames), self._loop)
         return sent.result(_PATIENCE)
 
 
 class _Recorder(Middleware):
-    """Notes what was accepted, and which handlers failed on what."""
+    """Records accepted events and handler errors."""
 
     order = 1000
 
@@ -174,8 +174,8 @@ class _Recorder(Middleware):
         self._published = published
 
     def prepare(self, envelope: Envelope[Any]) -> Envelope[Any]:
-        # Its publisher may change the object later.
-        with contextlib.suppress(Exception):  # of one that cannot be copied
+        # The publisher may mutate the object later.
+        with contextlib.suppress(Exception):  # the payload cannot be copied
             return replace(envelope, payload=deepcopy(envelope.payload))
         return envelope
 

@@ -1,4 +1,4 @@
-"""What a suite of checks found."""
+"""Results of a contract suite."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ __all__ = ["CheckFailed", "CheckReport", "CheckSkipped", "Failure"]
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
-    """One check that failed.
+    """A failed check.
 
     Attributes:
-        check: its name.
-        rule: what the contract says.
-        error: what was raised: an `AssertionError`, or whatever came out of the broker.
+        check: the check's name.
+        rule: the contract rule that it verifies.
+        error: an `AssertionError`, or an exception from the code under test.
     """
 
     check: str
@@ -31,7 +31,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
         if isinstance(error, AssertionError):
             found = str(error) or "an assertion without a message"
         elif isinstance(error, TimeoutError):
-            found = str(error) or "it took too long"
+            found = str(error) or "timed out"
         else:
             last = traceback.extract_tb(error.__traceback__)[-1:]
             place = "".join(f" ({frame.filename}:{frame.lineno})" for frame in last)
@@ -40,12 +40,12 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What a suite did.
+    """The results of a suite.
 
     Attributes:
-        passed: the names of the checks that held.
-        skipped: the names of those that did not apply, and why.
-        failures: what did not hold.
+        passed: the names of the checks that passed.
+        skipped: the reason for each skipped check, by name.
+        failures: the checks that failed.
     """
 
     passed: Sequence[str]
@@ -54,11 +54,7 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CheckFailed(AssertionError):
-    """Some checks of a suite failed; all are named at once.
-
-    Attributes:
-        report: what passed, was skipped and failed.
-    """
+    """One or more checks failed. The message lists them; `report` has the full results."""
 
     def __init__(self, report: CheckReport) -> None:
         super().__init__(report)
@@ -78,7 +74,7 @@ class CheckFailed(AssertionError):
 
 
 class CheckSkipped(Exception):
-    """Raised inside a check that does not apply to what is checked."""
+    """Raised by a check that does not apply to the implementation under test."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)

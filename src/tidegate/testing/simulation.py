@@ -1,4 +1,4 @@
-"""An event loop whose time is simulated: a test of hours takes a moment, and repeats itself."""
+"""An event loop with simulated time, for fast and reproducible tests."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ __all__ = ["START", "SimulatedClock", "SimulatedLoop", "run_simulated"]
 T = TypeVar("T")
 
 START: Final = 1_700_000_000.0
-"""What a `SimulatedClock` shows when its loop begins: seconds since 1970."""
+"""The initial Unix time of a `SimulatedClock`."""
 
 _STALLED_SECONDS: Final = 5.0
 
 
 class _JumpingSelector(selectors.BaseSelector):
-    """Tells of what is ready, and moves the time on instead of waiting."""
+    """A selector that advances simulated time instead of blocking."""
 
     def __init__(self) -> None:
         self._inner = selectors.DefaultSelector()
@@ -45,11 +45,11 @@ class _JumpingSelector(selectors.BaseSelector):
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is not None:
             ready = self._inner.select(0)
-            # A step more: far from the start asyncio's clock resolution is lost in rounding,
-            # and a timer that is due at this very moment would never be.
+            # Advance by one more float: at large values rounding swallows asyncio's clock
+            # resolution, and a timer due exactly now would never fire.
             self.now = math.nextafter(self.now + (0.0 if ready else timeout), math.inf)
             return ready
-        # Nothing is due, ever. A thread may still have something to say.
+        # No timer is set, but another thread may still wake the loop.
         ready = self._inner.select(_STALLED_SECONDS)
         if not ready:
             raise RuntimeError("the simulation is stalled: every task waits, and no timer is set")
@@ -57,13 +57,13 @@ class _JumpingSelector(selectors.BaseSelector):
 
 
 class SimulatedLoop(asyncio.SelectorEventLoop):
-    """An event loop that never sleeps: where all tasks wait for a time, it is that time.
+    """An event loop that jumps to the next timer instead of sleeping.
 
-    Timers go off in their order, and nothing else decides who runs first. With seeded
-    randomness, and without threads and sockets, a program does the same in each run.
+    Only timer order decides scheduling. A program with seeded randomness and no threads or sockets
+    is deterministic.
 
     Raises:
-        RuntimeError: every task waits, no timer is set and no thread calls: it would hang.
+        RuntimeError: deadlock. All tasks are waiting, with no timer and no call from a thread.
     """
 
     def __init__(self) -> None:
@@ -76,15 +76,13 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
 
 
 class SimulatedClock:
-    """The time of day in a simulation: an argument for whatever takes a ``clock``.
-
-    It goes on with the running loop's time, simulated or not.
+    """A ``clock`` argument that advances with the running loop's time, simulated or not.
 
     Args:
         start: seconds since 1970 at the first call.
 
     Attributes:
-        offset: seconds to add; a test that wants a clock to jump changes it.
+        offset: seconds to add. Change it to make the clock jump.
     """
 
     def __init__(self, start: float = START) -> None:
@@ -101,9 +99,6 @@ class SimulatedClock:
 
 
 def run_simulated(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine in a `SimulatedLoop` of its own, as ``asyncio.run`` does.
-
-    What it raises is raised; tasks that it leaves behind are cancelled.
-    """
+    """Like ``asyncio.run``, in a new `SimulatedLoop`. Leftover tasks are cancelled."""
     with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
         return runner.run(main)

@@ -1,4 +1,4 @@
-"""Sinks of a broker for tests: one that keeps what it is told, and one that tells it badly."""
+"""Broker sinks for tests: one records messages, the other injects faults."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["FaultySink", "MessageFaults", "RecordingSink", "TimerLoop"]
 
 
 class TimerLoop(Protocol):
-    """What of an event loop is used to deliver later."""
+    """The part of an event loop needed for delayed delivery."""
 
     def call_later(
         self, delay: float, callback: Callable[..., object], *args: object
@@ -27,13 +27,13 @@ class TimerLoop(Protocol):
 
 
 class RecordingSink:
-    """Keeps what a broker tells it.
+    """Records a broker's messages.
 
     Attributes:
-        delivered: the publications of each channel, as they came.
-        resets: the heads of each channel that began anew.
-        connected: what the last of `on_disconnected` and `on_reconnected` said.
-        strangers: calls that came from another thread than the one that made the sink.
+        delivered: publications by channel, in arrival order.
+        resets: the heads of new epochs, by channel.
+        connected: the last reported connection state.
+        strangers: the number of calls from threads other than the one that created the sink.
     """
 
     def __init__(self) -> None:
@@ -45,34 +45,34 @@ class RecordingSink:
         self._changed = asyncio.Event()
 
     def of(self, channel: str) -> list[Publication]:
-        """Return what was delivered of a channel, as it came."""
+        """Return a channel's publications in arrival order."""
         return self.delivered.get(channel, [])
 
     def on_publication(self, channel: str, publication: Publication) -> None:
-        """Keep it."""
+        """Record the call."""
         self.delivered.setdefault(channel, []).append(publication)
         self._note()
 
     def on_reset(self, channel: str, head: Head) -> None:
-        """Keep it."""
+        """Record the call."""
         self.resets.setdefault(channel, []).append(head)
         self._note()
 
     def on_disconnected(self) -> None:
-        """Keep it."""
+        """Record the call."""
         self.connected = False
         self._note()
 
     def on_reconnected(self) -> None:
-        """Keep it."""
+        """Record the call."""
         self.connected = True
         self._note()
 
     async def until(self, condition: Callable[[], object], seconds: float, what: str) -> None:
-        """Wait until the condition holds, looking again after each call.
+        """Wait for ``condition``, rechecking after each message.
 
         Raises:
-            AssertionError: it did not within the time; ``what`` says what was waited for.
+            AssertionError: on timeout. The message includes ``what``.
         """
         try:
             async with asyncio.timeout(seconds):
@@ -90,14 +90,14 @@ class RecordingSink:
 
 
 class MessageFaults(msgspec.Struct, kw_only=True):
-    """How badly messages travel; may be changed at any time.
+    """Fault probabilities per message. They can be changed at any time.
 
     Attributes:
-        lose: the share of messages that never come.
-        delay: the share that comes late, and so perhaps behind later ones.
-        double: the share that comes twice.
-        swap: the share that comes behind its successor.
-        max_delay: how late, in seconds, at most.
+        lose: the message is dropped.
+        delay: it arrives late, possibly after later messages.
+        double: it arrives twice.
+        swap: it arrives after its successor.
+        max_delay: the maximum delay in seconds.
     """
 
     lose: float = 0.0
@@ -107,25 +107,24 @@ class MessageFaults(msgspec.Struct, kw_only=True):
     max_delay: float = 0.05
 
     def stop(self) -> None:
-        """From now on all messages travel well."""
+        """Stop injecting faults."""
         self.lose = self.delay = self.double = self.swap = 0.0
 
 
 class FaultySink:
-    """Stands between a broker and its sink: loses, delays, doubles and reorders messages.
+    """Drops, delays, duplicates and reorders messages between a broker and its sink.
 
-    A broker's messages are hints, so a node has to get over all of it. Resets travel as badly
-    as events; what is said of the connection always comes.
+    Broker messages are only hints, so a node must tolerate all of these. Faults affect events and
+    resets; connection changes always arrive.
 
     Args:
-        sink: who is told in the end.
-        faults: how badly.
-        rng: decides for each message.
-        loop: whose timers deliver late messages; by default the running loop.
+        sink: the wrapped sink.
+        faults: the fault probabilities.
+        rng: decides the fault of each message.
+        loop: schedules delayed messages; the running loop by default.
 
     Attributes:
-        counts: how many messages were lost, delayed, doubled, swapped and taken in all.
-        faults: as given.
+        counts: the numbers of lost, delayed, duplicated, swapped and total messages.
     """
 
     def __init__(
@@ -145,23 +144,23 @@ class FaultySink:
         self.counts = {"messages": 0, "lost": 0, "delayed": 0, "doubled": 0, "swapped": 0}
 
     def on_publication(self, channel: str, publication: Publication) -> None:
-        """Pass it on: now, later, twice, or never."""
+        """Forward the message, subject to faults."""
         self._pass(channel, lambda: self._sink.on_publication(channel, publication))
 
     def on_reset(self, channel: str, head: Head) -> None:
-        """Pass it on: now, later, twice, or never."""
+        """Forward the message, subject to faults."""
         self._pass(channel, lambda: self._sink.on_reset(channel, head))
 
     def on_disconnected(self) -> None:
-        """Pass it on."""
+        """Forward the call unchanged."""
         self._sink.on_disconnected()
 
     def on_reconnected(self) -> None:
-        """Pass it on."""
+        """Forward the call unchanged."""
         self._sink.on_reconnected()
 
     def close(self) -> None:
-        """Drop what is under way: the sink is told nothing any more."""
+        """Stop forwarding messages and drop those in flight."""
         self._closed = True
         self._held.clear()
 

@@ -1,4 +1,4 @@
-"""A node over a broker that is checked, and clients that read its streams."""
+"""A node over the broker under test, with clients that read its streams."""
 
 from __future__ import annotations
 
@@ -25,16 +25,12 @@ __all__ = ["Site"]
 
 
 class Site:
-    """One node over a fresh broker; an async context manager.
+    """Runs one `node` over a new `broker`, as an async context manager.
 
     Args:
-        bench: makes the broker.
+        bench: creates the broker.
         size: how many events each channel keeps.
-        messages: how badly the broker's messages travel; by default well.
-
-    Attributes:
-        broker: of the node.
-        node: the node.
+        messages: faults of the broker's messages; none by default.
     """
 
     def __init__(
@@ -61,18 +57,18 @@ class Site:
         await self.broker.stop()
 
     def open(self, watch: StreamWatch, channels: Iterable[str]) -> None:
-        """Open a stream for a client, where it stopped reading the last one."""
+        """Open a stream for a client, resuming from its cursor."""
         names = tuple(channels)
         stream = self.node.subscribe(StreamRequest(channels=names, cursor=watch.reopen()))
         self._streams[watch] = (names, stream)
 
     def cut(self, watch: StreamWatch) -> None:
-        """Cut a client's stream."""
+        """Abort a client's stream."""
         _, stream = self._streams.pop(watch)
         stream.abort()
 
     def read(self) -> None:
-        """Let all clients read what there is; one whose stream has ended comes back."""
+        """Feed pending bytes to all clients, and reconnect those whose stream has ended."""
         for watch, (names, stream) in list(self._streams.items()):
             while chunk := stream.take_bytes():
                 watch.feed(chunk)
@@ -89,11 +85,7 @@ class Site:
         return done
 
     async def until(self, condition: Callable[[], object], what: str) -> None:
-        """Let all clients read until the condition holds.
-
-        Raises:
-            AssertionError: it did not within the bench's patience.
-        """
+        """Read until ``condition`` holds. Raises `AssertionError` on timeout."""
         now = asyncio.get_running_loop().time
         deadline = now() + self._bench.patience
         while True:
@@ -104,11 +96,7 @@ class Site:
             await asyncio.sleep(0.005)
 
     async def until_at_heads(self, *watches: StreamWatch) -> None:
-        """Let all clients read until these are at the heads of all of their channels.
-
-        Raises:
-            AssertionError: they did not come there within the bench's patience.
-        """
+        """Read until these clients have caught up. Raises `AssertionError` on timeout."""
         now = asyncio.get_running_loop().time
         deadline = now() + self._bench.patience
         while behind := [text for watch in watches for text in await self._behind(watch)]:
@@ -121,7 +109,7 @@ class Site:
         try:
             heads = await self.broker.heads(names)
         except BrokerUnavailable as error:
-            return [f"the broker does not answer: {error}"]
+            return [f"the broker is unavailable: {error}"]
         behind: list[str] = []
         for name in names:
             held, head = watch.held.get(name), heads[name]

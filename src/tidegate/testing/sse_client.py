@@ -1,4 +1,4 @@
-"""A small client of event streams, for tests: of an ASGI app in this process, or of a URL."""
+"""An SSE client for testing an in-process ASGI app or a URL."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ class SseEvent(NamedTuple):
     """One event of a stream.
 
     Attributes:
-        type: its type.
-        data: what its data is as JSON; the text itself where it is none.
-        id: the last event id in force; ``""`` if there is none.
+        type: the event type.
+        data: the decoded JSON, or the raw string if it is not JSON.
+        id: the current last event id; ``""`` if there is none.
     """
 
     type: str
@@ -36,7 +36,7 @@ class SseEvent(NamedTuple):
 
 
 class _Response(Protocol):
-    """A response that has begun."""
+    """A response whose headers have arrived."""
 
     @property
     def status(self) -> int: ...
@@ -48,13 +48,11 @@ class _Response(Protocol):
 
 
 class SseStream:
-    """One response that is an event stream; iterate it once.
+    """An event stream response. It can be iterated once.
 
     Attributes:
-        status: 200.
-        headers: of the response, their names in lower case.
-        retry: the last ``retry:`` that came, in milliseconds, or ``None``.
-        last_event_id: what a next stream would resume from; ``""`` if there is nothing.
+        status: always 200.
+        headers: the response headers, with lowercase names.
     """
 
     def __init__(self, response: _Response, last_event_id: str) -> None:
@@ -65,27 +63,22 @@ class SseStream:
 
     @property
     def retry(self) -> int | None:
-        """The last ``retry:`` that came, in milliseconds."""
+        """The last ``retry:`` value received, in milliseconds."""
         return self._decoder.retry
 
     @property
     def last_event_id(self) -> str:
-        """What a next stream would resume from."""
+        """The cursor to resume from; ``""`` if there is none."""
         return self._decoder.last_event_id
 
     def __aiter__(self) -> AsyncGenerator[SseEvent, None]:
         return self._events
 
     async def take(self, n: int, *, timeout: float = 5.0) -> list[SseEvent]:  # noqa: ASYNC109
-        """Return the next ``n`` events.
-
-        Args:
-            n: how many.
-            timeout: seconds to wait for all of them.
+        """Return the next ``n`` events, waiting at most ``timeout`` seconds in total.
 
         Raises:
-            AssertionError: the stream ended before, or not all came in time; it shows those
-                that did.
+            AssertionError: the stream ended or timed out. The message lists the events received.
         """
         taken: list[SseEvent] = []
         try:
@@ -95,7 +88,7 @@ class SseStream:
         except (StopAsyncIteration, TimeoutError) as error:
             what = "in time" if isinstance(error, TimeoutError) else "before the stream ended"
             shown = "".join(f"\n  {event.type} {event.data!r}" for event in taken)
-            raise AssertionError(f"{len(taken)} of {n} events came {what}{shown}") from None
+            raise AssertionError(f"{len(taken)} of {n} events arrived {what}{shown}") from None
         return taken
 
     async def _read(self, response: _Response) -> AsyncGenerator[SseEvent, None]:
@@ -105,10 +98,11 @@ class SseStream:
 
 
 class SseClient:
-    """Opens event streams of an ASGI app in this process, without a socket, or of a base URL.
+    """Opens event streams on an in-process ASGI app (without a socket) or a base URL.
 
-    An app's lifespan is not run: start what it needs before, as with ``async with gateway``.
-    It keeps the last cursor of nothing: pass ``cursor=`` to resume. To be used in one event loop.
+    The app's lifespan is not run, so start its dependencies first, e.g. with
+    ``async with gateway``. Cursors are not remembered: pass ``cursor=`` to resume. Use the client
+    in one event loop.
 
     Args:
         target: an ASGI app, or a URL such as ``http://127.0.0.1:8000``; that needs httpx.
@@ -125,16 +119,13 @@ class SseClient:
     async def stream(
         self, path: str, *, cursor: str | None = None, headers: Mapping[str, str] = {}
     ) -> AsyncIterator[SseStream]:
-        """Open a stream, and end it with the block.
+        """Open a stream for the duration of the block. ``path`` may include a query string.
 
-        Args:
-            path: with its query.
-            cursor: sent as ``Last-Event-ID``.
-            headers: for this request.
+        ``cursor`` is sent as ``Last-Event-ID``.
 
         Raises:
             StreamRefused: the status is not 200.
-            NotAnEventStream: the content type is another one.
+            NotAnEventStream: the content type is not ``text/event-stream``.
             MissingExtra: the target is a URL, and httpx is not installed.
         """
         sent = self._headers | _lower(headers)
@@ -156,7 +147,7 @@ class SseClient:
     async def events(
         self, path: str, *, cursor: str | None = None, headers: Mapping[str, str] = {}
     ) -> AsyncGenerator[SseEvent, None]:
-        """Iterate over a stream's events; see `stream`. Close it if you leave it before its end."""
+        """Iterate over a stream's events; see `stream`. Close the iterator if you stop early."""
         async with self.stream(path, cursor=cursor, headers=headers) as stream:
             async for event in stream:
                 yield event
@@ -206,7 +197,7 @@ async def _check(response: _Response) -> None:
 
 
 class _AppResponse:
-    """What an ASGI app sends, as it comes."""
+    """Receives an ASGI app's response incrementally."""
 
     def __init__(self) -> None:
         self.status = 0
@@ -225,7 +216,7 @@ class _AppResponse:
 
     async def send(self, message: Mapping[str, Any]) -> None:
         if self._gone.is_set():
-            # As a server does: what is sent to one who has gone is dropped.
+            # Like a server, drop data sent after the client disconnected.
             await asyncio.sleep(0)
             return
         if message["type"] == "http.response.start":
@@ -251,7 +242,7 @@ class _AppResponse:
             leaving.cancel()
 
     async def begun(self, running: Awaitable[None]) -> None:
-        """Wait for the head; raises what the app does before it."""
+        """Wait for the response headers, or raise the app's error if it fails first."""
         beginning = asyncio.ensure_future(self._begun.wait())
         ended = asyncio.ensure_future(running)
         try:
@@ -263,13 +254,13 @@ class _AppResponse:
             beginning.cancel()
 
     def ended(self) -> None:
-        """The app has returned: nothing more comes."""
+        """End the body because the app has returned."""
         if self._chunks.full():
             self._chunks.get_nowait()
         self._chunks.put_nowait(None)
 
     def leave(self) -> None:
-        """The client goes away."""
+        """Disconnect the client."""
         self._gone.set()
 
     async def chunks(self) -> AsyncGenerator[bytes, None]:
@@ -317,7 +308,7 @@ async def _open_app(
         if not done:
             running.cancel()
             await asyncio.wait([running])
-        # It is the cause of whatever the block met.
+        # The app's error is the cause of any error in the block.
         if not running.cancelled() and (error := running.exception()) is not None:
             raise error
 
@@ -339,7 +330,7 @@ class _UrlResponse:
 @asynccontextmanager
 async def _open_url(url: str, headers: Mapping[str, str]) -> AsyncIterator[_UrlResponse]:
     try:
-        import httpx  # noqa: PLC0415 - only who gives a URL needs it
+        import httpx  # noqa: PLC0415 - optional dependency
     except ImportError as error:
         raise MissingExtra("httpx", "client") from error
     limits = httpx.Timeout(5.0, read=None)

@@ -1,4 +1,4 @@
-"""The contract suite of transports: whatever passes it can carry the events of a bus."""
+"""The contract suite that an event bus transport must pass."""
 
 from __future__ import annotations
 
@@ -25,32 +25,29 @@ async def check_transport(
     patience: float = 15.0,
     check_timeout: float = 60.0,
 ) -> CheckReport:
-    """Check that a transport keeps the contract of `tidegate.events.transports.Transport`.
+    """Check a transport against the contract of `tidegate.events.transports.Transport`.
 
-    Each check makes transports of its own, and publishes types that no one has used: what a
-    durable store holds already does not matter. They run one after another.
+    Checks run sequentially, each with new transports and unused event types, so existing data in a
+    durable store does not interfere.
 
     Args:
-        make_transport: returns a fresh transport that has not been started, of a durable store
-            always on the same data.
-        capabilities: what it is to promise; by default what it does promise.
+        make_transport: returns a new, unstarted transport. Durable transports must all use the same
+            data.
+        capabilities: the expected capabilities; by default those that the transport declares.
         only: the names of the checks to run; ``None`` for all.
-        patience: seconds to wait for what has to happen in the end.
+        patience: seconds to wait for an expected condition.
         check_timeout: seconds that one check may take.
 
-    Returns:
-        Which checks held, and which were skipped and why.
-
     Raises:
-        CheckFailed: some did not hold; it lists them all.
-        ValueError: ``only`` names a check that there is not.
-        RuntimeError: Python runs with ``-O``, without ``assert``: nothing would be checked.
+        CheckFailed: lists all failed checks.
+        ValueError: ``only`` names an unknown check.
+        RuntimeError: Python runs with ``-O``, which disables assertions.
     """
     if not __debug__:
         raise RuntimeError("the checks are assertions; run Python without -O")
     unknown = set(only or ()) - {check.__name__ for check in TRANSPORT_CHECKS}
     if unknown:
-        raise ValueError(f"there are no checks {', '.join(sorted(unknown))}")
+        raise ValueError(f"unknown checks: {', '.join(sorted(unknown))}")
     if capabilities is None:
         capabilities = make_transport().capabilities
     passed: list[str] = []

@@ -1,4 +1,4 @@
-"""What a check of a transport's contract works with."""
+"""The harness shared by the transport contract checks."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ if TYPE_CHECKING:
 __all__ = ["FrameReader", "TransportBench", "TransportCheck"]
 
 TransportCheck = Callable[["TransportBench"], Awaitable[None]]
-"""One check: an async function whose name and first line of docstring are shown."""
+"""A contract check. Reports show its name and the first line of its docstring."""
 
 
 class FrameReader:
-    """A handler that notes what it is given, and fails or waits as it is told.
+    """A handler that records frames and can be made to fail or block.
 
     Attributes:
-        frames: those that it handled, in order; a repeat is left out.
+        frames: the handled frames in order, without duplicates.
         attempts: the payload and the attempt of each call.
-        gave_up: what the transport gave up, and why.
-        failures: how often it still fails on a payload, by its JSON.
-        gate: while it is not set, no call ends.
+        gave_up: the errors and frames that the transport reported as permanently failed.
+        failures: the remaining number of failures to inject, by JSON payload.
+        gate: calls block while it is cleared.
         running: the keys that are being handled.
-        overlaps: keys of which two events were handled at once.
+        overlaps: keys with two events handled concurrently.
         subscription: what `Transport.subscribe` returned.
     """
 
@@ -73,7 +73,7 @@ class FrameReader:
             await self.gate.wait()
             if self.failures.get(frame.body, 0) > 0:
                 self.failures[frame.body] -= 1
-                raise OSError("as the check wants it")
+                raise OSError("failure injected by the check")
         finally:
             self.running.remove(key)
         if frame.envelope.id not in self._ids:
@@ -81,7 +81,7 @@ class FrameReader:
             self.frames.append(frame)
 
     async def drip(self) -> None:
-        """Let calls that wait for the gate end one by one, slower than events can come."""
+        """Release blocked calls one by one, more slowly than events can arrive."""
         while True:
             for _ in range(8):
                 await asyncio.sleep(0)
@@ -89,39 +89,31 @@ class FrameReader:
             self.gate.clear()
 
     def note(self, error: BaseException, frame: Frame) -> None:
-        """Be told of a frame that was given up."""
+        """Record a permanently failed frame."""
         self.gave_up.append((error, frame))
 
     async def until(self, condition: Callable[[], object], what: str) -> None:
-        """Wait until something holds.
-
-        Raises:
-            TimeoutError: it did not.
-        """
+        """Poll until ``condition`` holds, or raise `TimeoutError`."""
         deadline = time.monotonic() + self._patience
         while not condition():
             if time.monotonic() > deadline:
                 came = reprlib.repr(self.data)
-                raise TimeoutError(f"not within {self._patience:g} s: {what}; there came {came}")
+                raise TimeoutError(f"not within {self._patience:g} s: {what}; received {came}")
             await asyncio.sleep(0.002)
 
     async def got(self, count: int) -> list[Any]:
-        """Wait for so many events, and return their payloads."""
+        """Wait for ``count`` events and return their payloads."""
         await self.until(lambda: len(self.frames) >= count, f"{count} events")
         return self.data
 
 
 class TransportBench:
-    """Makes transports for the checks, and types of events that no one has used.
+    """Creates transports and unique event types for the checks.
 
     Args:
         make_transport: returns a fresh transport, not yet started.
-        capabilities: what it is to promise.
-        patience: how long a check waits for what has to happen, in seconds.
-
-    Attributes:
-        capabilities: as given.
-        patience: likewise.
+        capabilities: the expected capabilities.
+        patience: seconds to wait for an expected condition.
     """
 
     def __init__(
@@ -130,17 +122,17 @@ class TransportBench:
         self.make = make_transport
         self.capabilities = capabilities
         self.patience = patience
-        # What a durable store kept of other runs does not matter.
+        # Names are unique per run, so data left in a durable store does not interfere.
         self._run = f"check.{time.time_ns():x}"
         self._serial = 0
 
     def new_type(self) -> str:
-        """Return a type of events that no one has used."""
+        """Return an unused event type."""
         self._serial += 1
         return f"{self._run}.{self._serial}"
 
     def frame(self, event_type: str, data: Any, *, key: str | None = None, **more: Any) -> Frame:
-        """Return a frame with an id of its own."""
+        """Return a frame with a unique id."""
         self._serial += 1
         now = datetime.now(UTC)
         envelope: Envelope[Any] = Envelope(
@@ -173,11 +165,7 @@ class TransportBench:
         concurrency: int = 1,
         attempts: int = 3,
     ) -> FrameReader:
-        """Subscribe a reader, whose failures are tried again at once.
-
-        Raises:
-            CheckSkipped: the transport only publishes.
-        """
+        """Subscribe a reader with fast retries. Skips the check for a publish-only transport."""
         if self.capabilities.publish_only:
             raise CheckSkipped("the transport only publishes")
         reader = FrameReader(self.patience)
@@ -193,6 +181,8 @@ class TransportBench:
         return reader
 
     async def publish(self, transport: Transport, *frames: Frame) -> None:
-        """Publish frames, all of which have to be accepted."""
+        """Publish frames and assert that all are accepted."""
         answers = list(await transport.publish(frames))
-        assert answers == [None] * len(frames), f"it did not accept all frames: {answers}"
+        assert answers == [None] * len(frames), (
+            f"the transport did not accept all frames: {answers}"
+        )

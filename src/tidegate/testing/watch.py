@@ -1,4 +1,4 @@
-"""A client of channel streams that checks the chain of what it is given."""
+"""A client that verifies the continuity of channel streams."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ __all__ = ["At", "Resync", "StreamWatch"]
 
 
 class At(NamedTuple):
-    """A place in a channel: an epoch, and the position in it."""
+    """An epoch and a position in a channel."""
 
     epoch: str
     position: str
 
 
 class Resync(NamedTuple):
-    """A ``state_resync_required`` frame: of which channel, why, and where it goes on."""
+    """The channel, reason and new position of a ``state_resync_required`` frame."""
 
     channel: str
     reason: str
@@ -37,20 +37,19 @@ class Resync(NamedTuple):
 
 
 class StreamWatch:
-    """Reads the streams that one client opens one after another, and checks them end to end.
+    """Verifies the successive streams of one client end to end.
 
-    For each channel: each event once, in order, or a resync in between; behind that, what
-    follows links to the place that it announced. It holds its place across streams, as a
-    client that comes back with its cursor does. Override `saw_anchor` and `saw_event` to look
-    at more.
+    In each channel, every event must arrive once and in order, unless a resync intervenes. The next
+    event must then link to the announced position. Positions carry over between streams, as for a
+    client that reconnects with its cursor. Override `saw_anchor` and `saw_event` to check more.
 
     Attributes:
-        cursor: what the next stream is asked to resume from; ``None`` before the first.
-        held: the place in each channel behind what was read.
-        events: how many events of each channel came.
-        resyncs: those that came, in order.
-        replays: how many ``replay_complete`` came.
-        problems: sentences that say what was wrong.
+        cursor: the cursor to resume from; ``None`` before the first stream.
+        held: the current position in each channel.
+        events: the number of events received, by channel.
+        resyncs: the resyncs received, in order.
+        replays: the number of ``replay_complete`` frames.
+        problems: descriptions of the violations found.
         last: the type of the last frame, or ``None``.
     """
 
@@ -67,14 +66,14 @@ class StreamWatch:
         self._unlinked: set[str] = set()
 
     def reopen(self) -> str | None:
-        """Begin a new stream; what was not read whole is dropped. Return the cursor to ask for."""
+        """Start a new stream, discarding any partial frame. Return the cursor to resume from."""
         self._decoder.close()
         self._decoder = Decoder(last_event_id=self.cursor or "")
         self._opened = False
         return self.cursor
 
     def feed(self, chunk: bytes) -> int:
-        """Read bytes of the stream; return how many events of channels they completed."""
+        """Decode stream bytes and return the number of channel events completed."""
         seen = 0
         for frame in self._decoder.feed(chunk):
             self.last = frame.type
@@ -88,13 +87,13 @@ class StreamWatch:
         return seen
 
     def saw_anchor(self, channel: str, at: At, reason: str) -> None:
-        """The place in a channel was set: by ``stream_open``, a resync or a snapshot."""
+        """Called when ``stream_open``, a resync or a snapshot sets a channel's position."""
 
     def saw_event(self, channel: str, envelope: Mapping[str, Any]) -> None:
-        """An event came, and linked."""
+        """Called for each event, after its link is checked."""
 
     def problem(self, text: str) -> None:
-        """Note what is wrong."""
+        """Record a violation."""
         self.problems.append(text)
 
     def _control(self, type_: str, data: Mapping[str, Any]) -> None:
@@ -102,7 +101,7 @@ class StreamWatch:
             if self._opened:
                 self.problem("a stream was opened twice")
             self._opened = True
-            # The cursor speaks of these channels alone from here on.
+            # From here on the cursor covers only these channels.
             self.held = {name: at for name, at in self.held.items() if name in data["channels"]}
             for channel, start in data["channels"].items():
                 self._open(channel, start)
@@ -143,8 +142,8 @@ class StreamWatch:
             self.problem(f"{channel}: an event of a channel that was not opened")
         elif channel not in self._unlinked and (at.epoch, envelope["prev"]) != held:
             self.problem(
-                f"{channel}: the event at {at} names {envelope['prev']!r} as the one before it, "
-                f"the client holds {held}"
+                f"{channel}: the event at {at} has prev {envelope['prev']!r}, but the client "
+                f"holds {held}"
             )
         self.held[channel] = at
         self.events[channel] = self.events.get(channel, 0) + 1

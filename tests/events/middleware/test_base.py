@@ -95,7 +95,7 @@ async def test_it_need_not_be_a_subclass():
 
 
 def test_what_has_no_hook_is_no_middleware():
-    with pytest.raises(TypeError, match="is no middleware: it has none of prepare, around_send"):
+    with pytest.raises(TypeError, match="is not a middleware: it has none of prepare, around_send"):
         check_hooks(print)
 
 
@@ -136,8 +136,8 @@ def test_a_hook_that_cannot_be_called_as_such_is_refused(hook, function):
     ("function", "returned"),
     [
         (waits, "None"),
-        (lambda *_: None, "does not wait"),
-        (lambda *_: [None], "does not wait"),
+        (lambda *_: None, "did not return an awaitable"),
+        (lambda *_: [None], "did not return an awaitable"),
         (lambda self, transport, frames, send: send(frames[1:]), "[]"),
         (lambda self, transport, frames, send: only(frames, send), "1"),
     ],
@@ -198,5 +198,5 @@ async def test_one_around_a_handler_may_be_a_plain_function_if_it_returns_what_w
     await handle_through([plain], handle)(DELIVERY)
     assert seen == [DELIVERY]
     forgetful = a_middleware("around_handle", lambda *_: None)
-    with pytest.raises(TypeError, match=r"^Wrong\.around_handle does not wait"):
+    with pytest.raises(TypeError, match=r"^Wrong\.around_handle did not return an awaitable"):
         await handle_through([forgetful], handle)(DELIVERY)

@@ -35,7 +35,7 @@ async def test_a_transport_that_could_not_be_asked_is_a_line(lines):
 
     with pytest.raises(ConnectionError):
         await Logging().around_send("memory", [frame("secret")], send)
-    assert lines() == [("WARNING", "memory did not take 1 events: ConnectionError('away')")]
+    assert lines() == [("WARNING", "memory did not accept 1 events: ConnectionError('away')")]
 
 
 async def test_each_call_of_a_handler_is_a_line(lines):

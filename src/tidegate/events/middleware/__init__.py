@@ -1,4 +1,4 @@
-"""What a bus does around publishes and handlers; yours are subclasses of `Middleware`."""
+"""Middleware around publishes and handlers. Subclass `Middleware` to add your own."""
 
 from tidegate.events.middleware.base import Answers, Delivery, Handle, Middleware, Send
 from tidegate.events.middleware.logging import Logging

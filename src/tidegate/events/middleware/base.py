@@ -1,4 +1,4 @@
-"""What can be done around publishes and handlers, and in which order."""
+"""Middleware hooks and their composition."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ __all__ = [
 ]
 
 Answers = Sequence[BaseException | None]
-"""For each frame ``None``, or why the transport refused it."""
+"""One result per frame: ``None`` if accepted, otherwise the error."""
 
 _AROUND: Final = ("around_send", "around_handle")
 _HOOKS: Final = ("prepare", *_AROUND)
@@ -43,90 +43,87 @@ class Delivery(Struct, frozen=True, kw_only=True):
     group: str | None
     """The group of the subscription."""
     transport: str
-    """Where the event came from."""
+    """The name of the delivering transport."""
     attempt: int
-    """1 at the first time."""
+    """The attempt number, starting at 1."""
     receipt: Receipt | None = None
     """For the inbox; see `Receipt`."""
 
 
 Send = Callable[..., Awaitable[Answers]]
-"""Hands the frames to the transport; with an argument, those instead."""
+"""Sends the frames to the transport. An optional argument replaces them."""
 
 Handle = Callable[[Delivery], Awaitable[None]]
 """Calls the handler."""
 
 
 class Middleware:
-    """The root of middlewares: one does nothing until it overrides a hook.
+    """The middleware base class. Each hook does nothing by default.
 
     Attributes:
-        order: those with a lower one are further out, and see an event first; equal ones are in
-            the order in which they were given. Tidegate's own have -100 (recover), -50 (tracing),
-            -25 (logging) and 0 (metrics).
+        order: lower values are further out and see an event first; ties keep the given order.
+            Built-in values are -100 (recover), -50 (tracing), -25 (logging) and 0 (metrics).
     """
 
     order: int = 0
 
     def prepare(self, envelope: Envelope) -> Envelope | None:
-        """Return an event as it is to be sent, or ``None`` to drop it, before any is sent.
+        """Return the envelope to send, or ``None`` to drop it. Runs before anything is sent.
 
-        It must not wait. What it raises, the publisher gets, and nothing is sent.
+        It must not block. An exception propagates to the publisher, and nothing is sent.
         """
         return envelope
 
     async def around_send(
         self,
-        transport: str,  # noqa: ARG002 - for those who override it
+        transport: str,  # noqa: ARG002 - used by subclasses
         frames: Sequence[Frame],
         send: Send,
     ) -> Answers:
-        """Do something before and after one transport is given the frames of a publish.
+        """Wrap the sending of frames to one transport.
 
-        What ``send`` returns says which of them the transport refused; it raises if the transport
-        could not be asked. If this returns ``None`` after that, it stands for this too.
+        ``send`` returns one result per frame, or raises if the whole call fails. If this hook
+        returns ``None``, the result of ``send`` is used.
         """
         return await send(frames)
 
     async def around_handle(self, delivery: Delivery, handle: Handle) -> None:
-        """Do something before and after a handler is called. If this raises, the event failed."""
+        """Wrap a handler call. An exception fails the delivery."""
         await handle(delivery)
 
 
 def check_hooks(middleware: Middleware) -> None:
-    """Refuse what is no middleware, or has a hook that cannot be called as such.
-
-    Raises:
-        TypeError: it has no hook, its `Middleware.prepare` waits, or one around something is a
-            generator.
-    """
+    """Raise `TypeError` if there is no hook, ``prepare`` is async or a hook is a generator."""
     if not any(hasattr(middleware, hook) for hook in _HOOKS):
-        raise TypeError(f"{middleware!r:.80} is no middleware: it has none of {', '.join(_HOOKS)}")
+        raise TypeError(
+            f"{middleware!r:.80} is not a middleware: it has none of {', '.join(_HOOKS)}"
+        )
     prepare = getattr(middleware, "prepare", None)
     if inspect.iscoroutinefunction(prepare) or _yields(prepare):
         raise TypeError(
-            f"{_name(middleware, 'prepare')} is to return the envelope at once: make it a plain def"
+            f"{_name(middleware, 'prepare')} must return the envelope synchronously: make it "
+            "a plain def"
         )
     for hook in _AROUND:
         if _yields(getattr(middleware, hook, None)):
             raise TypeError(
-                f"{_name(middleware, hook)} has a yield: make it an async def that awaits its last "
-                "argument in that place"
+                f"{_name(middleware, hook)} has a yield: make it an async def that awaits its "
+                "last argument instead"
             )
 
 
 def fitting(answers: object, frames: Sequence[Frame]) -> bool:
-    """Whether there is one answer for each frame."""
+    """Return whether there is one result per frame."""
     return isinstance(answers, (list, Sequence)) and len(answers) == len(frames)
 
 
 def in_order(middlewares: Iterable[Middleware]) -> list[Middleware]:
-    """The outermost first."""
+    """Sort middleware, outermost first."""
     return sorted(middlewares, key=lambda one: getattr(one, "order", 0))
 
 
 def overriding(middlewares: Iterable[Middleware], hook: str) -> list[Middleware]:
-    """Those that do something in a hook: the others would only take time."""
+    """Return the middleware that overrides ``hook``. Skipping the rest saves time."""
     own = getattr(Middleware, hook)
     return [
         one
@@ -169,12 +166,13 @@ def _sending(
             return sent
 
         returned: Answers | None = await around(transport, frames, send)
-        # One that forgot to return them has given the events to the transport all the same.
+        # The frames were sent even if the hook forgot to return the results.
         answers = sent if returned is None else returned
         if answers is None or not fitting(answers, frames):
             raise TypeError(
-                f"{_name(middleware, 'around_send')} returned {answers!r:.80} for {len(frames)} "
-                "events: return what `await send()` does, which has one answer for each"
+                f"{_name(middleware, 'around_send')} returned {answers!r:.80} for "
+                f"{len(frames)} events: return the value of `await send()`, which has one "
+                "result per event"
             )
         return answers
 
@@ -187,7 +185,7 @@ def _handling(middleware: Middleware, handle: Handle) -> Handle:
 
 
 def _awaitable(middleware: Middleware, hook: str) -> Callable[..., Awaitable[Any]]:
-    """A hook, whose result can be awaited; of a plain function that is seen at each call only."""
+    """Return a hook, wrapping a plain function to check that each result is awaitable."""
     around: Callable[..., Awaitable[Any]] = getattr(middleware, hook)
     if inspect.iscoroutinefunction(around):
         return around
@@ -195,7 +193,9 @@ def _awaitable(middleware: Middleware, hook: str) -> Callable[..., Awaitable[Any
     def call(*arguments: Any) -> Awaitable[Any]:
         result = around(*arguments)
         if not inspect.isawaitable(result):
-            raise TypeError(f"{_name(middleware, hook)} does not wait: make it an async def")
+            raise TypeError(
+                f"{_name(middleware, hook)} did not return an awaitable: make it an async def"
+            )
         return result
 
     return call

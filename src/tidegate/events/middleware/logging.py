@@ -1,4 +1,4 @@
-"""A line in the log for each publish and each handled event."""
+"""Middleware that logs each publish and each handled event."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ class Logging(Middleware):
     order = -25
 
     async def around_send(self, transport: str, frames: Sequence[Frame], send: Send) -> Answers:
-        """Log what the transport answers."""
+        """Log the transport's results."""
         try:
             answers = await send(frames)
         except Exception as error:
-            _LOG.warning("%s did not take %d events: %r", transport, len(frames), error)
+            _LOG.warning("%s did not accept %d events: %r", transport, len(frames), error)
             raise
         for frame, refusal in zip(frames, answers, strict=False):
             envelope = frame.envelope
@@ -43,7 +43,7 @@ class Logging(Middleware):
         return answers
 
     async def around_handle(self, delivery: Delivery, handle: Handle) -> None:
-        """Log how the handler ends."""
+        """Log the handler's outcome and duration."""
         envelope = delivery.envelope
         began = time.perf_counter()
         try:

@@ -1,4 +1,4 @@
-"""Counts and times publishes and handlers, and tells them to a recorder."""
+"""Middleware and recorders for publish and handler metrics."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 __all__ = ["Metrics", "MetricsRecorder", "OpenTelemetryRecorder", "Outcome", "PrometheusRecorder"]
 
 Outcome = Literal["ok", "error"]
-"""How it went."""
+"""The outcome label of a publish or handler call."""
 
 _LOG: Final = logging.getLogger("tidegate.events")
 
@@ -29,26 +29,26 @@ _BOUNDS: Final = (
     *(0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0),
 )
 
-# By registry: one cannot have the same metrics twice, and a process may have several buses.
+# Cached per registry: a process may have several buses, and a metric can be registered only once.
 _FAMILIES: Final[WeakKeyDictionary[Any, tuple[Any, Any]]] = WeakKeyDictionary()
 
 
 class MetricsRecorder(Protocol):
-    """Who is told what happened. Its methods neither wait nor raise."""
+    """Receives measurements. Its methods must not block or raise."""
 
     def published(self, event_type: str, transport: str, outcome: Outcome, seconds: float) -> None:
-        """A transport accepted or refused an event, after so many seconds."""
+        """Record that a transport accepted or rejected an event."""
 
     def handled(self, event_type: str, handler: str, outcome: Outcome, seconds: float) -> None:
-        """A handler took so many seconds for an event. Each attempt counts."""
+        """Record one handler attempt."""
 
 
 class Metrics(Middleware):
-    """Tells a recorder of each event that a transport was given, and of each handler's call.
+    """Records each event sent to a transport and each handler call.
 
     Args:
-        recorder: by default one for Prometheus, with its global registry. What it raises changes
-            nothing for the event, and is logged once.
+        recorder: defaults to Prometheus with the global registry. Its errors are logged once and do
+            not affect events.
 
     Raises:
         MissingExtra: there is no recorder, and prometheus-client is not installed.
@@ -61,7 +61,7 @@ class Metrics(Middleware):
         self._has_failed = False
 
     async def around_send(self, transport: str, frames: Sequence[Frame], send: Send) -> Answers:
-        """Measure what the transport does."""
+        """Time the transport call."""
         answers: Answers = ()
         began = time.perf_counter()
         try:
@@ -88,22 +88,22 @@ class Metrics(Middleware):
     def _tell(self, what: str, *facts: str | float) -> None:
         try:
             getattr(self._recorder, what)(*facts)
-        except Exception:  # noqa: BLE001 - an event does not depend on it
+        except Exception:  # noqa: BLE001 - metrics must not fail an event
             if not self._has_failed:
                 self._has_failed = True
-                _LOG.exception("the metrics recorder failed; that is not logged again")
+                _LOG.exception("the metrics recorder failed; further failures are not logged")
 
 
 class PrometheusRecorder:
-    """Counts and histograms for Prometheus.
+    """Records Prometheus histograms.
 
     ``tidegate_events_published_seconds`` has the labels ``type``, ``transport`` and ``outcome``,
     ``tidegate_events_handled_seconds`` has ``type``, ``handler`` and ``outcome``; the ``_count`` of
     each is the number of events.
 
     Args:
-        registry: where they go; by default prometheus-client's global one. A registry has
-            them once: recorders of the same one share them.
+        registry: defaults to the global registry. Recorders with the same registry share their
+            histograms.
 
     Raises:
         MissingExtra: prometheus-client is not installed.
@@ -111,7 +111,7 @@ class PrometheusRecorder:
 
     def __init__(self, registry: Any = None) -> None:
         try:
-            import prometheus_client  # noqa: PLC0415 - only who measures needs it
+            import prometheus_client  # noqa: PLC0415 - optional dependency
         except ImportError as error:
             raise MissingExtra("prometheus-client", "server") from error
         registry = prometheus_client.REGISTRY if registry is None else registry
@@ -156,7 +156,7 @@ class OpenTelemetryRecorder:
     def __init__(self, meter: Any = None) -> None:
         if meter is None:
             try:
-                from opentelemetry import metrics  # noqa: PLC0415 - only who measures needs it
+                from opentelemetry import metrics  # noqa: PLC0415 - optional dependency
             except ImportError as error:
                 raise MissingExtra("opentelemetry-api", "otel") from error
             meter = metrics.get_meter("tidegate.events")

@@ -1,4 +1,4 @@
-"""Whatever a handler raises becomes a `HandlerCrashed`."""
+"""Middleware that wraps handler exceptions in `HandlerCrashed`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ __all__ = ["Recover"]
 
 
 class Recover(Middleware):
-    """Turns what a handler raises into `HandlerCrashed`, also if it asks the process to end.
+    """Wraps handler exceptions, including `SystemExit`, in `HandlerCrashed`.
 
-    What it raised is the ``__cause__``, by which a `Retry` decides.
+    The original exception is the ``__cause__``, which `Retry` inspects.
     """
 
     order = -100
@@ -32,7 +32,7 @@ class Recover(Middleware):
         except asyncio.CancelledError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
-                raise  # by the bus, as it stops
+                raise  # cancelled by the bus during shutdown
             raise _crashed(delivery, error) from error
         except BaseException as error:
             raise _crashed(delivery, error) from error

@@ -1,4 +1,4 @@
-"""W3C traces go on from who publishes to who handles, with OpenTelemetry or without."""
+"""Propagates W3C trace context from publishers to handlers, with or without OpenTelemetry."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _SAMPLED: Final = "01"
 
 
 class TraceContext(NamedTuple):
-    """A place in a trace, as W3C's headers say it."""
+    """A W3C trace context."""
 
     trace_id: str
     """32 hexadecimal digits."""
@@ -39,18 +39,18 @@ class TraceContext(NamedTuple):
     flags: str = _SAMPLED
     """2 hexadecimal digits."""
     state: str = ""
-    """What tracing systems added: the header ``tracestate``."""
+    """Vendor data from the ``tracestate`` header."""
 
     @classmethod
     def of(cls, headers: Mapping[str, str]) -> TraceContext | None:
-        """That of an event's headers, if they have a valid one."""
+        """Parse event headers. Return ``None`` without a valid ``traceparent``."""
         found = _FORM.fullmatch(headers.get("traceparent", ""))
         if found is None:
             return None
         return cls(found[1], found[2], found[3], headers.get("tracestate", ""))
 
     def headers(self) -> dict[str, str]:
-        """As headers. Of a ``state`` that is too long for one the last members are left out."""
+        """Return the trace headers. An oversized ``state`` loses its last members."""
         found = {"traceparent": f"00-{self.trace_id}-{self.span_id}-{self.flags}"}
         if self.state and (state := _fitting(self.state)):
             found["tracestate"] = state
@@ -60,24 +60,23 @@ class TraceContext(NamedTuple):
 current_trace: Final[ContextVar[TraceContext | None]] = ContextVar(
     "tidegate_current_trace", default=None
 )
-"""Where a handler is in its trace, if OpenTelemetry does not know it."""
+"""The handler's trace context, used when OpenTelemetry has no current span."""
 
 untrusted_trace: Final[ContextVar[TraceContext | None]] = ContextVar(
     "tidegate_untrusted_trace", default=None
 )
-"""What a strict `Tracing` took from the event that is being handled."""
+"""The trace context that strict `Tracing` removed from the current event."""
 
 
 class Tracing(Middleware):
-    """Gives each published event a span of its own, and handles it within its trace.
+    """Creates a span for each published event and runs its handlers in the same trace.
 
-    The trace is the one in which the publisher runs, or a new one. Where OpenTelemetry is
-    installed, it is asked for it, and gets spans for publishes and handlers; a handler's span is
-    linked to the publisher's.
+    Events join the publisher's current trace or start a new one. If OpenTelemetry is installed, it
+    supplies the current trace and records the spans. A handler's span links to the publisher's.
 
     Args:
-        strict: do not trust traces that events bring. They are removed from the event, and kept in
-            `untrusted_trace` while it is handled; each handler begins a new trace.
+        strict: distrust incoming trace context. It moves from the event to `untrusted_trace`, and
+            each handler starts a new trace.
     """
 
     order = -50
@@ -87,7 +86,7 @@ class Tracing(Middleware):
         self._spans = _spans()
 
     def prepare(self, envelope: Envelope) -> Envelope:
-        """Put the trace into the event's headers; one that the publisher gave stays."""
+        """Add trace headers. Unless strict, keep those that the publisher supplied."""
         if not self._strict and TraceContext.of(envelope.headers) is not None:
             return envelope
         ambient = self._ambient()
@@ -132,14 +131,14 @@ class Tracing(Middleware):
 
 
 class _Spans:
-    """What OpenTelemetry does for us."""
+    """Creates OpenTelemetry spans."""
 
     def __init__(self, trace: Any) -> None:
         self._trace = trace
         self._tracer = trace.get_tracer("tidegate.events")
 
     def current(self) -> TraceContext | None:
-        """Where the code that runs now is."""
+        """Return the current span's context."""
         return self._context(self._trace.get_current_span())
 
     def publish(self, envelope: Envelope) -> TraceContext | None:
@@ -199,7 +198,7 @@ class _Spans:
         """Return a context manager that makes a handler's span the current one."""
         trace, publisher = self._trace, self._remote(came)
         if self._is_idle():
-            # What the handler sends out by others' means is to be in the trace all the same.
+            # Keep the handler's calls through other libraries in the trace.
             return trace.use_span(publisher)
         return self._tracer.start_as_current_span(
             f"process {delivery.envelope.type}",
@@ -215,7 +214,7 @@ class _Spans:
         )
 
     def _is_idle(self) -> bool:
-        """Whether nobody records spans yet: an SDK may come at any time."""
+        """Return whether no SDK is configured yet. One can be set at any time."""
         trace = self._trace
         return isinstance(self._tracer, trace.ProxyTracer) and isinstance(
             trace.get_tracer_provider(), trace.ProxyTracerProvider
@@ -235,7 +234,7 @@ class _Spans:
 
 def _spans() -> _Spans | None:
     try:
-        from opentelemetry import trace  # noqa: PLC0415 - only who traces needs it, if at all
+        from opentelemetry import trace  # noqa: PLC0415 - optional dependency
     except ImportError:
         return None
     return _Spans(trace)
@@ -250,7 +249,7 @@ def _child(parent: TraceContext | None) -> TraceContext:
 
 
 def _fitting(state: str) -> str:
-    """What of a ``tracestate`` an event can carry: a client may have sent anything."""
+    """Reduce an untrusted ``tracestate`` to a valid header value."""
     if not state.isascii():
         return ""
     if len(state) <= MAX_HEADER_VALUE_BYTES:

@@ -1,7 +1,6 @@
-"""What a transport is: it takes frames, and hands them to those who subscribe.
+"""The transport interface and the types that transports share with the bus.
 
-Bus and transports share the types of this module; the contract is tested by
-`tidegate.testing.check_transport`, which every transport passes.
+Every transport must pass `tidegate.testing.check_transport`.
 """
 
 from __future__ import annotations
@@ -56,13 +55,11 @@ class Receipt:
 
 
 class Frame(msgspec.Struct, frozen=True):
-    """A checked event on its way.
+    """A validated, encoded event.
 
     Attributes:
-        envelope: its metadata. What its ``payload`` holds is for those who published: a transport
-            sends ``body``.
-        body: the payload as JSON. `tidegate.events.codec.encode` makes the event of both that
-            travels on a wire.
+        envelope: the metadata. Transports send ``body`` and ignore the envelope's ``payload``.
+        body: the JSON payload. `tidegate.events.codec.encode` combines both into the wire format.
         channels: the gateway channels that the ``live`` transport publishes it to.
         deliver_at: the outbox holds it until this time.
         receipt: optionally set by the transport that delivers it.
@@ -93,11 +90,10 @@ def rounds_by_key(frames: Sequence[Frame]) -> list[list[int]]:
 
 
 Deliver = Callable[..., Awaitable[None]]
-"""Handles a frame, and raises if that failed. Its second argument is how often it is tried now:
-without it, that is the first time."""
+"""Handles a frame or raises. The optional second argument is the attempt number (default 1)."""
 
 GaveUp = Callable[[BaseException, Frame], None]
-"""Is told of an accepted frame that will not be handled, and why. Neither waits nor raises."""
+"""Called for an accepted frame that will not be handled. Must not block or raise."""
 
 
 class BusContext(msgspec.Struct, kw_only=True):
@@ -119,16 +115,15 @@ class BusContext(msgspec.Struct, kw_only=True):
 
 
 class SubscriptionSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """What a subscription asks of a transport.
+    """The parameters of a transport subscription.
 
     Attributes:
         pattern: the events' type, or a glob of types.
-        gave_up: is told of each frame that was accepted for this subscription, and that the
-            transport gives up: it failed for good, or there was no time left to handle it.
-        name: of the handler, for people.
-        group: who shares the events, where the transport has groups.
-        concurrency: how many events are handled at once. Those of one key never are.
-        retry: how often and when a failed event is tried again; ``None`` as the transport does.
+        gave_up: called for each accepted frame that fails permanently or is dropped at shutdown.
+        name: the handler's display name.
+        group: the consumer group, on transports that support groups.
+        concurrency: the maximum number of concurrent calls. Calls for one key never overlap.
+        retry: the retry policy; ``None`` for the transport's default.
     """
 
     pattern: str
@@ -140,48 +135,48 @@ class SubscriptionSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TransportSubscription(Protocol):
-    """What `Transport.subscribe` returns."""
+    """The handle returned by `Transport.subscribe`."""
 
     async def unsubscribe(self) -> None:
-        """Begin no further delivery. Idempotent, also inside a handler.
+        """Stop delivering. Idempotent and safe inside a handler.
 
-        Handlers that run go on, and are not waited for.
+        Running handlers continue and are not awaited.
         """
 
 
 class Transport(Protocol):
-    """Takes frames, and hands them to those who subscribe.
+    """Accepts frames and delivers them to subscribers.
 
     A bus that could not start stops its transports, and may start them again.
     """
 
     @property
     def name(self) -> str:
-        """What routes call it."""
+        """The name used in routes."""
 
     @property
     def capabilities(self) -> Capabilities:
-        """What it promises."""
+        """The transport's guarantees and features."""
 
     async def start(self) -> None:
         """Connect. Raises if that is not possible."""
 
-    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - it ends in good order
-        """Refuse new frames, finish what was accepted, and let go of everything.
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - a grace period
+        """Reject new frames, finish accepted work and release all resources.
 
-        A durable transport stops reading at once; another one delivers what it has accepted.
-        Handlers that still run after ``timeout`` seconds are cancelled, and frames that were not
-        handled are given up. Idempotent, also before or after a failed `start`.
+        A durable transport stops reading immediately; others deliver what they accepted. After
+        ``timeout`` seconds, running handlers are cancelled and unhandled frames are reported.
+        Idempotent, and safe before `start` or after a failed one.
 
         Raises:
-            ShutdownTimeout: some handlers had not ended in time; it names them.
+            ShutdownTimeout: names the handlers that were still running.
         """
 
     async def publish(self, frames: Sequence[Frame]) -> Sequence[BaseException | None]:
-        """Accept frames, in order: for each of them ``None``, or why it was refused.
+        """Publish frames in order. Return ``None`` or an error for each.
 
-        If a frame of a key is not accepted, no later frame of that key in the same call is. What
-        it raises stands for all frames.
+        After a rejection, later frames with the same key in this call must be rejected too. A
+        raised exception applies to all frames.
         """
 
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:
@@ -192,10 +187,10 @@ class TxTransport(Transport, Protocol):
     """A transport that takes part in the caller's transaction."""
 
     async def publish_tx(self, tx: Any, frames: Sequence[Frame]) -> Sequence[BaseException | None]:
-        """Accept frames as `publish` does, if and when ``tx`` is committed.
+        """Like `publish`, but effective only when ``tx`` commits.
 
-        For `EventBus.publish_sync` it is called in the thread of that, also before `start`, with a
-        ``tx`` that is not awaited. Then there is no event loop, and it must not wait for anything.
+        `EventBus.publish_sync` calls this in its own thread with a synchronous ``tx``, possibly
+        before `start`. There is no event loop then, so it must not suspend.
         """
 
 
@@ -220,12 +215,12 @@ class RelayTransport(TxTransport, Protocol):
 
 
 class GroupInfo(TypedDict):
-    """Who reads a stream together."""
+    """The state of a consumer group."""
 
     name: str
-    """The group's."""
+    """The group's name."""
     consumers: int
-    """How many it has."""
+    """The number of consumers."""
     pending: int
     """Events that were delivered, and are not handled yet."""
     lag: int | None
@@ -238,17 +233,17 @@ class StreamInfo(TypedDict):
     """A stream of events that is kept outside of this process."""
 
     stream: str
-    """Its name there."""
+    """The stream's name on the server."""
     length: int
-    """How many events it has."""
+    """The number of stored events."""
     groups: list[GroupInfo]
-    """Who reads it."""
+    """The consumer groups."""
     error: NotRequired[str]
-    """Why not everything is known of it."""
+    """The reason why this information is incomplete."""
 
 
 class StreamTransport(Transport, Protocol):
-    """A transport whose streams can be looked at."""
+    """A transport whose streams can be inspected."""
 
     async def streams(self) -> Sequence[StreamInfo]:
-        """List them. What goes wrong with one is its ``error``."""
+        """List the streams. A failure that affects one stream goes in its ``error``."""

@@ -1,4 +1,4 @@
-"""The transport in this process: ordered, at most once, with a bounded queue per subscription."""
+"""The in-process transport: ordered, at most once, with a bounded queue per subscription."""
 
 from __future__ import annotations
 
@@ -31,29 +31,24 @@ _TIMEOUT: Final = 5.0
 _ONCE: Final = Retry(attempts=1)
 _MAX_REMEMBERED: Final = 4096
 _BURST: Final = 64
-"""After so many events in a row a publisher lets handlers have the event loop."""
+"""A publisher yields to handlers after this many consecutive events."""
 
 
 class MemoryTransport:
-    """Delivers in this process. Each subscription gets every event, whatever its group.
+    """Delivers in this process. Each subscription gets every event, regardless of its group.
 
-    An accepted event is lost if the process dies. One that a handler failed on is given up, after
-    the subscription's retries, if it has any: it goes to those who subscribe to
-    ``tidegate-dlq.TYPE``.
+    Accepted events are lost if the process dies. An event that fails its last attempt goes to
+    subscribers of ``tidegate-dlq.TYPE``.
 
     Args:
-        name: what routes call it.
-        queue_size: how many events may wait for a subscription, beside those being handled.
-        full_policy: ``error`` refuses an event that a subscription has no room for, for all of
-            them; ``block`` waits for room; ``drop_oldest`` gives up one that waits.
-        publish_timeout: how long a publish waits with ``block``, in seconds, before it refuses;
-            by default as long as the bus says.
-
-    Attributes:
-        publish_timeout: as given.
+        name: the name used in routes.
+        queue_size: the capacity per subscription, excluding events being handled.
+        full_policy: if any queue is full, ``error`` rejects the event for all subscriptions,
+            ``block`` waits for space and ``drop_oldest`` drops the oldest waiting event.
+        publish_timeout: seconds that ``block`` waits before rejecting; the bus's by default.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: an argument is invalid.
     """
 
     def __init__(
@@ -65,24 +60,26 @@ class MemoryTransport:
         publish_timeout: float | None = None,
     ) -> None:
         if queue_size < 1:
-            raise ValueError(f"queue_size is 1 or more, and not {queue_size}")
+            raise ValueError(f"queue_size must be 1 or more, not {queue_size}")
         if full_policy not in ("error", "block", "drop_oldest"):
-            raise ValueError(f"full_policy is error, block or drop_oldest, and not {full_policy!a}")
+            raise ValueError(
+                f"full_policy must be error, block or drop_oldest, not {full_policy!a}"
+            )
         if publish_timeout is not None and not publish_timeout > 0:
-            raise ValueError(f"publish_timeout is in seconds, above 0, and not {publish_timeout}")
+            raise ValueError(f"publish_timeout must be above 0 seconds, not {publish_timeout}")
         self.publish_timeout = publish_timeout
         self._name = name
         self._queue_size = queue_size
         self._full_policy = full_policy
         self._subscriptions: list[_Subscription] = []
-        # Those that have ended, while their last handlers run.
+        # Ended subscriptions whose handlers are still running.
         self._leaving: list[_Subscription] = []
         self._matching: dict[str, tuple[_Subscription, ...]] = {}
         self._stopping = False
 
     @property
     def name(self) -> str:
-        """What routes call it."""
+        """The name used in routes."""
         return self._name
 
     @property
@@ -92,20 +89,20 @@ class MemoryTransport:
 
     @property
     def pending(self) -> int:
-        """How often an accepted event is still to be handled, or is being handled."""
+        """The number of waiting or running deliveries."""
         return sum(one.size for one in self.dispatchers)
 
     @property
     def dispatchers(self) -> list[Dispatcher]:
-        """What calls the handlers, also those that have left and still run."""
+        """All dispatchers, including those of ended subscriptions with running handlers."""
         return [one.dispatcher for one in [*self._subscriptions, *self._leaving]]
 
     async def start(self) -> None:
-        """Take events from now on, also after a `stop`."""
+        """Start accepting events. Also works after `stop`."""
         self._stopping = False
 
-    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - it ends in good order
-        """Refuse new events and deliver the accepted ones, as long as there is time.
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - a grace period
+        """Reject new events and deliver the accepted ones until the timeout.
 
         Raises:
             ShutdownTimeout: handlers were still running; they have been cancelled.
@@ -126,13 +123,12 @@ class MemoryTransport:
         *,
         waiting: Callable[[], AbstractContextManager[None]] | None = None,
     ) -> list[BaseException | None]:
-        """Put frames into the queues of all subscriptions to their types.
+        """Queue frames for all matching subscriptions.
 
-        Who gives ``waiting`` waits for room where others would be refused, and is in that context
-        meanwhile.
+        With ``waiting``, wait for space inside that context manager instead of rejecting a frame.
         """
         meanwhile = waiting or nullcontext
-        deadline = float("inf")  # one for all frames, from when the first has to wait
+        deadline = float("inf")  # shared by all frames; set at the first wait
         answers: list[BaseException | None] = []
         refused: dict[str, BaseException] = {}
         for frame in frames:
@@ -151,9 +147,9 @@ class MemoryTransport:
         return answers
 
     def put(self, frame: Frame) -> bool:
-        """Put a frame into all queues if no handler's turn has come, and say whether that was so.
+        """The synchronous fast path of `publish`. Return whether the frame was queued.
 
-        As good as `publish`, which does the same first; otherwise that is to be called.
+        It returns false when the publisher must yield to handlers first; call `publish` then.
         """
         if self._stopping:
             return False
@@ -180,9 +176,8 @@ class MemoryTransport:
         return subscription
 
     async def _accept(self, frame: Frame) -> BaseException | None:
-        """Put a frame into all queues, or into none and say why."""
-        # A publisher that never waits would fill the queues of handlers that only lack their turn
-        # on the event loop.
+        """Queue a frame for all subscriptions, or for none and return the error."""
+        # A publisher that never yields would fill the queues before handlers could run.
         await asyncio.sleep(0)
         if self._stopping:
             return BusStopped()
@@ -212,9 +207,9 @@ class MemoryTransport:
         return None
 
     async def _accept_in_turn(self, frame: Frame, deadline: float) -> None:
-        """Wait for room in all queues, after those that came before."""
+        """Wait for space in all queues, in FIFO order."""
         subscriptions = self._to(frame.envelope.type)
-        # In all lines at once: so there is always somebody who is the first in all of theirs.
+        # Join all wait lists atomically, so that one publisher is always first in all of its lists.
         with _Turn(subscriptions) as turn:
             await asyncio.sleep(0)
             async with asyncio.timeout_at(deadline):
@@ -223,7 +218,7 @@ class MemoryTransport:
             self._put([one for one in subscriptions if one in still], frame)
 
     async def _accept_later(self, frame: Frame, deadline: float) -> None:
-        """Wait for room in all queues, and hold up nobody who wants to go to others of them."""
+        """Wait for space in one queue at a time, without blocking publishers to the others."""
         async with asyncio.timeout_at(deadline):
             while full := [one for one in self._to(frame.envelope.type) if one.full]:
                 with _Turn(full[:1]) as turn:
@@ -237,17 +232,17 @@ class MemoryTransport:
             one.dispatcher.put(frame)
 
     def _to(self, event_type: str) -> tuple[_Subscription, ...]:
-        """Who gets the events of a type."""
+        """Return the subscriptions that match an event type."""
         found = self._matching.get(event_type)
         if found is None:
             if len(self._matching) >= _MAX_REMEMBERED:
-                self._matching.clear()  # types that are made up without end
+                self._matching.clear()  # bound the cache if types are generated dynamically
             found = tuple(one for one in self._subscriptions if one.matches(event_type))
             self._matching[event_type] = found
         return found
 
     def _bury(self, letter: Frame) -> None:
-        """Deliver what became of an event that was given up, to those who asked for such."""
+        """Deliver a dead letter to its subscribers."""
         for one in self._to(letter.envelope.type):
             if one.dispatcher.closed:
                 continue
@@ -266,7 +261,7 @@ class MemoryTransport:
 
 
 class _Turn:
-    """The place of a publisher in the lines of those who wait for room."""
+    """A publisher's entry in the wait lists for queue space."""
 
     __slots__ = ("_first", "_subscriptions")
 
@@ -277,11 +272,11 @@ class _Turn:
     def __enter__(self) -> _Turn:
         for one in self._subscriptions:
             one.line.append(self._first)
-            one.yield_after_burst()  # at once: nobody passes by
+            one.yield_after_burst()  # disable the fast path to prevent overtaking
         return self
 
     async def come(self) -> None:
-        """Wait until it is the first in all lines, and there is room in all queues."""
+        """Wait until this entry is first in all lists and all queues have space."""
         first = self._first
         while busy := [one for one in self._subscriptions if one.full or one.line[0] is not first]:
             if busy[0].line[0] is first:
@@ -329,13 +324,13 @@ class _Subscription:
             retry=spec.retry or _ONCE,
             undone=self._undone,
         )
-        # Counted so, it does not matter whether the handler's tasks have had their turn already.
+        # Including running calls makes the limit independent of task scheduling.
         self.limit = queue_size + spec.concurrency
         self.half = self.limit // 2
-        # A publisher that finds so many events lets the handler have its turn before one more. Few
-        # of them stay in the processor's cache; beyond the half it is each time.
+        # At this backlog a publisher yields to the handler. Short bursts stay in the CPU cache.
+        # Above half the limit, every publish yields.
         self.yield_at = min(self.half, _BURST)
-        # Of publishers that wait for room.
+        # Publishers waiting for space.
         self.line: deque[asyncio.Event] = deque()
         self.gave_up = spec.gave_up
         self.matches: Callable[[str], bool] = (
@@ -351,13 +346,13 @@ class _Subscription:
         return self.dispatcher.size >= self.limit
 
     def yield_after_burst(self) -> None:
-        """Let so many events come before a publisher lets the handler have its turn again."""
+        """Set the backlog at which a publisher next yields to the handler."""
         self.yield_at = 0 if self.line else min(self.half, self.dispatcher.size + _BURST)
 
     async def unsubscribe(self) -> None:
-        """Begin no further delivery, and give up the events that wait. Idempotent."""
+        """Stop delivering and report the waiting events as failed. Idempotent."""
         self._leave(self)
-        reason = EventBusError(f"handler {self.dispatcher.name} was unsubscribed before its turn")
+        reason = EventBusError(f"handler {self.dispatcher.name} was unsubscribed before delivery")
         self.dispatcher.close(reason)
 
     def drop_oldest(self, reason: QueueFull) -> None:

@@ -1,4 +1,4 @@
-"""Checks of a broker: who is told of what, from when on, and of removed histories."""
+"""Broker checks: subscriptions, delivery and history removal."""
 
 from __future__ import annotations
 
@@ -49,10 +49,12 @@ async def subscribe_takes_many_channels(bench: Bench) -> None:
             stored(await broker.publish(requests_for(name, range(2))), 2)
         heads = await broker.subscribe(name for name in names)
         assert set(heads) == set(names), "subscribe does not return every channel's head"
-        assert await broker.subscribe([]) == {}, "no channels have no heads"
+        assert await broker.subscribe([]) == {}, "an empty channel list must return no heads"
         for index, name in enumerate(names):
             assert heads[name].epoch, "there is no epoch"
-            assert bool(heads[name].position) == (index % 2 == 0), "not the head"
+            assert bool(heads[name].position) == (index % 2 == 0), (
+                "subscribe returned the wrong head"
+            )
         results = stored(
             await broker.publish(
                 [request for name in names for request in requests_for(name, ["x"])]
@@ -81,7 +83,7 @@ async def a_subscriber_gets_every_event_after_the_head(bench: Bench) -> None:
                     for _ in range(bench.rng.randrange(4)):
                         await asyncio.sleep(0)
                     if bench.rng.random() < 0.4:
-                        # One that left a moment ago, and comes back.
+                        # Resubscribe immediately after unsubscribing.
                         await broker.subscribe([name])
                         await broker.unsubscribe([name])
                     heads |= await broker.subscribe([name])
@@ -107,14 +109,14 @@ async def _publish_until(
 
 
 async def subscribing_again_is_harmless(bench: Bench) -> None:
-    """A second subscribe returns the head of that moment, and delivery goes on."""
+    """A second subscribe returns the current head, and delivery continues."""
     async with bench.broker() as (broker, sink):
         channel = bench.channel()
         start = (await broker.subscribe([channel]))[channel]
         for n in range(5):
             stored(await broker.publish(requests_for(channel, [n])), 1)
             head = (await broker.subscribe([channel, channel]))[channel]
-            assert head == (await broker.heads([channel]))[channel], "not the head of now"
+            assert head == (await broker.heads([channel]))[channel], "the head is stale"
         await _arrived(bench, broker, sink, channel, start)
         await broker.unsubscribe([channel])
         stored(await broker.publish(requests_for(channel, ["unseen"])), 1)
@@ -124,7 +126,7 @@ async def subscribing_again_is_harmless(bench: Bench) -> None:
 
 
 async def unsubscribe_ends_the_delivery(bench: Bench) -> None:
-    """After unsubscribe messages may come a little longer, not for ever."""
+    """Delivery stops eventually after unsubscribe."""
     async with bench.broker() as (broker, sink):
         channel, marker = bench.channels(2)
         await broker.subscribe([channel, marker])
@@ -153,7 +155,7 @@ async def nobody_is_told_of_other_channels(bench: Bench) -> None:
 async def _is_told(
     bench: Bench, broker: Broker, sink: RecordingSink, channel: str, marker: str
 ) -> bool:
-    """Publish in a channel, then in a subscribed one, and see what has come with the latter."""
+    """Return whether an event in ``channel`` arrives before a later one in ``marker``."""
     (result,) = stored(await broker.publish(requests_for(channel, ["x"])), 1)
     (mark,) = stored(await broker.publish(requests_for(marker, ["x"])), 1)
     await sink.until(
@@ -165,7 +167,7 @@ async def _is_told(
 
 
 async def a_removed_history_is_a_new_epoch(bench: Bench) -> None:
-    """remove_history drops events and snapshot; a new epoch begins, and nodes are told."""
+    """remove_history drops events and snapshot, starts a new epoch and notifies nodes."""
     async with bench.broker() as (broker, sink):
         channel, other = bench.channels(2)
         await broker.subscribe([channel, other])
@@ -176,42 +178,42 @@ async def a_removed_history_is_a_new_epoch(bench: Bench) -> None:
             results = stored(await broker.publish(requests_for(channel, range(4))), 4)
             if positions:
                 assert number_of(results[0].position) > number_of(positions[-1]), (
-                    "the positions of the new epoch begin among those of the old one"
+                    "the positions of the new epoch overlap those of the old one"
                 )
-            assert results[0].prev == "", "the first event of an epoch has prev ''"
+            assert results[0].prev == "", "the first event of an epoch must have prev ''"
             epochs.add(results[0].epoch)
-            assert len(epochs) == life + 1, "the epoch is an old one"
+            assert len(epochs) == life + 1, "an old epoch was reused"
             positions += [result.position for result in results]
             await broker.put_snapshot(channel, b"[]", positions[-1])
             head = await broker.remove_history(channel)
-            assert head.position == "", "the head of a new epoch is ''"
+            assert head.position == "", "the head of a new epoch must be ''"
             assert head.epoch not in epochs, "remove_history returned an old epoch"
             page = await broker.history(channel)
-            assert not page.publications, "events are left"
-            assert page.complete, "nothing lies beyond nothing"
+            assert not page.publications, "the events were not removed"
+            assert page.complete, "an empty page must be complete"
             assert page.head == head, "the head is not the one that was returned"
-            assert (await broker.heads([channel]))[channel] == head, "heads says otherwise"
-            assert await broker.get_snapshot(channel) is None, "the snapshot is left"
+            assert (await broker.heads([channel]))[channel] == head, "heads and history disagree"
+            assert await broker.get_snapshot(channel) is None, "the snapshot was not removed"
             await sink.until(
                 lambda head=head: head in sink.resets.get(channel, []),  # type: ignore[misc]
                 bench.patience,
-                "on_reset tells of the new epoch",
+                "on_reset reports the new epoch",
             )
         assert len(set(positions)) == len(positions), "a position was handed out twice"
         assert len((await broker.history(other)).publications) == 1, "another channel was touched"
         assert other not in sink.resets, "another channel was reset"
         unknown = bench.channel()
         head = await broker.remove_history(unknown)
-        assert (await broker.history(unknown)).head == head, "an unknown channel"
-        # The version of the old life does not hold back the new one's events.
+        assert (await broker.history(unknown)).head == head, "wrong head for an unknown channel"
+        # A version from the old epoch must not suppress events in the new one.
         await broker.publish(requests_for(channel, ["x"], version=9))
         await broker.remove_history(channel)
         (result,) = stored(await broker.publish(requests_for(channel, ["x"], version=1)), 1)
-        assert not result.suppressed, "a version of a removed life is remembered"
+        assert not result.suppressed, "a version survived remove_history"
 
 
 async def removing_while_others_publish_leaves_one_chain(bench: Bench) -> None:
-    """Whatever crosses a remove_history is of one epoch or of the other."""
+    """A publish concurrent with remove_history belongs entirely to one epoch."""
     async with bench.broker() as (broker, sink):
         channel = bench.channel()
         start = (await broker.subscribe([channel]))[channel]
@@ -231,13 +233,15 @@ async def removing_while_others_publish_leaves_one_chain(bench: Bench) -> None:
         for publisher in publishers:
             await publisher
         page = await broker.history(channel)
-        assert page.head.epoch == start.epoch, "another epoch than the last remove_history's"
+        assert page.head.epoch == start.epoch, (
+            "the epoch differs from the one remove_history returned"
+        )
         _assert_whole_life(page)
         await _arrived(bench, broker, sink, channel, start)
 
 
 def _assert_whole_life(page: HistoryPage) -> None:
-    """All of an epoch is there, from its first event to its head."""
+    """Assert that a page holds its entire epoch, from the first event to the head."""
     assert_linked(page.publications, epoch=page.head.epoch, prev="")
     last = page.publications[-1].position if page.publications else ""
     assert last == page.head.position, (
@@ -246,12 +250,12 @@ def _assert_whole_life(page: HistoryPage) -> None:
 
 
 async def nodes_share_one_history(bench: Bench) -> None:
-    """Of a shared broker every node sees the same chain, and is told of what others do."""
+    """All nodes of a shared broker see the same chain and are notified of each other's changes."""
     bench.need_shared()
     async with bench.broker() as (one, one_sink), bench.broker() as (two, two_sink):
         channel = bench.channel()
         start = (await one.subscribe([channel]))[channel]
-        assert (await two.subscribe([channel]))[channel] == start, "two nodes have two heads"
+        assert (await two.subscribe([channel]))[channel] == start, "the nodes disagree on the head"
         done = asyncio.Event()
         publishers = [
             asyncio.ensure_future(_publish_until(bench, broker, channel, 1000, done))
@@ -265,16 +269,16 @@ async def nodes_share_one_history(bench: Bench) -> None:
         (first,) = stored(await one.publish(keyed), 1)
         (again,) = stored(await two.publish(keyed), 1)
         assert again.duplicate, "a key is known to one node only"
-        assert again.position == first.position, "a duplicate returns another place"
+        assert again.position == first.position, "a duplicate must return the original position"
         await _arrived(bench, one, one_sink, channel, start)
         await _arrived(bench, two, two_sink, channel, start)
         head = await one.remove_history(channel)
         await two_sink.until(
             lambda: head in two_sink.resets.get(channel, []),
             bench.patience,
-            "the other node is told of the new epoch",
+            "the other node is notified of the new epoch",
         )
-        assert (await two.heads([channel]))[channel] == head, "two nodes have two heads"
+        assert (await two.heads([channel]))[channel] == head, "the nodes disagree on the head"
 
 
 CHECKS: Final = (

@@ -1,4 +1,4 @@
-"""Checks of a broker whose store is hurt from outside: never a silent gap."""
+"""Broker checks: injected store faults never cause a silent gap."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _assert_whole(watch: StreamWatch) -> None:
 async def _publish_steadily(
     bench: Bench, broker: Broker, channel: str, over: asyncio.Event
 ) -> list[PublishResult]:
-    """Publish until told to stop, whatever comes; return what was acknowledged."""
+    """Publish until ``over`` is set, ignoring failures. Return the acknowledged results."""
     done: list[PublishResult] = []
     number = 0
     while not over.is_set():
@@ -60,7 +60,7 @@ async def _hurt_in_a_burst(bench: Bench, hurt: str, heal: str) -> None:
         over = asyncio.Event()
         publishing = asyncio.ensure_future(_publish_steadily(bench, site.broker, channel, over))
         try:
-            await site.until(lambda: watch.events.get(channel, 0) >= 20, "events come")
+            await site.until(lambda: watch.events.get(channel, 0) >= 20, "events arrive")
             await getattr(bench.faults, hurt)()
             reading = asyncio.ensure_future(site.broker.history(channel, limit=1))
             await asyncio.wait([reading], timeout=0.3)
@@ -77,7 +77,7 @@ async def _hurt_in_a_burst(bench: Bench, hurt: str, heal: str) -> None:
                 return True
 
             await bench.eventually(reachable, "the store can be reached again")
-            await site.until(lambda: watch.events[channel] >= seen + 20, "events come again")
+            await site.until(lambda: watch.events[channel] >= seen + 20, "events arrive again")
         finally:
             over.set()
             done = await publishing
@@ -91,17 +91,17 @@ async def _hurt_in_a_burst(bench: Bench, hurt: str, heal: str) -> None:
             assert kept.get(result.position) == result.prev, (
                 f"an acknowledged event is not in the history: {result}"
             )
-        assert not watch.resyncs, f"nothing was lost, and clients were told {watch.resyncs}"
+        assert not watch.resyncs, f"nothing was lost, but the client received {watch.resyncs}"
 
 
 async def a_killed_store_keeps_what_it_acknowledged(bench: Bench) -> None:
-    """After a kill in a burst and a restart all acknowledged events are there; streams go on."""
+    """Acknowledged events survive a kill during a burst, and streams continue after the restart."""
     _need(bench, "kill", "restart")
     await _hurt_in_a_burst(bench, "kill", "restart")
 
 
 async def a_frozen_store_loses_nothing(bench: Bench) -> None:
-    """While the store is frozen calls end with BrokerUnavailable in time; then all goes on."""
+    """Calls to a frozen store time out with BrokerUnavailable, and streams continue afterwards."""
     _need(bench, "freeze", "thaw")
     await _hurt_in_a_burst(bench, "freeze", "thaw")
 
@@ -132,7 +132,7 @@ async def a_lost_tail_is_told_to_those_who_saw_it(bench: Bench) -> None:
         await site.until_at_heads(ahead)
     await faults.lose_tail()
     async with Site(bench) as site:
-        # As many as were lost: plain numbers would be the same again.
+        # Publish as many as were lost, so that plain sequence numbers would collide.
         await site.publish(channel, ["new", "new"])
         await site.publish(other, ["new"])
         for watch in (ahead, behind):
@@ -154,30 +154,30 @@ async def _lose(
                 (result,) = await site.broker.publish(requests)
                 return isinstance(result, PublishResult)
 
-            await bench.eventually(published, "the store takes events again")
+            await bench.eventually(published, "the store accepts events again")
     site.open(behind, (channel, other))
     await _assert_told(site, ahead, behind, channel)
 
 
 async def _assert_told(site: Site, ahead: StreamWatch, behind: StreamWatch, channel: str) -> None:
-    await site.until(lambda: ahead.resyncs, "the client that saw lost events is told")
+    await site.until(lambda: ahead.resyncs, "the client that saw lost events gets a resync")
     await site.until_at_heads(ahead, behind)
     for watch in (ahead, behind):
         _assert_whole(watch)
     reasons = {(resync.channel, resync.reason) for resync in ahead.resyncs}
     assert reasons <= {(channel, "history_rewound"), (channel, "epoch_reset")}, (
-        f"it was told {ahead.resyncs}"
+        f"unexpected resyncs: {ahead.resyncs}"
     )
     others = [resync for resync in behind.resyncs if resync.reason != "epoch_reset"]
-    assert not others, f"a client that missed nothing was told {others}"
+    assert not others, f"a client that missed nothing received {others}"
 
 
 async def a_trimmed_history_is_told_to_those_who_missed_it(bench: Bench) -> None:
-    """A client that was away while the store dropped events gets a resync, and the survivors."""
+    """A client that missed trimmed events gets a resync, then the retained events."""
     _need(bench, "trim")
     channel = bench.channel()
     away, whole = StreamWatch(), StreamWatch()
-    # A node that was there knows the events by itself; another one has to ask.
+    # The first node caches the events, so a second one is needed to read from the store.
     async with Site(bench) as site:
         for watch in (away, whole):
             site.open(watch, [channel])
@@ -197,8 +197,8 @@ async def a_trimmed_history_is_told_to_those_who_missed_it(bench: Bench) -> None
     for watch in (away, whole):
         _assert_whole(watch)
     assert [resync.reason for resync in away.resyncs] == ["ring_evicted"], f"{away.resyncs}"
-    assert away.events[channel] == 3 + 2, "the survivors did not follow"
-    assert not whole.resyncs, "a client that missed nothing was told of a gap"
+    assert away.events[channel] == 3 + 2, "the retained events did not follow"
+    assert not whole.resyncs, "a client that missed nothing received a resync"
 
 
 async def a_forgotten_channel_is_a_new_epoch(bench: Bench) -> None:
@@ -220,7 +220,7 @@ async def a_forgotten_channel_is_a_new_epoch(bench: Bench) -> None:
         for watch in (there, away):
             _assert_whole(watch)
             reasons = {resync.reason for resync in watch.resyncs}
-            assert reasons == {"epoch_reset"}, f"a client was told {watch.resyncs}"
+            assert reasons == {"epoch_reset"}, f"unexpected resyncs: {watch.resyncs}"
 
 
 CHECKS: Final = (

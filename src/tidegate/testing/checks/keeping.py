@@ -1,4 +1,4 @@
-"""Checks of a broker: what is kept of a channel, how long, and across restarts."""
+"""Broker checks: retention, expiry and restarts."""
 
 from __future__ import annotations
 
@@ -44,16 +44,14 @@ async def history_has_exactly_its_size(bench: Bench) -> None:
                 assert found == wanted, (
                     f"{len(found)} events are kept, not the newest {len(wanted)}"
                 )
-                assert page.complete, "nothing lies beyond what is kept"
+                assert page.complete, "a page with all retained events must be complete"
                 first = page.publications[0]
                 before = results[-size - 1].position if len(results) > size else ""
-                assert first.prev == before, (
-                    "the oldest event names another predecessor than it had"
-                )
+                assert first.prev == before, "trimming changed the prev of the oldest event"
 
 
 async def the_last_policy_holds(bench: Bench) -> None:
-    """Each publish brings its policy: a smaller size drops events, a larger one keeps more."""
+    """The latest publish sets the policy: a smaller size drops events, a larger one keeps more."""
     async with bench.broker() as (broker, _):
         channel = bench.channel()
         kept = 0
@@ -77,11 +75,11 @@ async def without_history_the_chain_goes_on(bench: Bench) -> None:
         prev = ""
         for result in results:
             assert result.prev == prev, "prev is not the event before"
-            assert result.epoch == head.epoch, "another epoch than that of the subscribe"
+            assert result.epoch == head.epoch, "the epoch changed after subscribe"
             prev = result.position
         page = await broker.history(channel)
-        assert not page.publications, "with size 0 nothing is kept"
-        assert page.complete, "nothing lies beyond nothing"
+        assert not page.publications, "size 0 must retain no events"
+        assert page.complete, "an empty page must be complete"
         assert page.head.position == prev, "the head is not the last event"
         await sink.until(
             lambda: (
@@ -100,7 +98,7 @@ async def history_is_dropped_after_its_ttl(bench: Bench) -> None:
         ttl = 1.0 if bench.clock is None else 600.0
         results = stored(await broker.publish(requests_for(channel, range(5), ttl=ttl)), 5)
         stored(await broker.publish(requests_for(other, range(2))), 2)
-        assert len((await broker.history(channel)).publications) == 5, "dropped before its time"
+        assert len((await broker.history(channel)).publications) == 5, "events expired early"
         await bench.pass_time(ttl * 1.05)
 
         async def dropped() -> bool:
@@ -108,19 +106,19 @@ async def history_is_dropped_after_its_ttl(bench: Bench) -> None:
 
         await bench.eventually(dropped, "the events are dropped")
         page = await broker.history(channel)
-        assert page.complete, "nothing lies beyond nothing"
+        assert page.complete, "an empty page must be complete"
         head = page.head
-        assert head.position == results[-1].position, "the head went with the events"
-        assert head.epoch == results[-1].epoch, "the epoch went with the events"
-        assert (await broker.heads([channel]))[channel] == head, "heads says otherwise"
+        assert head.position == results[-1].position, "the head expired with the events"
+        assert head.epoch == results[-1].epoch, "the epoch expired with the events"
+        assert (await broker.heads([channel]))[channel] == head, "heads and history disagree"
         (result,) = stored(await broker.publish(requests_for(channel, ["new"])), 1)
         assert result.prev == head.position, "the next event does not link to the head"
         assert result.epoch == head.epoch, "the next event began another epoch"
         page = await broker.history(channel)
         assert [event.position for event in page.publications] == [result.position], (
-            "an event that was dropped is there again"
+            "an expired event reappeared"
         )
-        assert len((await broker.history(other)).publications) == 2, "others were dropped, too"
+        assert len((await broker.history(other)).publications) == 2, "another channel expired too"
 
 
 async def the_ttl_counts_from_the_last_publish(bench: Bench) -> None:
@@ -135,7 +133,7 @@ async def the_ttl_counts_from_the_last_publish(bench: Bench) -> None:
         assert len(page.publications) == 4, "dropped though the channel was in use"
         assert_linked(page.publications, prev="")
         clock.advance(25.0)
-        assert len((await broker.history(channel)).publications) == 4, "dropped before its time"
+        assert len((await broker.history(channel)).publications) == 4, "events expired early"
         clock.advance(10.0)
 
         async def dropped() -> bool:
@@ -145,7 +143,7 @@ async def the_ttl_counts_from_the_last_publish(bench: Bench) -> None:
 
 
 async def a_key_is_remembered_for_its_time(bench: Bench) -> None:
-    """policy.idempotency_ttl is how long a key is known, whatever became of the event."""
+    """An idempotency key lasts for policy.idempotency_ttl, even if its event is dropped."""
     clock = bench.need_clock()
     async with bench.broker() as (broker, _):
         channel = bench.channel()
@@ -156,8 +154,10 @@ async def a_key_is_remembered_for_its_time(bench: Bench) -> None:
         stored(await broker.publish(requests_for(channel, range(5), size=2)), 5)
         clock.advance(900.0)
         (again,) = stored(await broker.publish(keyed), 1)
-        assert again.duplicate, "a key was forgotten before its time"
-        assert (again.position, again.prev) == (first.position, first.prev), "another result"
+        assert again.duplicate, "an idempotency key expired early"
+        assert (again.position, again.prev) == (first.position, first.prev), (
+            "a duplicate must return the original result"
+        )
         clock.advance(200.0)
 
         async def forgotten() -> bool:
@@ -168,7 +168,7 @@ async def a_key_is_remembered_for_its_time(bench: Bench) -> None:
 
 
 async def a_clock_that_goes_back_breaks_nothing(bench: Bench) -> None:
-    """When the clock goes back positions grow all the same, and the chain holds."""
+    """Positions keep increasing and stay linked when the clock goes back."""
     clock = bench.need_clock()
     now = clock.now
     try:
@@ -201,7 +201,7 @@ async def a_clock_that_goes_back_breaks_nothing(bench: Bench) -> None:
 
 
 async def a_restart_keeps_what_was_acknowledged(bench: Bench) -> None:
-    """A durable broker goes on where it stopped: epoch, events, keys, versions, snapshots."""
+    """A durable broker keeps epochs, events, keys, versions and snapshots across a restart."""
     bench.need_durable()
     channel, empty, removed = bench.channels(3)
     async with bench.broker() as (broker, _):
@@ -218,9 +218,9 @@ async def a_restart_keeps_what_was_acknowledged(bench: Bench) -> None:
         await broker.put_snapshot(channel, b'{"n":1}', results[2].position)
         before = await broker.history(channel)
     async with bench.broker() as (broker, sink):
-        assert await broker.history(channel) == before, "the history is another one"
+        assert await broker.history(channel) == before, "the restart changed the history"
         heads = await broker.subscribe([channel, empty, removed])
-        assert heads[channel] == before.head, "the head is another one"
+        assert heads[channel] == before.head, "the restart changed the head"
         assert heads[empty] == empty_head, "an epoch without events was lost"
         assert heads[removed] == removed_head, "the epoch of a removed history was lost"
         snapshot = await broker.get_snapshot(channel)
@@ -230,7 +230,7 @@ async def a_restart_keeps_what_was_acknowledged(bench: Bench) -> None:
             await broker.publish(requests_for(channel, ["k"], size=4, idempotency_key="k")), 1
         )
         assert again.duplicate, "a key was forgotten"
-        assert again.position == keyed.position, "a duplicate returns another place"
+        assert again.position == keyed.position, "a duplicate must return the original position"
         (old,) = stored(await broker.publish(requests_for(channel, ["v"], size=4, version=9)), 1)
         assert old.suppressed, "a version was forgotten"
         (new,) = stored(await broker.publish(requests_for(channel, ["new"], size=4)), 1)
@@ -240,7 +240,7 @@ async def a_restart_keeps_what_was_acknowledged(bench: Bench) -> None:
 
 
 async def a_restart_of_a_broker_that_keeps_nothing_is_a_new_epoch(bench: Bench) -> None:
-    """Where the history dies with its broker, the next one has another epoch."""
+    """A broker that loses its history on restart starts a new epoch."""
     capabilities = bench.make().capabilities
     if capabilities.durable or capabilities.shared:
         raise CheckSkipped("the broker's history outlives it")
@@ -250,11 +250,11 @@ async def a_restart_of_a_broker_that_keeps_nothing_is_a_new_epoch(bench: Bench) 
         async with bench.broker() as (broker, _):
             (result,) = stored(await broker.publish(requests_for(channel, ["x"])), 1)
             epochs.add(result.epoch)
-    assert len(epochs) == 3, "a new life has the epoch of an old one"
+    assert len(epochs) == 3, "an old epoch was reused"
 
 
 async def stop_is_idempotent(bench: Bench) -> None:
-    """stop may be called before start, twice, and after a restart of others."""
+    """stop may be called before start, repeatedly and concurrently."""
     broker = bench.make()
     await broker.stop()
     await broker.stop()
@@ -265,7 +265,7 @@ async def stop_is_idempotent(bench: Bench) -> None:
 
 
 async def stop_leaves_no_task_behind(bench: Bench) -> None:
-    """stop lets go of everything: tasks are done, and the sink is told no more."""
+    """stop ends all of the broker's tasks and its calls to the sink."""
     before = asyncio.all_tasks()
     async with bench.broker() as (broker, sink):
         channel = bench.channel()
@@ -273,7 +273,7 @@ async def stop_leaves_no_task_behind(bench: Bench) -> None:
         for n in range(5):
             stored(await broker.publish(requests_for(channel, [n])), 1)
         await sink.until(lambda: len(sink.of(channel)) >= 5, bench.patience, "events are delivered")
-        assert sink.strangers == 0, "the sink was called in another thread than the loop's"
+        assert sink.strangers == 0, "the sink was called outside the event loop's thread"
     for _ in range(3):
         await asyncio.sleep(0)
     left = [task for task in asyncio.all_tasks() - before if not task.done()]

@@ -1,4 +1,4 @@
-"""Checks of a broker: what a publish does, and what it says."""
+"""Broker checks: the effects and results of publishing."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ __all__ = [
 async def each_request_has_its_result(bench: Bench) -> None:
     """publish returns one result for each request, in order, with a position and an epoch."""
     async with bench.broker() as (broker, _):
-        assert await broker.publish([]) == [], "an empty batch has an empty list of results"
+        assert await broker.publish([]) == [], "an empty batch must return no results"
         one, other = bench.channels(2)
         batch = [
             *requests_for(one, range(3)),
@@ -43,15 +43,15 @@ async def each_request_has_its_result(bench: Bench) -> None:
         results = stored(await broker.publish(batch), len(batch))
         for request, result in zip(batch, results, strict=True):
             assert result.channel == request.channel, "a result names another channel"
-            assert is_position(result.position), f"{result.position!r} is no position"
-            assert result.position, "the position of a stored event is not ''"
-            assert result.epoch, "the epoch is not empty"
-            assert not result.duplicate, "nothing was published twice"
-            assert not result.suppressed, "nothing has a version"
+            assert is_position(result.position), f"invalid position {result.position!r}"
+            assert result.position, "the position of a stored event must not be ''"
+            assert result.epoch, "the epoch must not be empty"
+            assert not result.duplicate, "a new event was marked as a duplicate"
+            assert not result.suppressed, "an event without a version was suppressed"
 
 
 async def prev_names_the_event_before(bench: Bench) -> None:
-    """prev is the position of the channel's event before: in results and in the history."""
+    """prev is the position of the channel's previous event, in results and in the history."""
     async with bench.broker() as (broker, _):
         channel = bench.channel()
         head = (await broker.heads([channel]))[channel]
@@ -72,7 +72,7 @@ async def prev_names_the_event_before(bench: Bench) -> None:
 
 
 async def each_channel_has_a_chain_of_its_own(bench: Bench) -> None:
-    """What is published in one channel does not show in another one."""
+    """An event appears only in the channel it was published to."""
     async with bench.broker() as (broker, _):
         names = bench.channels(5)
         batch = [requests_for(bench.rng.choice(names), [n])[0] for n in range(60)]
@@ -86,7 +86,7 @@ async def each_channel_has_a_chain_of_its_own(bench: Bench) -> None:
                 if request.channel == name
             ]
             assert [(e.position, e.payload) for e in page.publications] == wanted, (
-                f"{name} has other events than were published in it"
+                f"the history of {name} differs from what was published"
             )
 
 
@@ -97,11 +97,11 @@ async def positions_have_a_random_part(bench: Bench) -> None:
         results = stored(await broker.publish(requests_for(channel, ["same"] * 150)))
         results += stored(await broker.publish(requests_for(other, ["same"] * 150)))
         parts = {unpack(result.position)[8:] for result in results}
-        assert len(parts) > 290, f"of 300 events only {len(parts)} have random parts of their own"
+        assert len(parts) > 290, f"300 events have only {len(parts)} distinct random parts"
 
 
 async def what_was_published_is_stored_as_it_was(bench: Bench) -> None:
-    """Type, payload, tags and version come back as they were given."""
+    """Type, payload, tags and version are returned unchanged."""
     async with bench.broker() as (broker, sink):
         channel = bench.channel()
         await broker.subscribe([channel])
@@ -121,7 +121,7 @@ async def what_was_published_is_stored_as_it_was(bench: Bench) -> None:
             "what was published is delivered",
         )
         page = await broker.history(channel)
-        assert len(page.publications) == len(batch), "not as many events as were published"
+        assert len(page.publications) == len(batch), "wrong number of stored events"
         delivered = {event.position: event for event in sink.of(channel)}
         for request, result, event in zip(batch, results, page.publications, strict=True):
             _assert_same(request, result, event)
@@ -161,11 +161,11 @@ async def one_bad_item_does_not_touch_the_others(bench: Bench) -> None:
                 *requests_for(other, ["other"]),
             ]
             results = await broker.publish(batch)
-            assert len(results) == len(batch), "not one result for each request"
+            assert len(results) == len(batch), "expected one result per request"
             what = results[1]
             good = stored([results[0], results[2], results[3]])
             before = good[0].position if isinstance(what, PublishError) else what.position
-            assert good[1].prev == before, "the event behind the bad one does not link"
+            assert good[1].prev == before, "the event after the invalid one does not link"
             assert good[2].prev == "", "another channel's event does not link"
             events = [
                 event for page in await read_all(broker, channel) for event in page.publications
@@ -175,8 +175,8 @@ async def one_bad_item_does_not_touch_the_others(bench: Bench) -> None:
             assert len(events) == wanted, f"{len(events)} events are stored, not {wanted}"
             if isinstance(what, PublishError):
                 assert what.channel == channel, "the error names another channel"
-                assert what.code, "an error has a code"
-                assert what.error, "an error has a sentence"
+                assert what.code, "the error has no code"
+                assert what.error, "the error has no message"
 
 
 async def concurrent_publishes_keep_the_order_of_the_calls(bench: Bench) -> None:
@@ -202,7 +202,7 @@ async def concurrent_publishes_keep_the_order_of_the_calls(bench: Bench) -> None
 
 
 async def cancelled_publishes_leave_a_chain(bench: Bench) -> None:
-    """A cancelled publish may take effect or not; the chain is whole, and others go on."""
+    """A cancelled publish may take effect, but breaks neither the chain nor other publishes."""
     async with bench.broker() as (broker, _):
         channel = bench.channel()
         kept: list[asyncio.Task[list[PublishResult | PublishError]]] = []
@@ -221,7 +221,7 @@ async def cancelled_publishes_leave_a_chain(bench: Bench) -> None:
         assert_linked(page.publications, prev="")
         places = {event.position: event.prev for event in page.publications}
         for result in results:
-            assert places.get(result.position) == result.prev, "an acknowledged event is not there"
+            assert places.get(result.position) == result.prev, "an acknowledged event is missing"
         assert page.head.position == results[-1].position, "the head is not the last event"
 
 
@@ -229,7 +229,7 @@ async def the_same_key_gives_the_first_result(bench: Bench) -> None:
     """The second publish of an idempotency key in a channel returns the first one's result."""
     async with bench.broker() as (broker, _):
         channel, other = bench.channels(2)
-        # In one batch, in later ones, behind other events, and at the same time.
+        # Repeat the key in the same batch, in later batches, after other events and concurrently.
         keyed = requests_for(channel, ["keyed"], idempotency_key="k")
         plain = requests_for(channel, ["plain"])
         results = stored(await broker.publish([*keyed, *plain, *keyed]), 3)
@@ -239,18 +239,18 @@ async def the_same_key_gives_the_first_result(bench: Bench) -> None:
         stored(await broker.publish(plain * 5), 5)
         answers = await asyncio.gather(*(broker.publish(keyed) for _ in range(5)))
         again += [result for answer in answers for result in stored(answer, 1)]
-        assert not first.duplicate, "the first of a key is no duplicate"
+        assert not first.duplicate, "the first use of a key was marked as a duplicate"
         for result in again:
-            assert result.duplicate, "a key that is known says duplicate"
+            assert result.duplicate, "a repeated key was not marked as a duplicate"
             assert (result.position, result.epoch, result.prev) == (
                 first.position,
                 first.epoch,
                 first.prev,
-            ), "a duplicate returns another place than the first had"
+            ), "a duplicate must return the original position"
         events = (await broker.history(channel)).publications
         assert len(events) == 7, f"{len(events)} events are stored, not 7"
         assert_linked(events, prev="")
-        # A key is one channel's; and it is remembered where no history is.
+        # Keys are per channel, and are stored even without history.
         elsewhere = stored(
             await broker.publish(requests_for(other, ["keyed"], idempotency_key="k", size=0)), 1
         )
@@ -258,18 +258,20 @@ async def the_same_key_gives_the_first_result(bench: Bench) -> None:
         repeated = stored(
             await broker.publish(requests_for(other, ["keyed"], idempotency_key="k", size=0)), 1
         )
-        assert repeated[0].duplicate, "without history no key is remembered"
+        assert repeated[0].duplicate, "keys must be stored even without history"
         assert repeated[0].position == elsewhere[0].position
-        # At the same time, the first one too.
+        # Concurrent first uses of a key.
         fresh = requests_for(channel, ["fresh"], idempotency_key="fresh")
         answers = await asyncio.gather(*(broker.publish(fresh) for _ in range(10)))
         results = [result for answer in answers for result in stored(answer, 1)]
         assert len({result.position for result in results}) == 1, "one key has several positions"
-        assert sum(not result.duplicate for result in results) == 1, "one key has several firsts"
+        assert sum(not result.duplicate for result in results) == 1, (
+            "exactly one use of a key must be the original"
+        )
 
 
 async def versions_only_go_up(bench: Bench) -> None:
-    """A publish whose version is not above the channel's last one is suppressed, and says so."""
+    """A publish whose version is not above the channel's last one is reported as suppressed."""
     async with bench.broker() as (broker, _):
         channel = bench.channel()
         head = ""
@@ -283,7 +285,7 @@ async def versions_only_go_up(bench: Bench) -> None:
                 f"version {version} after {last}: suppressed is {result.suppressed}"
             )
             if suppressed:
-                assert result.position == head, "a suppressed publish returns the head"
+                assert result.position == head, "a suppressed publish must return the head"
             else:
                 assert result.prev == head, "prev is not the event before"
                 head = result.position
@@ -293,17 +295,21 @@ async def versions_only_go_up(bench: Bench) -> None:
         assert page.head.position == head, "a suppressed publish moved the head"
         assert len(page.publications) == published, "a suppressed publish was stored"
         assert_linked(page.publications, prev="")
-        # In one batch, and a known key goes before the version.
+        # Within one batch. The key check precedes the version check.
         other = bench.channel()
         keyed = requests_for(other, ["a"], version=3, idempotency_key="k")
         results = stored(
             await broker.publish([*keyed, *requests_for(other, ["b"], version=3), *keyed]), 3
         )
-        assert [r.suppressed for r in results] == [False, True, False], "versions in one batch"
-        assert [r.duplicate for r in results] == [False, False, True], "keys in one batch"
+        assert [r.suppressed for r in results] == [False, True, False], (
+            "wrong suppressed flags within a batch"
+        )
+        assert [r.duplicate for r in results] == [False, False, True], (
+            "wrong duplicate flags within a batch"
+        )
         low = requests_for(bench.channel(), ["a"], version=0)
         assert not stored(await broker.publish(low))[0].suppressed, (
-            "a first version of 0 is above none"
+            "a first version of 0 must not be suppressed"
         )
 
 

@@ -1,4 +1,4 @@
-"""Checks of a broker: pages of history, and heads."""
+"""Broker checks: history pages and heads."""
 
 from __future__ import annotations
 
@@ -39,29 +39,33 @@ def _positions(page: HistoryPage) -> list[str]:
 
 
 def _stranger(position: str, step: int) -> str:
-    """A position that no event has, right beside one that has."""
+    """Return an unused position next to an existing one."""
     return make_position(number_of(position) + step, b"\xff\xff\xff\xff" if step < 0 else b"\0" * 4)
 
 
 async def a_page_starts_after_a_position(bench: Bench) -> None:
-    """history(after=) has the events that sort after it, oldest first; it need not exist."""
+    """history(after=) returns later events, oldest first. The position need not exist."""
     async with bench.broker() as (broker, _):
         channel, positions = await _filled(bench, broker, 8)
-        assert _positions(await broker.history(channel)) == positions, "not all, oldest first"
-        assert _positions(await broker.history(channel, after="")) == positions, "after ''"
+        assert _positions(await broker.history(channel)) == positions, (
+            "expected all events, oldest first"
+        )
+        assert _positions(await broker.history(channel, after="")) == positions, (
+            "wrong events after ''"
+        )
         assert _positions(await broker.history(channel, after="0" * 16)) == positions
         for index, position in enumerate(positions):
             page = await broker.history(channel, after=position)
-            assert _positions(page) == positions[index + 1 :], "after a position"
+            assert _positions(page) == positions[index + 1 :], "wrong events after a position"
             for stranger in (_stranger(position, -1), _stranger(position, 1)):
                 wanted = [other for other in positions if other > stranger]
                 page = await broker.history(channel, after=stranger)
-                assert _positions(page) == wanted, "after a position that does not exist"
-                assert page.head.position == positions[-1], "the head is that of the channel"
+                assert _positions(page) == wanted, "wrong events after a nonexistent position"
+                assert page.head.position == positions[-1], "the page must carry the channel's head"
         page = await broker.history(channel, after="~" * 16)
-        assert _positions(page) == [], "nothing sorts after the last possible position"
-        assert page.complete, "nothing lies beyond the last possible position"
-        assert page.head.position == positions[-1], "the head is that of the channel"
+        assert _positions(page) == [], "expected no events after the last possible position"
+        assert page.complete, "the page after the last possible position must be complete"
+        assert page.head.position == positions[-1], "the page must carry the channel's head"
 
 
 async def a_page_starts_before_a_position_newest_first(bench: Bench) -> None:
@@ -70,24 +74,24 @@ async def a_page_starts_before_a_position_newest_first(bench: Bench) -> None:
         channel, positions = await _filled(bench, broker, 6)
         backwards = positions[::-1]
         page = await broker.history(channel, newest_first=True)
-        assert _positions(page) == backwards, "not from the newest backwards"
-        assert page.complete, "all of it is complete"
+        assert _positions(page) == backwards, "expected all events, newest first"
+        assert page.complete, "a page with all retained events must be complete"
         page = await broker.history(channel, newest_first=True, limit=2)
-        assert _positions(page) == backwards[:2], "not the newest two"
-        assert not page.complete, "older ones lie beyond"
+        assert _positions(page) == backwards[:2], "expected the two newest events"
+        assert not page.complete, "the page is marked complete although more events exist"
         for index, position in enumerate(backwards):
             page = await broker.history(channel, after=position, newest_first=True)
-            assert _positions(page) == backwards[index + 1 :], "before a position"
-            assert page.complete, "nothing lies beyond the oldest"
+            assert _positions(page) == backwards[index + 1 :], "wrong events before a position"
+            assert page.complete, "a page that reaches the oldest event must be complete"
             stranger = _stranger(position, 1)
             page = await broker.history(channel, after=stranger, newest_first=True, limit=3)
             wanted = [other for other in backwards if other < stranger]
-            assert _positions(page) == wanted[:3], "before a position that does not exist"
+            assert _positions(page) == wanted[:3], "wrong events before a nonexistent position"
             assert page.complete == (len(wanted) <= 3), "complete is wrong, newest first"
 
 
 async def a_page_tells_whether_it_is_complete(bench: Bench) -> None:
-    """complete says that nothing lies beyond the page; limit=0 reads the head alone."""
+    """complete means that no events follow the page; limit=0 reads only the head."""
     async with bench.broker() as (broker, _):
         channel, positions = await _filled(bench, broker, 7)
         for limit in range(1, 10):
@@ -98,12 +102,14 @@ async def a_page_tells_whether_it_is_complete(bench: Bench) -> None:
             assert _positions(page) == positions[4 : 4 + limit], f"after the fourth, limit={limit}"
             assert page.complete == (limit >= 3), f"limit={limit} of 3: complete {page.complete}"
         page = await broker.history(channel, limit=0)
-        assert _positions(page) == [], "limit=0 reads no events"
-        assert not page.complete, "with limit=0 all events lie beyond the page"
-        assert page.head.position == positions[-1], "limit=0 reads the head"
+        assert _positions(page) == [], "limit=0 must return no events"
+        assert not page.complete, "the page is marked complete although more events exist"
+        assert page.head.position == positions[-1], "limit=0 must return the head"
         for limit in (1, 2, 3, 7):
             pages = await read_all(broker, channel, limit=limit)
-            assert [p for page in pages for p in _positions(page)] == positions, "page by page"
+            assert [p for page in pages for p in _positions(page)] == positions, (
+                "paging must return all events"
+            )
 
 
 async def a_page_has_at_most_the_default_limit(bench: Bench) -> None:
@@ -114,14 +120,14 @@ async def a_page_has_at_most_the_default_limit(bench: Bench) -> None:
         stored(await broker.publish(requests_for(channel, range(many), size=2 * many)), many)
         page = await broker.history(channel)
         assert len(page.publications) == HISTORY_LIMIT, f"{len(page.publications)} in one page"
-        assert not page.complete, "more lie beyond"
+        assert not page.complete, "the page is marked complete although more events exist"
         events = [event for page in await read_all(broker, channel) for event in page.publications]
-        assert len(events) == many, "not all of them, page by page"
+        assert len(events) == many, "paging must return all events"
         assert_linked(events, prev="")
 
 
 async def a_page_ends_by_its_bytes(bench: Bench) -> None:
-    """A page ends behind the event with which its payloads reach 4 MiB, and has at least one."""
+    """A page has at least one event and ends with the one that brings its payloads to 4 MiB."""
     async with bench.broker() as (broker, _):
         channel = bench.channel()
         base = requests_for(channel, [""])[0]
@@ -135,7 +141,7 @@ async def a_page_ends_by_its_bytes(bench: Bench) -> None:
             after: str | None = None
             while True:
                 page = await broker.history(channel, after=after, newest_first=newest_first)
-                assert page.publications, "a page that is not the end has at least one event"
+                assert page.publications, "a page before the end must have at least one event"
                 before_last = sum(len(event.payload) for event in page.publications[:-1])
                 assert before_last < PAGE_BYTES, f"a page has {before_last} bytes before its last"
                 seen += _positions(page)
@@ -147,12 +153,12 @@ async def a_page_ends_by_its_bytes(bench: Bench) -> None:
 
 
 async def an_unknown_channel_gets_an_epoch(bench: Bench) -> None:
-    """history, subscribe and heads know every channel; its first event links to their heads."""
+    """history, subscribe and heads accept a new channel; its first event links to their head."""
     async with bench.broker() as (broker, _):
         by_history, by_subscribe, by_heads = bench.channels(3)
         page = await broker.history(by_history)
-        assert not page.publications, "a new channel has no events"
-        assert page.complete, "nothing lies beyond nothing"
+        assert not page.publications, "a new channel must have no events"
+        assert page.complete, "an empty page must be complete"
         heads = {
             by_history: page.head,
             **await broker.subscribe([by_subscribe]),
@@ -160,19 +166,19 @@ async def an_unknown_channel_gets_an_epoch(bench: Bench) -> None:
         }
         for channel in (by_history, by_subscribe, by_heads):
             head = heads[channel]
-            assert head.position == "", "the head of a new channel is ''"
+            assert head.position == "", "the head of a new channel must be ''"
             if channel is not by_heads:
                 assert head.epoch, "there is no epoch"
             again = (await broker.history(channel)).head
             assert not head.epoch or again == head, f"the head was {head}, then {again}"
             (result,) = stored(await broker.publish(requests_for(channel, ["first"])), 1)
             assert result.epoch == again.epoch, "the first event began another epoch"
-            assert result.prev == "", "the first event of an epoch has prev ''"
+            assert result.prev == "", "the first event of an epoch must have prev ''"
         assert len({head.epoch for head in heads.values()}) == 3, "channels share an epoch"
 
 
 async def heads_are_those_of_the_history(bench: Bench) -> None:
-    """heads returns every channel's head in one call, whatever became of its events."""
+    """heads returns every channel's head in one call, even if its events were dropped."""
     async with bench.broker() as (broker, _):
         names = bench.channels(40)
         for index, name in enumerate(names):
@@ -185,9 +191,11 @@ async def heads_are_those_of_the_history(bench: Bench) -> None:
             page = await broker.history(name)
             if index % 4:
                 assert heads[name] == page.head, f"heads says {heads[name]}, history {page.head}"
-                assert heads[name].position, "the head of a channel with events is not ''"
-        assert await broker.heads([]) == {}, "no channels have no heads"
-        assert len(await broker.heads([names[1], names[1]])) == 1, "one channel named twice"
+                assert heads[name].position, "the head of a channel with events must not be ''"
+        assert await broker.heads([]) == {}, "an empty channel list must return no heads"
+        assert len(await broker.heads([names[1], names[1]])) == 1, (
+            "a repeated channel must have one head"
+        )
 
 
 async def page_and_head_are_read_at_once(bench: Bench) -> None:
@@ -245,7 +253,7 @@ async def _read_many(broker: Broker, channel: str, done: asyncio.Event) -> None:
             if page.complete:
                 assert after == page.head.position, "the rest does not end at the head"
         else:
-            assert page.head.position == after, "nothing comes after the place, but the head does"
+            assert page.head.position == after, "the page is empty, but the head has advanced"
         await asyncio.sleep(0)
 
 

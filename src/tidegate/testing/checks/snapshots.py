@@ -1,4 +1,4 @@
-"""Checks of a broker: stored snapshots."""
+"""Broker checks: snapshots."""
 
 from __future__ import annotations
 
@@ -28,11 +28,13 @@ async def a_snapshot_comes_back_as_it_was(bench: Bench) -> None:
         ):
             put = await broker.put_snapshot(channel, state, result.position)
             got = await broker.get_snapshot(channel)
-            assert got == put, "get_snapshot returns another one than put_snapshot did"
+            assert got == put, "get_snapshot and put_snapshot disagree"
             assert got is not None
-            assert got.state == state, "the state is another one"
-            assert (got.position, got.epoch) == (result.position, result.epoch), "another place"
-        assert await broker.get_snapshot(other) is None, "another channel has it, too"
+            assert got.state == state, "the state changed"
+            assert (got.position, got.epoch) == (result.position, result.epoch), (
+                "wrong position or epoch"
+            )
+        assert await broker.get_snapshot(other) is None, "the snapshot leaked to another channel"
 
 
 async def a_snapshot_only_moves_forward(bench: Bench) -> None:
@@ -43,9 +45,9 @@ async def a_snapshot_only_moves_forward(bench: Bench) -> None:
         places = [result.position for result in results]
         ahead = make_position(number_of(places[-1]) + 1, b"\0\0\0\0")
         await _refused(broker, channel, ahead, "ahead of the head")
-        await _refused(broker, channel, "no position", "no position at all")
+        await _refused(broker, channel, "no position", "that is malformed")
         assert await broker.get_snapshot(channel) is None, "a refused snapshot was stored"
-        # Also where the event is not in the history any more.
+        # The event need not be retained.
         await broker.put_snapshot(channel, b"1", places[1])
         await broker.put_snapshot(channel, b"2", places[1])
         await broker.put_snapshot(channel, b"3", places[4])
@@ -53,14 +55,16 @@ async def a_snapshot_only_moves_forward(bench: Bench) -> None:
         await _refused(broker, channel, ahead, "ahead of the head")
         kept = await broker.get_snapshot(channel)
         assert kept is not None, "the snapshot is gone"
-        assert (kept.state, kept.position) == (b"3", places[4]), "a refused one has replaced it"
+        assert (kept.state, kept.position) == (b"3", places[4]), (
+            "a rejected snapshot replaced the stored one"
+        )
         await broker.put_snapshot(channel, b"4", places[5])
-        # A new life: what was reached in the old one is not reached in this one.
+        # Positions from the old epoch are invalid in the new one.
         await broker.remove_history(channel)
-        await _refused(broker, channel, places[5], "of a life that has ended")
+        await _refused(broker, channel, places[5], "from an old epoch")
         (result,) = stored(await broker.publish(requests_for(channel, ["new"])), 1)
         put = await broker.put_snapshot(channel, b"5", result.position)
-        assert put.epoch == result.epoch, "the snapshot is of another epoch"
+        assert put.epoch == result.epoch, "the snapshot has the wrong epoch"
 
 
 async def _refused(broker: Broker, channel: str, position: str, what: str) -> None:
@@ -68,7 +72,7 @@ async def _refused(broker: Broker, channel: str, position: str, what: str) -> No
         await broker.put_snapshot(channel, b"{}", position)
     except SnapshotAhead:
         return
-    raise AssertionError(f"a snapshot at a position {what} was taken")
+    raise AssertionError(f"a snapshot at a position {what} was accepted")
 
 
 CHECKS: Final = (a_snapshot_comes_back_as_it_was, a_snapshot_only_moves_forward)

@@ -1,4 +1,4 @@
-"""Checks of a broker: what the clients of a node over it see."""
+"""Broker checks: end-to-end behavior seen by a node's clients."""
 
 from __future__ import annotations
 
@@ -47,19 +47,19 @@ async def bad_messages_are_healed(bench: Bench) -> None:
                 await asyncio.sleep(0.002)
         messages.stop()
         for name in names:
-            # What was lost at the end shows by this; else the next comparison of heads would.
+            # This reveals lost final messages without waiting for the next head comparison.
             await site.publish(name, ["last"])
         await site.until_at_heads(*watches)
         for watch in watches:
             _assert_whole(watch)
             assert sum(watch.events.values()) == 253, (
-                f"{sum(watch.events.values())} events of 253 came"
+                f"received {sum(watch.events.values())} of 253 events"
             )
-        assert site.broker.counts["lost"], "no message was lost; was the broker's sink told at all?"
+        assert site.broker.counts["lost"], "no message was lost; does the broker call its sink?"
 
 
 async def clients_resume_where_they_stopped(bench: Bench) -> None:
-    """Clients that are cut and come back with their cursor miss nothing and get nothing twice."""
+    """Clients that reconnect with their cursor see no gaps and no duplicates."""
     messages = MessageFaults(lose=0.1, delay=0.2, double=0.1, swap=0.1, max_delay=0.03)
     async with Site(bench, messages=messages) as site:
         names = bench.channels(3)
@@ -90,12 +90,12 @@ async def clients_resume_where_they_stopped(bench: Bench) -> None:
         for watch in watches:
             _assert_whole(watch)
             assert sum(watch.events.values()) == 253, (
-                f"{sum(watch.events.values())} events of 253 came"
+                f"received {sum(watch.events.values())} of 253 events"
             )
 
 
 async def streams_start_at_any_moment(bench: Bench) -> None:
-    """A stream that opens while others publish gets every event behind its start."""
+    """A stream opened during publishing receives every event after its start position."""
     async with Site(bench) as site:
         names = bench.channels(12)
         watches: list[StreamWatch] = []
@@ -138,7 +138,7 @@ async def streams_are_told_of_a_new_epoch(bench: Bench) -> None:
         await site.until_at_heads(there, away)
         site.cut(away)
         head = await site.broker.remove_history(channel)
-        await site.until(lambda: there.resyncs, "the open stream is told of the new epoch")
+        await site.until(lambda: there.resyncs, "the open stream is notified of the new epoch")
         await site.publish(channel, range(3))
         site.open(away, (channel, other))
         await site.until_at_heads(there, away)
@@ -147,11 +147,11 @@ async def streams_are_told_of_a_new_epoch(bench: Bench) -> None:
             resync = watch.resyncs[0]
             assert (resync.channel, resync.reason) == (channel, "epoch_reset"), f"{resync}"
             assert resync.at.epoch == head.epoch, "the resync names another epoch"
-            assert watch.events[channel] == 8, f"{watch.events[channel]} events of 8 came"
+            assert watch.events[channel] == 8, f"received {watch.events[channel]} of 8 events"
 
 
 async def streams_are_told_of_a_trimmed_history(bench: Bench) -> None:
-    """A client that missed more than is kept gets one resync, ring_evicted, and the survivors."""
+    """A client behind the history gets one ring_evicted resync, then the retained events."""
     async with Site(bench, size=3) as site:
         channel, other = bench.channels(2)
         watch = StreamWatch()
@@ -168,12 +168,14 @@ async def streams_are_told_of_a_trimmed_history(bench: Bench) -> None:
         _assert_whole(watch, resyncs=1)
         resync = watch.resyncs[0]
         assert (resync.channel, resync.reason) == (channel, "ring_evicted"), f"{resync}"
-        assert resync.at.position == results[2].position, "not the place before the survivors"
-        assert watch.events == {channel: 2 + 3, other: 2 + 3}, f"{watch.events} came"
+        assert resync.at.position == results[2].position, (
+            "the resync must point just before the retained events"
+        )
+        assert watch.events == {channel: 2 + 3, other: 2 + 3}, f"received {watch.events}"
 
 
 async def streams_go_on_after_a_restart(bench: Bench) -> None:
-    """Clients of a durable broker resume on the next node, also when nobody was there for it."""
+    """Clients of a durable broker resume on a new node, including events published meanwhile."""
     bench.need_durable()
     names = bench.channels(3)
     watch = StreamWatch()
@@ -195,7 +197,7 @@ async def streams_go_on_after_a_restart(bench: Bench) -> None:
         await site.until_at_heads(watch)
     _assert_whole(watch)
     assert sum(watch.events.values()) == wanted, (
-        f"{sum(watch.events.values())} events of {wanted} came"
+        f"received {sum(watch.events.values())} of {wanted} events"
     )
 
 

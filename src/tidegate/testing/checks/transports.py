@@ -35,9 +35,9 @@ __all__ = [
 
 
 async def it_promises_what_was_said(bench: TransportBench) -> None:
-    """Its capabilities are those that were given to the check."""
+    """The transport declares the expected capabilities."""
     promised = bench.make().capabilities
-    assert promised == bench.capabilities, f"it promises {promised}"
+    assert promised == bench.capabilities, f"the transport declares {promised}"
 
 
 async def an_event_arrives_as_it_was_published(bench: TransportBench) -> None:
@@ -84,14 +84,14 @@ async def every_group_gets_every_event(bench: TransportBench) -> None:
             await first.until(
                 lambda: len(first.data) + len(second.data) >= 20, "20 events in the group"
             )
-            assert sorted(first.data + second.data) == everything, "some came to both of a group"
+            assert sorted(first.data + second.data) == everything, "a group received an event twice"
         else:
             for reader in readers[:2]:
                 assert sorted(await reader.got(20)) == everything
 
 
 async def a_pattern_gets_what_it_matches(bench: TransportBench) -> None:
-    """A pattern gets the types that it matches, and no events that were given up."""
+    """A pattern receives the types that it matches, but no dead letters."""
     async with bench.started() as transport:
         event_type = bench.new_type()
         reader = await bench.subscribe(transport, f"*{event_type}.[ab]")
@@ -106,9 +106,9 @@ async def a_pattern_gets_what_it_matches(bench: TransportBench) -> None:
 
 
 async def the_events_of_a_key_come_in_order_and_one_by_one(bench: TransportBench) -> None:
-    """Also with several handled at once, the events of a key come one by one, in order."""
+    """Events with the same key are handled one at a time and in order, at any concurrency."""
     if not bench.capabilities.ordered:
-        raise CheckSkipped("the transport promises no order")
+        raise CheckSkipped("the transport is not ordered")
     async with bench.started() as transport:
         event_type = bench.new_type()
         reader = await bench.subscribe(transport, event_type, concurrency=4)
@@ -121,14 +121,14 @@ async def the_events_of_a_key_come_in_order_and_one_by_one(bench: TransportBench
         data = await reader.got(200)
         for key in range(7):
             of_key = [number for number in data if number % 7 == key]
-            assert of_key == sorted(of_key), f"those of key {key} came as {of_key}"
-        assert not reader.overlaps, f"handled at once: events of {reader.overlaps}"
+            assert of_key == sorted(of_key), f"events of key {key} arrived as {of_key}"
+        assert not reader.overlaps, f"keys handled concurrently: {reader.overlaps}"
 
 
 async def a_failed_event_holds_back_only_its_key(bench: TransportBench) -> None:
-    """An event that is tried again comes before the next of its key, and behind nobody else's."""
+    """A retry delays later events with the same key, and no others."""
     if not bench.capabilities.ordered:
-        raise CheckSkipped("the transport promises no order")
+        raise CheckSkipped("the transport is not ordered")
     async with bench.started() as transport:
         event_type = bench.new_type()
         reader = await bench.subscribe(transport, event_type)
@@ -137,11 +137,11 @@ async def a_failed_event_holds_back_only_its_key(bench: TransportBench) -> None:
         frames = [bench.frame(event_type, number, key=key) for number, key in enumerate(keys)]
         await bench.publish(transport, *frames)
         data = await reader.got(3)
-        assert data == [2, 0, 1], f"they came as {data}"
+        assert data == [2, 0, 1], f"events arrived as {data}"
 
 
 async def a_failed_event_is_tried_again_and_then_given_up(bench: TransportBench) -> None:
-    """Attempts count from 1 to the last; then the event is reported, and is a dead letter."""
+    """Attempts are numbered from 1. After the last, the event is reported and dead-lettered."""
     async with bench.started() as transport:
         event_type = bench.new_type()
         reader = await bench.subscribe(transport, event_type, group="g")
@@ -150,7 +150,7 @@ async def a_failed_event_is_tried_again_and_then_given_up(bench: TransportBench)
         sent = bench.frame(event_type, "bad")
         await bench.publish(transport, sent, bench.frame(event_type, "good"))
         assert await reader.got(1) == ["good"]
-        await reader.until(lambda: reader.gave_up, "the report of what was given up")
+        await reader.until(lambda: reader.gave_up, "the failure is reported")
         attempts = [attempt for data, attempt in reader.attempts if data == "bad"]
         assert attempts == [1, 2, 3], f"its attempts were {attempts}"
         ((error, frame),) = reader.gave_up
@@ -164,7 +164,7 @@ async def a_failed_event_is_tried_again_and_then_given_up(bench: TransportBench)
 
 
 async def a_handler_may_unsubscribe(bench: TransportBench) -> None:
-    """Inside a handler it returns, and no further call begins; twice is as good as once."""
+    """unsubscribe is idempotent, returns inside a handler and prevents further calls."""
     async with bench.started() as transport:
         event_type = bench.new_type()
         reader = await bench.subscribe(transport, event_type)
@@ -182,7 +182,7 @@ async def a_handler_may_unsubscribe(bench: TransportBench) -> None:
         await reader.until(lambda: calls, "the call that unsubscribes")
         await bench.publish(transport, bench.frame(event_type, 3))
         await other.got(4)
-        assert calls == ["left"], f"it was called {len(calls)} times"
+        assert calls == ["left"], f"the handler was called {len(calls)} times"
 
 
 async def a_refused_event_refuses_the_rest_of_its_key(bench: TransportBench) -> None:
@@ -191,7 +191,7 @@ async def a_refused_event_refuses_the_rest_of_its_key(bench: TransportBench) -> 
         event_type = bench.new_type()
         reader = await bench.subscribe(transport, event_type)
         reader.gate.clear()
-        # So that there is room again and again, and a later event of a key could be accepted.
+        # Keep freeing queue space, so that a later event of a rejected key could be accepted.
         dripping = asyncio.create_task(reader.drip())
         try:
             frames = [bench.frame(event_type, one, key=str(one % 3)) for one in range(5000)]
@@ -199,21 +199,23 @@ async def a_refused_event_refuses_the_rest_of_its_key(bench: TransportBench) -> 
         finally:
             dripping.cancel()
             reader.gate.set()
-        assert len(answers) == len(frames), f"it gave {len(answers)} answers"
+        assert len(answers) == len(frames), f"the transport returned {len(answers)} results"
         refused: set[str | None] = set()
         for frame, answer in zip(frames, answers, strict=True):
             if answer is not None:
                 refused.add(frame.envelope.key)
             else:
                 key = frame.envelope.key
-                assert key not in refused, f"after one of key {key} was refused, one was accepted"
+                assert key not in refused, (
+                    f"an event of key {key} was accepted after one was rejected"
+                )
         await reader.got(sum(answer is None for answer in answers))
         if not refused:
-            raise CheckSkipped("it refused none of 5,000 events")
+            raise CheckSkipped("the transport rejected none of 5,000 events")
 
 
 async def a_stop_loses_nothing_silently(bench: TransportBench) -> None:
-    """What was accepted is handled or reported, or is there after the next start."""
+    """An accepted event is handled, reported, or delivered after the next start."""
     event_type = bench.new_type()
     if bench.capabilities.publish_only:
         raise CheckSkipped("the transport only publishes")
@@ -230,13 +232,13 @@ async def a_stop_loses_nothing_silently(bench: TransportBench) -> None:
             await later.until(lambda: len(seen | {*later.data}) >= 100, "all 100 events")
     else:
         missing = set(range(100)) - seen
-        assert not missing, f"nobody heard of {sorted(missing)}"
+        assert not missing, f"neither handled nor reported: {sorted(missing)}"
 
 
 async def a_durable_transport_keeps_what_nobody_handled(bench: TransportBench) -> None:
-    """Events that were accepted and not handled come after a stop and a start."""
+    """Accepted but unhandled events are delivered after a restart."""
     if not bench.capabilities.durable:
-        raise CheckSkipped("the transport promises to keep nothing")
+        raise CheckSkipped("the transport is not durable")
     event_type = bench.new_type()
     transport = bench.make()
     try:
@@ -247,7 +249,7 @@ async def a_durable_transport_keeps_what_nobody_handled(bench: TransportBench) -
     finally:
         with contextlib.suppress(ShutdownTimeout):
             await transport.stop(0.05)
-    # Only one that delivers at least once brings back what a handler was at.
+    # Only an at-least-once transport redelivers events whose handler was interrupted.
     begun = set() if bench.capabilities.at_least_once else {data for data, _ in reader.attempts}
     async with bench.started() as again:
         later = await bench.subscribe(again, event_type)
@@ -255,20 +257,20 @@ async def a_durable_transport_keeps_what_nobody_handled(bench: TransportBench) -
 
 
 async def a_transactional_transport_answers_for_each_event(bench: TransportBench) -> None:
-    """One that takes part in transactions has `publish_tx`, with an answer for each event."""
+    """A transactional transport has `publish_tx`, which returns one result per event."""
     if not bench.capabilities.transactional:
-        raise CheckSkipped("the transport takes part in no transaction")
+        raise CheckSkipped("the transport is not transactional")
     async with bench.started() as transport:
         publish_tx = getattr(transport, "publish_tx", None)
-        assert callable(publish_tx), "it has no publish_tx"
+        assert callable(publish_tx), "the transport has no publish_tx"
         tx, event_type = object(), bench.new_type()
         frames = [bench.frame(event_type, one) for one in range(3)]
         inspect.signature(publish_tx).bind(tx, frames)
         try:
             answers = await publish_tx(tx, frames)
         except Exception as error:
-            raise CheckSkipped(f"it refuses a stand-in for a transaction: {error!r}") from error
-        assert len(answers) == len(frames), f"it gave {len(answers)} answers"
+            raise CheckSkipped(f"the transport rejects a dummy transaction: {error!r}") from error
+        assert len(answers) == len(frames), f"the transport returned {len(answers)} results"
 
 
 async def a_stop_ends_in_time(bench: TransportBench) -> None:
@@ -288,9 +290,9 @@ async def a_stop_ends_in_time(bench: TransportBench) -> None:
         await transport.stop(0.05)
     except ShutdownTimeout as error:
         named = error.handlers
-    assert "reader" in named, f"of the handlers that were still running it named {named}"
+    assert "reader" in named, f"ShutdownTimeout must name the running handler, but named {named}"
     took = time.monotonic() - began
-    assert took < bench.patience, f"it took {took:.1f} s"
+    assert took < bench.patience, f"stop took {took:.1f} s"
     await asyncio.sleep(0)
     assert not reader.running, "the handler was not cancelled"
 
@@ -302,9 +304,9 @@ async def after_a_stop_nothing_is_accepted(bench: TransportBench) -> None:
         pass
     try:
         answers = await transport.publish([bench.frame(bench.new_type(), 1)])
-    except Exception:  # noqa: BLE001 - that is a refusal too
+    except Exception:  # noqa: BLE001 - raising also counts as a rejection
         return
-    assert answers[0] is not None, "it accepted an event"
+    assert answers[0] is not None, "the stopped transport accepted an event"
 
 
 TRANSPORT_CHECKS: Final[tuple[TransportCheck, ...]] = (
