@@ -1,0 +1,111 @@
+"""Resumable SSE responses for Django views under ASGI.
+
+Django holds a thread and a database connection until a response ends. The view therefore returns
+an empty placeholder, and `StreamMiddleware` sends the stream after Django has finished the request.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from django.core.exceptions import ImproperlyConfigured
+from django.http import HttpRequest, StreamingHttpResponse
+
+from tidegate.stream import EventStream
+
+# isort: split
+# After tidegate.stream, which names the extra to install if Starlette is missing.
+from starlette.requests import Request
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+    from tidegate.channel import Channel
+    from tidegate.stream.opening import StreamSource, WireSource
+
+__all__ = ["EventStreamResponse", "StreamMiddleware"]
+
+_STREAMS: Final = "tidegate.django.streams"
+_MARKER: Final = b"tidegate-placeholder"
+_PLACEHOLDER_HEADERS: Final = {_MARKER, b"content-encoding", b"content-length", b"content-type"}
+
+
+class EventStreamResponse(StreamingHttpResponse):  # type: ignore[misc]
+    """Streams `source` from a sync or async view. `options` are those of `EventStream`.
+
+    Django middleware can add headers and cookies or replace the response, but never sees events.
+
+    Raises:
+        ImproperlyConfigured: the request did not pass through `StreamMiddleware`.
+    """
+
+    def __init__(
+        self, source: Channel | StreamSource | WireSource, request: HttpRequest, **options: Any
+    ) -> None:
+        streams = getattr(request, "scope", {}).get(_STREAMS)
+        if streams is None:
+            raise ImproperlyConfigured(
+                "EventStreamResponse needs StreamMiddleware and an ASGI server. In asgi.py, set "
+                "application = StreamMiddleware(get_asgi_application(), gateway), and serve it "
+                "with uvicorn instead of runserver or a WSGI server."
+            )
+        super().__init__(_empty_body(), content_type="text/event-stream")
+        key = b"%d" % len(streams)
+        streams[key] = EventStream(source, Request(request.scope), **options)
+        self[_MARKER.decode()] = key
+
+
+class StreamMiddleware:
+    """Wraps Django's ASGI application and sends its `EventStreamResponse` streams.
+
+    Args:
+        app: the result of ``get_asgi_application()``.
+        gateway: a `Gateway` or `Sessions`. It receives the lifespan events, which Django does not
+            support. Its HTTP routes are not exposed.
+    """
+
+    def __init__(self, app: ASGIApp, gateway: ASGIApp) -> None:
+        self._app = app
+        self._gateway = gateway
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle an ASGI connection."""
+        if scope["type"] == "lifespan":
+            await self._gateway(scope, receive, send)
+            return
+        streams: dict[bytes, EventStream] = {}
+        stream: EventStream | None = None
+        headers: list[tuple[bytes, bytes]] = []
+        disconnected = False
+
+        async def watch_disconnect() -> Message:
+            # Some servers report a disconnect only once, and Django may consume it.
+            nonlocal disconnected
+            message = await receive()
+            disconnected |= message["type"] == "http.disconnect"
+            return message
+
+        async def intercept_placeholder(message: Message) -> None:
+            nonlocal stream
+            if streams and message["type"] == "http.response.start" and message["status"] == 200:
+                headers.extend((name.lower(), value) for name, value in message["headers"])
+                stream = streams.get(dict(headers).get(_MARKER, b""))
+            if stream is None:
+                await send(message)
+
+        async def add_django_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                own = {name for name, _ in message["headers"]} - {b"set-cookie", b"vary"}
+                added = [pair for pair in headers if pair[0] not in own | _PLACEHOLDER_HEADERS]
+                message = {**message, "headers": [*message["headers"], *added]}
+            await send(message)
+
+        await self._app({**scope, _STREAMS: streams}, watch_disconnect, intercept_placeholder)
+        if stream is not None and not disconnected:
+            await stream(scope, receive, add_django_headers)
+
+
+async def _empty_body() -> AsyncIterator[bytes]:
+    yield b""
