@@ -43,6 +43,7 @@ _PREFETCH_SECONDS: Final = 0.25
 _MIN_CRASHES: Final = 3
 _YIELD_INTERVAL: Final = 0.01
 _MAX_PAUSE: Final = 2.0
+_RECORD_TIMEOUT: Final = 30.0
 _WARNING_INTERVAL: Final = 30.0
 
 
@@ -90,7 +91,7 @@ class Message(Receipt):
         reclaimed: its last consumer died, possibly because of this message.
     """
 
-    __slots__ = ("attempts", "failure", "id", "reclaimed", "size", "source")
+    __slots__ = ("attempts", "failure", "id", "reclaimed", "size", "source", "suspect")
 
     def __init__(
         self, source: MessageSource, message_id: bytes, size: int, attempts: int, *, reclaimed: bool
@@ -100,6 +101,7 @@ class Message(Receipt):
         self.size = size
         self.attempts = attempts
         self.reclaimed = reclaimed
+        self.suspect = reclaimed and attempts > 0  # until an attempt ends without a crash
         self.failure: BaseException | None = None
         self.recorded = None
 
@@ -144,7 +146,7 @@ class Consumer:
             self._process,
             concurrency=spec.concurrency,
             retry=_UntilSettled(),
-            undone=lambda *_: None,  # the broker still has the message
+            on_failure=lambda *_: None,  # the broker still has the message
         )
         self.free_messages = _MAX_MESSAGES + spec.concurrency
         self.free_bytes = _MAX_BYTES
@@ -201,10 +203,10 @@ class Consumer:
             self._warn_at = monotonic() + _WARNING_INTERVAL
             _LOG.warning("Handler %s is waiting: %s", self._spec.name, error)
 
-    async def _process(self, frame: Frame, call: int) -> None:
+    async def _process(self, frame: Frame, _call: int) -> None:
         message = cast("Message", frame.receipt)
         try:
-            if call == 1 and message.reclaimed and message.attempts:
+            if message.suspect:
                 await self._attempt_after_crash(frame, message)
             elif message.failure is None:
                 await self._attempt(frame, message)
@@ -227,10 +229,12 @@ class Consumer:
         # One suspect at a time, so that the next crash counts only against its cause.
         async with self._isolation:
             await self._attempt(frame, message)
+            if message.recorded is not None:  # until then it is not acknowledged
+                await asyncio.wait([message.recorded], timeout=_RECORD_TIMEOUT)
 
     async def _attempt(self, frame: Frame, message: Message) -> None:
         attempt = message.attempts + 1
-        if message.reclaimed or attempt > 1:
+        if counted := message.reclaimed or attempt > 1:
             await message.source.record_attempt(message.id, attempt)
             if self.dispatcher.closed:
                 await message.source.record_attempt(message.id, message.attempts)
@@ -245,8 +249,10 @@ class Consumer:
                 raise  # interrupted by shutdown
             cause = error.__cause__ if isinstance(error, HandlerCrashed) else error
             if isinstance(cause, _NOT_AN_ATTEMPT):
+                if counted:
+                    await message.source.record_attempt(message.id, message.attempts)
                 raise cause from None
-            message.attempts = attempt
+            message.attempts, message.suspect = attempt, False
             self.outcomes["failed"] += 1
             delay = self._retry.delay(error, attempt, random.random())  # noqa: S311
             if delay is not None:

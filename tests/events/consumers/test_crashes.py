@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.events.consumers.processes import GROUPS, consumer, kill, poisoned_consumer, relay, spawn
-from tests.events.consumers.support import behind_outbox, groups, item, make_bus, until
+from tests.events.consumers.support import behind_outbox, groups, item, make_bus, record, until
 from tests.events.outbox.support import ASYNC_DRIVERS, sql, with_driver
 from tidegate import EventBus
 from tidegate.events import DatabaseUnavailable, TransportUnavailable
@@ -119,8 +119,30 @@ async def test_without_the_inbox_effects_repeat(backend, postgres_url):
     assert any(Counter(numbers) > Counter(committed) for numbers in effects)
 
 
-async def test_only_the_event_that_kills_consumers_becomes_a_dead_letter(backend):
-    config = backend.config(claim_idle=0.1, claim_interval=0.05)
+async def test_a_killed_consumers_leases_are_taken_over_early(backend, postgres_url, caplog):
+    await upgrade(postgres_url)
+    events = {"database": {"url": postgres_url}}
+    config = backend.config(events, claim_idle=0.1, claim_interval=0.05)
+    async with EventBus.from_config(config) as bus:
+        await bus.publish_batch([item("poison"), item("next")], key="k")
+        process = spawn(poisoned_consumer, config)
+        try:
+            await until(lambda: not process.is_alive())
+        finally:
+            kill(process)
+        seen = record(bus)
+        await until(lambda: "being handled elsewhere" in caplog.text)
+        assert not seen
+        await sql(
+            postgres_url, "UPDATE tidegate_inbox SET expires_at = expires_at - interval '20s'"
+        )
+        await until(lambda: seen == ["poison", "next"])
+
+
+@pytest.mark.parametrize("mode", ["off", pytest.param("lease", marks=pytest.mark.long)])
+async def test_only_the_event_that_kills_consumers_becomes_a_dead_letter(backend, sqlite_url, mode):
+    events = {"database": {"url": sqlite_url}, "inbox": {"mode": mode, "processing_lease": 1.5}}
+    config = backend.config(events, claim_idle=0.1, claim_interval=0.05)
 
     async def is_finished():
         nonlocal process

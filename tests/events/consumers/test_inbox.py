@@ -21,6 +21,7 @@ from tests.events.consumers.support import (
 from tests.events.outbox.support import ASYNC_DRIVERS, sql, sync_engine, with_driver
 from tidegate import EventBus
 from tidegate.events import InboxRetentionTooShort, InvalidConfig, RawEvent, Retry, SchemaMismatch
+from tidegate.events.sql import upgrade
 from tidegate.events.transports import Capabilities, MemoryTransport
 
 INSERT = sa.text("INSERT INTO effect VALUES (:n)")
@@ -116,6 +117,38 @@ async def test_the_lease_is_renewed_while_the_loop_is_blocked(redis, url):
         await bus.publish(item(1))
         await drained(bus)
     assert len(expiries) == 3
+
+
+async def test_a_handler_can_write_to_sqlite_on_the_event_loop(redis, sqlite_url):
+    await sql(sqlite_url, "CREATE TABLE effect (n INTEGER)")
+    bus, engine = make_bus(redis, inbox(sqlite_url)), sync_engine(sqlite_url)
+
+    @bus.on("item", group="g", retry=ONCE)
+    async def handler(number):
+        await asyncio.sleep(0.002)
+        with engine.begin() as connection:
+            connection.execute(INSERT, {"n": number})
+
+    async with bus:
+        await bus.publish_batch(map(item, range(12)))
+        await drained(bus)
+        assert not await bus.dlq.list()
+
+
+async def test_a_new_event_takes_two_statements_and_keeps_the_lock_timeout(redis, postgres_url):
+    await upgrade(postgres_url)
+    engine = sync_engine(postgres_url, connect_args={"options": "-c lock_timeout=77s"})
+    bus = make_bus(redis, inbox(postgres_url, "transactional"), sessionmaker(engine))
+    seen, statements = [], []
+    bus.subscribe(
+        "item", lambda tx: seen.append(tx.scalar(sa.text("SHOW lock_timeout"))), group="g"
+    )
+    async with bus:
+        sa.event.listen(engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
+        await bus.publish(item(1))
+        await drained(bus)
+    assert seen == ["77s"]
+    assert statements[1:-1] == ["SHOW lock_timeout"]
 
 
 async def test_expired_leases_are_taken_over_and_old_rows_deleted(redis, url):

@@ -14,6 +14,7 @@ from tests.events.consumers.support import (
     record,
     until,
 )
+from tests.events.outbox.support import sql
 from tests.redis_servers import redis_cluster, redis_sentinel
 from tidegate.events import EventBusError, InvalidConfig, RawEvent, Retry, TransportUnavailable
 from tidegate.testing import check_transport
@@ -49,6 +50,37 @@ async def test_a_dead_peer_blocks_only_its_keys_until_they_are_reclaimed(redis):
         assert seen == ["free"]
         let_peer_die(redis, *ids)
         await until(lambda: seen == ["free", *range(8)])
+
+
+async def test_crash_suspects_run_alone_after_waiting_for_the_inbox(redis, sqlite_url, caplog):
+    under_suspicion = []
+
+    async def handler():
+        await asyncio.sleep(0.05)
+        pending = redis.server.command("XPENDING", STREAM, "g", "-", "+", 9)
+        under_suspicion.append(sum(row[3] > 2 for row in pending))
+
+    async with make_bus(redis, {"database": {"url": sqlite_url}}) as bus:
+        for name in "abc":
+            await bus.publish(item(name), id=name)
+            row = f"'{name}', 'g', 'processing', 'peer', '2999-01-01 00:00:00'"
+            await sql(sqlite_url, f"INSERT INTO tidegate_inbox VALUES ({row})")
+        let_peer_die(redis, *read_as_peer(redis, count=3), "RETRYCOUNT", 2)
+        bus.subscribe("item", handler, group="g", concurrency=3)
+        await until(lambda: "being handled elsewhere" in caplog.text)
+        await sql(sqlite_url, "DELETE FROM tidegate_inbox")
+        await drained(bus)
+    assert under_suspicion == [1, 1, 1]
+
+
+async def test_trimming_keeps_what_a_group_was_set_to_replay(redis):
+    async with make_bus(redis, max_len_approx=0) as bus:
+        await bus.publish_batch(map(item, range(300)))
+    redis.server.command("XACK", STREAM, "g", *read_as_peer(redis, count=300)[:-1])
+    redis.server.command("XGROUP", "SETID", STREAM, "g", 0)
+    async with make_bus(redis, max_len_approx=10) as bus:
+        await bus.publish(item(300))
+    assert redis.server.command("XLEN", STREAM) == 301
 
 
 async def test_heartbeats_keep_a_long_handler_from_being_reclaimed(redis):

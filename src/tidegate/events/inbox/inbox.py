@@ -15,6 +15,7 @@ from tidegate.events.inbox.lease import LeaseInbox
 from tidegate.events.inbox.store import Store
 from tidegate.events.inbox.transactional import TransactionalInbox
 from tidegate.events.sql.migrations import check_schema
+from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,12 +40,15 @@ class Inbox:
         threads: DaemonThreads,
     ) -> None:
         self._config = config.inbox
+        self._database = OutboxDatabase(url, config.database.schema, max_overflow=-1)
         # The concurrency of the handlers bounds the number of connections.
-        self._database = Database(url, config.database.schema, pool_size=16, max_overflow=-1)
+        self._handler_database = Database(
+            url, config.database.schema, pool_size=16, max_overflow=-1
+        )
         self._renewal_database = Database(url, config.database.schema, poolclass=sa.NullPool)
         self._store = Store(self._database, config.inbox.processing_lease)
         self.transactional = TransactionalInbox(
-            self._database, session_factory, config.inbox.lock_timeout, threads
+            self._handler_database, session_factory, config.inbox.lock_timeout, threads
         )
         self._leases: dict[str, LeaseInbox] = {}
         self._writers: list[asyncio.Task[None]] = []
@@ -54,9 +58,7 @@ class Inbox:
     async def start(self) -> None:
         """Check the table and start the cleanup. Idempotent."""
         if self._cleanup is None:
-            await check_schema(self._database)
-            async with self._database.connect() as connection:
-                await connection.execute(self._store.table.select().limit(0))
+            await self._check_table()
         if self._cleanup is None:
             self._cleanup = asyncio.create_task(self._clean_up(), name="tidegate inbox cleanup")
 
@@ -66,7 +68,7 @@ class Inbox:
             # A thread, so that leases are renewed while a handler blocks the event loop.
             threading.Thread(target=self._keep_leases, name="tidegate-inbox", daemon=True).start()
         if group not in self._leases:
-            inbox = self._leases[group] = LeaseInbox(self._store, group)
+            inbox = self._leases[group] = LeaseInbox(self._database, self._store, group)
             self._writers.append(asyncio.create_task(inbox.run(), name="tidegate inbox writer"))
         return self._leases[group]
 
@@ -82,10 +84,16 @@ class Inbox:
             if tasks := [one for one in (*self._writers, self._cleanup) if one and one.cancel()]:
                 await asyncio.wait(tasks, timeout=_FLUSH_TIMEOUT)
             self.transactional.close()
-            await self._database.close()
+            await asyncio.gather(self._handler_database.close(), self._database.close())
+
+    @unit_of_work
+    async def _check_table(self) -> None:
+        await check_schema(self._database)
+        async with self._database.connect() as connection:
+            await connection.execute(self._store.table.select().limit(0))
 
     def _keep_leases(self) -> None:
-        while not self._stopped.wait(self._store.lease / 4):
+        while not self._stopped.wait(self._store.renewal_interval):
             for inbox in self._leases.copy().values():
                 if ids := inbox.leased():
                     asyncio.run(self._renew(inbox, ids))
@@ -105,8 +113,12 @@ class Inbox:
             await asyncio.sleep(delay)
             delay = self._config.cleanup_interval
             try:
-                async with self._database.begin() as connection:
-                    if await connection.run_sync(self._store.clean_up, self._config.retention):
-                        delay = 0.01
+                if await self._delete_old_rows():
+                    delay = 0.01
             except (DatabaseUnavailable, SchemaMismatch) as error:
                 _LOG.warning("The inbox cleanup failed. %s", error)
+
+    @unit_of_work
+    async def _delete_old_rows(self) -> bool:
+        async with self._database.begin() as connection:
+            return await connection.run_sync(self._store.clean_up, self._config.retention)

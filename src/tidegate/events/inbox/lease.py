@@ -7,9 +7,9 @@ import contextlib
 import logging
 from time import monotonic
 from typing import TYPE_CHECKING, Final
-from uuid import uuid4
 
 from tidegate.errors import DatabaseUnavailable, InboxInProgress, InboxLockLost
+from tidegate.events.consumer import Message
 from tidegate.events.dlq import deduplication_id
 from tidegate.events.inbox.store import storable
 from tidegate.events.middleware.base import Middleware
@@ -17,11 +17,10 @@ from tidegate.events.middleware.base import Middleware
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    import sqlalchemy as sa
-
     from tidegate.events.inbox.store import Claim, Store
     from tidegate.events.middleware.base import Delivery, Handle
     from tidegate.events.transports.base import Frame, Receipt
+    from tidegate.events.transports.outbox.database import OutboxDatabase
 
 __all__ = ["LeaseInbox"]
 
@@ -35,13 +34,17 @@ class LeaseInbox(Middleware):
 
     If the transport provides a `Receipt`, queued events are claimed ahead, and only the
     acknowledgement waits for the completion to be written.
+
+    A lease is taken over before it expires if the broker has reclaimed the message and the
+    renewals have stopped too. A consumer whose event loop is only blocked keeps renewing.
     """
 
     order = 100
 
-    def __init__(self, store: Store, group: str) -> None:
+    def __init__(self, database: OutboxDatabase, store: Store, group: str) -> None:
         self.group = storable(group)
-        self.lock = uuid4().hex
+        self.lock = store.create_lock()
+        self._database = database
         self._store = store
         self._max_claim_age = min(_MAX_CLAIM_AGE, store.lease / 3)
         self._claims: dict[str, tuple[Claim, float]] = {}  # not used yet, with their deadlines
@@ -50,6 +53,7 @@ class LeaseInbox(Middleware):
         self._lookahead: set[Callable[[], Iterable[Frame]]] = set()
         self._completing: dict[str, asyncio.Future[None]] = {}
         self._releasing: set[str] = set()
+        self._reclaimed: set[str] = set()
         self._wakeup = asyncio.Event()
         self._closed = False
 
@@ -108,6 +112,8 @@ class LeaseInbox(Middleware):
         if monotonic() >= deadline:
             if receipt is not None:
                 self._lookahead.add(receipt.upcoming)
+            if _is_reclaimed(receipt):
+                self._reclaimed.add(event_id)
             written = self._wanted[event_id] = asyncio.get_running_loop().create_future()
             self._wakeup.set()
             await written
@@ -128,14 +134,20 @@ class LeaseInbox(Middleware):
         wanted, self._wanted = self._wanted, {}
         released, self._releasing = self._releasing, set()  # if this write fails, they expire
         completed = list(self._completing)
-        queued = (frame.envelope for upcoming in self._lookahead for frame in upcoming())
-        ahead = {storable(deduplication_id(envelope)) for envelope in queued} - self.leased()
+        reclaimed, self._reclaimed = self._reclaimed, set()
+        queued = {
+            storable(deduplication_id(frame.envelope)): frame.receipt
+            for upcoming in self._lookahead
+            for frame in upcoming()
+        }
+        ahead = queued.keys() - self.leased()
+        reclaimed.update(event_id for event_id in ahead if _is_reclaimed(queued[event_id]))
         self._lookahead.clear()
         claimed = ahead.union(wanted).difference(self._claims)
         deadline = monotonic() + self._max_claim_age
         try:
-            async with self._store.database.begin() as connection:
-                claims = await connection.run_sync(self._write, released, completed, claimed)
+            write = self._write(released, completed, claimed, reclaimed & claimed)
+            claims = await self._database.run(write)
         except Exception as error:  # noqa: BLE001 - completions are written again
             for future in wanted.values():
                 if not future.done():
@@ -147,13 +159,20 @@ class LeaseInbox(Middleware):
                 future.set_result(None)
         return True
 
-    def _write(
-        self, connection: sa.Connection, released: set[str], completed: list[str], claimed: set[str]
+    async def _write(
+        self, released: set[str], completed: list[str], claimed: set[str], reclaimed: set[str]
     ) -> dict[str, Claim]:
         store, owner = self._store, (self.group, self.lock)
-        if released:
-            store.release(connection, *owner, released)
-        if completed:
-            for event_id in store.complete(connection, *owner, completed):
-                _LOG.warning("%s; it may run twice", InboxLockLost(event_id, self.group))
-        return store.claim(connection, *owner, claimed) if claimed else {}
+        async with self._database.begin() as connection:
+            if released:
+                await connection.run_sync(store.release, *owner, released)
+            if completed:
+                for event_id in await connection.run_sync(store.complete, *owner, completed):
+                    _LOG.warning("%s; it may run twice", InboxLockLost(event_id, self.group))
+            if reclaimed:
+                await connection.run_sync(store.release_abandoned, self.group, reclaimed)
+            return await connection.run_sync(store.claim, *owner, claimed) if claimed else {}
+
+
+def _is_reclaimed(receipt: Receipt | None) -> bool:
+    return isinstance(receipt, Message) and receipt.reclaimed

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from typing import TYPE_CHECKING, Any, Final, Literal
+from uuid import uuid4
+from zlib import crc32
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
@@ -21,6 +23,8 @@ Claim = Literal["acquired", "completed", "busy"]
 
 _MAX_LENGTH: Final = 128
 _CLEANUP_CHUNK: Final = 1000
+_RENEWALS_PER_LEASE: Final = 4
+_ABANDONED_AFTER: Final = 20.0
 
 
 def storable(name: str) -> str:
@@ -36,6 +40,9 @@ class Store:
     def __init__(self, database: Database, lease: float) -> None:
         self.database = database
         self.lease = lease
+        self.renewal_interval = min(lease, _ABANDONED_AFTER) / _RENEWALS_PER_LEASE
+        # An expiry reveals the last renewal only if the owner has the same lease duration.
+        self._lock_prefix = f"{crc32(b'%f' % lease):08x}"
         self.table = table = Tables(sa.MetaData(schema=database.schema)).inbox
         group, lock = sa.bindparam("group", type_=sa.String), sa.bindparam("lock", type_=sa.String)
         now, expiry = database.now(), database.now(lease)
@@ -66,6 +73,16 @@ class Store:
         self._renew = update.where(owned, processing).values(expires_at=expiry)
         self._complete = update.where(owned).values(status="completed", expires_at=now)
         self._release = table.delete().where(chosen, owned, processing)
+        self._release_abandoned = table.delete().where(
+            chosen,
+            processing,
+            table.c.lock_id.startswith(self._lock_prefix),
+            table.c.expires_at <= database.now(lease - _ABANDONED_AFTER),
+        )
+
+    def create_lock(self) -> str:
+        """Return a new lease owner's id."""
+        return self._lock_prefix + uuid4().hex[:24]
 
     def claim(
         self, connection: sa.Connection, group: str, lock: str, ids: Collection[str]
@@ -105,6 +122,12 @@ class Store:
     ) -> None:
         """Give up the leases of events that were not handled."""
         connection.execute(self._release, _parameters(group, lock, ids))
+
+    def release_abandoned(
+        self, connection: sa.Connection, group: str, ids: Collection[str]
+    ) -> None:
+        """End the leases whose owners have missed several renewals."""
+        connection.execute(self._release_abandoned, {"group": group, "ids": sorted(ids)})
 
     def clean_up(self, connection: sa.Connection, retention: float) -> bool:
         """Delete a chunk of old completed and abandoned rows; return whether more may remain."""

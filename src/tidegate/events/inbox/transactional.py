@@ -45,6 +45,18 @@ _LOCK_TIMEOUT: Final = {
     "mysql": ("SELECT @@innodb_lock_wait_timeout", "SET innodb_lock_wait_timeout = {}", 1),
     "sqlite": ("PRAGMA busy_timeout", "PRAGMA busy_timeout = {}", 1000),
 }
+# Sets the lock timeout, claims a new event and restores the timeout in one PostgreSQL statement.
+_CLAIM_NEW: Final = """
+WITH saved AS MATERIALIZED (SELECT current_setting('lock_timeout') AS previous),
+inserted AS (
+    INSERT INTO {table} (event_id, group_name, status, lock_id, expires_at)
+    SELECT :event_id, :group, 'processing', :lock, statement_timestamp() FROM saved
+    WHERE set_config('lock_timeout', :timeout, true) IS NOT NULL
+    ON CONFLICT DO NOTHING RETURNING 1
+)
+SELECT claimed, set_config('lock_timeout', previous, true)
+FROM saved, (SELECT count(*) AS claimed FROM inserted) AS result
+"""
 _OWNED_BY_INBOX: Final = (
     "A handler must not commit or roll back tx. Return to commit, raise to roll back, "
     "or use tx.begin_nested() for a savepoint."
@@ -118,8 +130,15 @@ class TransactionalInbox:
     def _claim(self, session: Session, group: str, lock: str, event_id: str) -> bool:
         connection, dialect = session.connection(), self._database.dialect
         read, write, units = _LOCK_TIMEOUT[dialect]
+        timeout = math.ceil(self._lock_timeout * units)
+        translated = connection.get_execution_options().get("schema_translate_map")
+        if dialect == "postgresql" and not translated:  # the map does not apply to textual SQL
+            table = connection.dialect.identifier_preparer.format_table(self._store.table)
+            row = {"event_id": event_id, "group": group, "lock": lock, "timeout": str(timeout)}
+            if connection.scalar(sa.text(_CLAIM_NEW.format(table=table)), row):
+                return True
         previous = connection.exec_driver_sql(read).scalar()
-        connection.exec_driver_sql(write.format(math.ceil(self._lock_timeout * units)))
+        connection.exec_driver_sql(write.format(timeout))
         claim = None
         try:
             claim = self._store.claim(connection, group, lock, [event_id])[event_id]

@@ -47,7 +47,9 @@ local function trim(stream, max_len)
   local limit = math.min(excess, 100000)
   local floor, slowest
   for _, group in ipairs(xinfo('GROUPS', stream)) do
-    local id = redis.call('XPENDING', stream, group.name)[2] or group['last-delivered-id']
+    local id, pending = group['last-delivered-id'], redis.call('XPENDING', stream, group.name)[2]
+    -- After XGROUP SETID, pending entries can follow unread ones.
+    if pending and precedes(pending, id) then id = pending end
     if not floor or precedes(id, floor) then floor, slowest = id, group.name end
   end
   if not floor then
