@@ -21,7 +21,7 @@ DEFAULT_TIER := -m "not backends and not long"
 EVENTS := src/tidegate/events
 GATED := src/tidegate/sse/*,src/tidegate/channel/*,$(EVENTS)/codec.py,$(EVENTS)/declaration.py,$(EVENTS)/dlq.py
 GATED := $(GATED),$(EVENTS)/envelope.py,$(EVENTS)/inspector.py,$(EVENTS)/lossless.py,$(EVENTS)/patterns.py
-GATED := $(GATED),$(EVENTS)/retry.py,$(EVENTS)/router.py,$(EVENTS)/scrub.py,$(EVENTS)/middleware/*
+GATED := $(GATED),$(EVENTS)/retry.py,$(EVENTS)/router.py,$(EVENTS)/middleware/*
 GATED_TESTS := tests/sse tests/channel tests/events
 
 # Debian installs nginx here, which is not on an ordinary user's PATH.

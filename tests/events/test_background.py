@@ -23,7 +23,7 @@ class Published(list):
 
 def background(publish, **options):
     gave_up = Undone()
-    options = {"size": 1, "workers": 1, "patience": 5, **options}
+    options = {"size": 1, "workers": 1, "timeout": 5, **options}
     return Background(publish, gave_up, **options), gave_up
 
 
@@ -62,8 +62,8 @@ def test_as_long_as_events_are_published_none_is_lost_and_each_key_is_in_order(s
             await asyncio.sleep(random.choice([0, 0, 5]))
 
     async def main():
-        # What waits behind all others of its key waits far longer than its patience.
-        subject, gave_up = background(publish, size=3, workers=2, patience=3)
+        # What waits behind all others of its key waits far longer than its timeout.
+        subject, gave_up = background(publish, size=3, workers=2, timeout=3)
         await asyncio.gather(*(publisher(subject, str(name)) for name in range(20)))
         await subject.stop(3600)
         assert not gave_up
@@ -140,7 +140,7 @@ async def test_who_is_cancelled_as_it_waits_for_room_is_reported_once():
 
 
 async def test_who_waits_for_its_key_too_long_is_reported():
-    subject, gave_up = background(Published(), patience=0.01)
+    subject, gave_up = background(Published(), timeout=0.01)
     for number in range(3):
         await subject.add(frame(number, key="a"))
     assert gave_up == [("BackgroundQueueFull", 2, None)]

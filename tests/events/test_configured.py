@@ -11,7 +11,7 @@ from tidegate.config import EventsConfig, load_config
 from tidegate.config.events import DatabaseConfig, MemoryTransportConfig, TransportsConfig
 from tidegate.errors import InvalidConfig, TransportNotFound
 from tidegate.events import EventBus, Middleware, Route, transports
-from tidegate.events.configured import config_of, middlewares_of, transports_of
+from tidegate.events.configured import build_middlewares, build_transports, read_events_config
 from tidegate.events.envelope import check_envelope
 from tidegate.events.middleware import PrometheusRecorder
 from tidegate.events.transports import Capabilities, MemoryTransport
@@ -33,10 +33,15 @@ def test_settings_come_of_a_file_of_what_would_stand_in_one_or_of_the_environmen
     path.write_text('[events]\nsource = "file"\n')
     monkeypatch.setenv("TIDEGATE__EVENTS__ASYNC_WORKERS", "7")
     monkeypatch.setenv("SHOP_DATABASE", "sqlite:///shop.db")
-    read = config_of(path)
+    read = read_events_config(path)
     assert (read.source, read.async_workers) == ("file", 7)
-    assert (config_of(None).source, config_of(None).async_workers) == ("tidegate", 7)
-    read = config_of({"events": {"source": "here", "database": {"url": "env:SHOP_DATABASE"}}})
+    assert (read_events_config(None).source, read_events_config(None).async_workers) == (
+        "tidegate",
+        7,
+    )
+    read = read_events_config(
+        {"events": {"source": "here", "database": {"url": "env:SHOP_DATABASE"}}}
+    )
     assert (read.source, read.async_workers) == ("here", 4)
     assert read.database.url == "sqlite:///shop.db"
 
@@ -52,7 +57,7 @@ def test_settings_come_of_a_file_of_what_would_stand_in_one_or_of_the_environmen
 )
 def test_what_makes_no_sense_is_an_invalid_configuration(wrong):
     with pytest.raises(InvalidConfig, match="events"):
-        config_of({"events": wrong})
+        read_events_config({"events": wrong})
 
 
 @pytest.mark.parametrize(
@@ -76,11 +81,11 @@ def test_settings_that_make_sense_stay_as_they_are(monkeypatch):
         routing=(Route("a", ("memory",)),),
         database=DatabaseConfig(url="sqlite:///shop.db"),
     )
-    assert config_of(EventsConfig()) == EventsConfig()
-    assert config_of(made) == made
-    assert config_of(EventsConfig(database=DatabaseConfig(url="env:SHOP_DATABASE"))).database == (
-        made.database
-    )
+    assert read_events_config(EventsConfig()) == EventsConfig()
+    assert read_events_config(made) == made
+    assert read_events_config(
+        EventsConfig(database=DatabaseConfig(url="env:SHOP_DATABASE"))
+    ).database == (made.database)
 
 
 @given(st.text() | st.sampled_from(["My\u00a0Shop", "x" * 128, "x" * 129, "é" * 128, "a\u200b"]))
@@ -89,19 +94,19 @@ def test_a_source_is_allowed_if_events_may_have_it(source):
         check_envelope(replace(frame().envelope, source=source))
     except ValueError:
         with pytest.raises(InvalidConfig):
-            config_of({"events": {"source": source}})
+            read_events_config({"events": {"source": source}})
     else:
-        assert config_of({"events": {"source": source}}).source == source
+        assert read_events_config({"events": {"source": source}}).source == source
 
 
 def test_a_file_that_is_not_there_is_one_too(tmp_path):
     with pytest.raises(InvalidConfig, match="no such file"):
-        config_of(tmp_path / "absent.toml")
+        read_events_config(tmp_path / "absent.toml")
 
 
 def test_recover_is_on_and_the_rest_is_off():
-    assert names(middlewares_of(events(), [], None)) == ["Recover"]
-    assert middlewares_of(events(middleware={"recover": False}), [], None) == []
+    assert names(build_middlewares(events(), [], None)) == ["Recover"]
+    assert build_middlewares(events(middleware={"recover": False}), [], None) == []
 
 
 def test_they_are_in_their_documented_order_with_the_users_own_between():
@@ -110,7 +115,7 @@ def test_they_are_in_their_documented_order_with_the_users_own_between():
 
     switched = events(middleware={"metrics": True, "logging": True, "tracing": True})
     recorder = PrometheusRecorder(CollectorRegistry())
-    found = middlewares_of(switched, [Own()], recorder)
+    found = build_middlewares(switched, [Own()], recorder)
     assert names(found) == ["Recover", "Tracing", "Own", "Logging", "Metrics"]
 
 
@@ -120,7 +125,7 @@ def test_one_that_cannot_be_called_is_refused_before_it_is():
             return envelope
 
     with pytest.raises(TypeError, match=r"Late\.prepare"):
-        middlewares_of(events(), [Late()], None)
+        build_middlewares(events(), [Late()], None)
 
 
 class Loud(Middleware):
@@ -160,17 +165,17 @@ def test_a_route_of_another_kind_is_refused(wrong):
 
 def test_memory_is_always_there_and_may_be_the_users_own():
     own = MemoryTransport(queue_size=3)
-    assert list(transports_of(events(), [], [])) == ["memory"]
-    assert transports_of(events(), [own], []) == {"memory": own}
+    assert list(build_transports(events(), [], [])) == ["memory"]
+    assert build_transports(events(), [own], []) == {"memory": own}
 
 
 def test_two_of_one_name_or_one_that_there_is_not_are_refused():
     with pytest.raises(InvalidConfig, match="two transports called memory"):
-        transports_of(events(), [MemoryTransport(), MemoryTransport()], [])
+        build_transports(events(), [MemoryTransport(), MemoryTransport()], [])
     enabled = events(transports={"outbox": {"enabled": True}})
     with pytest.raises(InvalidConfig, match=r"events\.transports\.outbox"):
-        transports_of(enabled, [], [])
-    assert "outbox" in transports_of(enabled, [MemoryTransport(name="outbox")], [])
+        build_transports(enabled, [], [])
+    assert "outbox" in build_transports(enabled, [MemoryTransport(name="outbox")], [])
 
 
 class Bare:
@@ -225,9 +230,9 @@ def test_a_transport_of_another_package_is_found_by_its_name(tmp_path, monkeypat
     (package / "entry_points.txt").write_text(points)
     monkeypatch.syspath_prepend(tmp_path)
 
-    found = transports_of(events(), [], [Route("*", ["memory", "kafka", "absent"])])
+    found = build_transports(events(), [], [Route("*", ["memory", "kafka", "absent"])])
     assert list(found) == ["memory", "kafka"]
     own = MemoryTransport(name="kafka")
-    assert transports_of(events(), [own], [Route("*", ["kafka"])])["kafka"] is own
+    assert build_transports(events(), [own], [Route("*", ["kafka"])])["kafka"] is own
     with pytest.raises(InvalidConfig, match="entry point wrong made a transport called kafka"):
-        transports_of(events(default_transport="wrong"), [], [])
+        build_transports(events(default_transport="wrong"), [], [])

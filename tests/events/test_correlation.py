@@ -8,7 +8,7 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
 from tidegate.events import RawEvent
-from tidegate.events.correlation import CorrelationMiddleware, correlation_id, tidied
+from tidegate.events.correlation import CorrelationMiddleware, correlation_id, sanitize_id
 from tidegate.testing import RecordingBus
 
 
@@ -44,8 +44,8 @@ async def test_what_is_no_request_is_passed_on():
 
 
 def test_what_came_from_outside_is_made_to_fit():
-    assert tidied("x" * 200) == "x" * 128
-    assert tidied("a\nb\x00") == "ab"
+    assert sanitize_id("x" * 200) == "x" * 128
+    assert sanitize_id("a\nb\x00") == "ab"
 
 
 async def test_it_may_be_set_to_a_uuid():

@@ -21,7 +21,7 @@ LATER = Retry(attempts=3, base=3600)
 
 def dispatcher(handler, *, concurrency=1, retry=AGAIN):
     undone = Undone()
-    return Dispatcher("h", handler, concurrency=concurrency, retry=retry, undone=undone), undone
+    return Dispatcher("h", handler, concurrency=concurrency, retry=retry, on_failure=undone), undone
 
 
 async def test_frames_are_handled_in_the_order_in_which_they_came():

@@ -11,7 +11,7 @@ from typing_extensions import TypeAliasType
 from tests.events.support import UserCreated, frame
 from tidegate.errors import InvalidConfig
 from tidegate.events import Envelope
-from tidegate.events.handlers import caller_of, name_of
+from tidegate.events.handlers import build_caller, name_of
 from tidegate.events.threads import DaemonThreads
 
 ENVELOPE = frame("event").envelope
@@ -129,7 +129,7 @@ BOTH = ("event", ENVELOPE)
     ],
 )
 async def test_a_handler_gets_what_it_takes(handler, expected):
-    assert await caller_of(handler, DaemonThreads())(ENVELOPE) == expected
+    assert await build_caller(handler, DaemonThreads())(ENVELOPE) == expected
 
 
 ALIAS = TypeAliasType("ALIAS", Envelope[UserCreated] | None)
@@ -158,7 +158,7 @@ async def test_an_envelope_is_known_however_it_is_written(hint, other):
     async def handler(event: other, envelope: hint = None):
         return event, envelope
 
-    assert await caller_of(handler, DaemonThreads())(ENVELOPE) == BOTH
+    assert await build_caller(handler, DaemonThreads())(ENVELOPE) == BOTH
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ async def test_what_only_mentions_an_envelope_is_the_event(hint):
     async def handler(event: hint):
         return event
 
-    assert await caller_of(handler, DaemonThreads())(ENVELOPE) == "event"
+    assert await build_caller(handler, DaemonThreads())(ENVELOPE) == "event"
 
 
 async def test_a_plain_function_runs_in_a_thread():
@@ -177,7 +177,7 @@ async def test_a_plain_function_runs_in_a_thread():
     def handler(event, envelope: Envelope):
         seen.append((event, envelope, threading.current_thread()))
 
-    await caller_of(handler, DaemonThreads())(ENVELOPE)
+    await build_caller(handler, DaemonThreads())(ENVELOPE)
     assert seen[0][:2] == BOTH
     assert seen[0][2] is not threading.current_thread()
 
@@ -192,8 +192,8 @@ def test_what_nobody_can_give_is_refused_at_once():
     async def annotated(event, session: Annotated[object, "tx"]):
         pass
 
-    with pytest.raises(TypeError, match=r"two takes other too"):
-        caller_of(two, DaemonThreads())
+    with pytest.raises(TypeError, match=r"two has an unsupported parameter other"):
+        build_caller(two, DaemonThreads())
 
     async def of_another_class(event, tx: Service):
         pass
@@ -203,7 +203,7 @@ def test_what_nobody_can_give_is_refused_at_once():
 
     for handler in (transaction, annotated, of_another_class, both_at_once):
         with pytest.raises(InvalidConfig, match="transactional inbox"):
-            caller_of(handler, DaemonThreads())
+            build_caller(handler, DaemonThreads())
 
 
 def generator(event):
@@ -225,9 +225,9 @@ async def test_a_generator_of_which_nothing_would_run_is_refused(handler):
         return handler(event)
 
     with pytest.raises(TypeError, match="remove the yield"):
-        caller_of(handler, DaemonThreads())
+        build_caller(handler, DaemonThreads())
     with pytest.raises(TypeError, match="remove the yield"):
-        await caller_of(decorated, DaemonThreads())(ENVELOPE)
+        await build_caller(decorated, DaemonThreads())(ENVELOPE)
 
 
 def test_handlers_have_names_for_people():

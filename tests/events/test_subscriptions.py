@@ -6,7 +6,7 @@ import pytest
 from tests.events.support import UserCreated, frame
 from tidegate.errors import InvalidEventClass, UnknownPayload
 from tidegate.events import Envelope, EventBus, Retry, event
-from tidegate.events.subscriptions import HandlerSubscription, event_of
+from tidegate.events.subscriptions import HandlerSubscription, decode_event
 from tidegate.events.transports import Frame
 
 
@@ -42,7 +42,7 @@ async def test_one_that_ended_on_its_way_to_its_transport_is_detached_there():
 
 
 def read(event_type, body):
-    return event_of(Frame(frame(type=event_type).envelope, body))
+    return decode_event(Frame(frame(type=event_type).envelope, body))
 
 
 def test_a_payload_becomes_the_class_of_its_type_or_json():

@@ -15,7 +15,7 @@ from tidegate.testing import (
     check_broker,
     run_simulated,
 )
-from tidegate.testing.bench import assert_linked, requests_for
+from tidegate.testing.broker_harness import assert_linked, requests_for
 
 
 async def started(store, name="node"):

@@ -4,7 +4,7 @@ import random
 
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.testing import BadRelay, MessageFaults, RecordingSink, check_broker
-from tidegate.testing.bench import requests_for
+from tidegate.testing.broker_harness import requests_for
 
 
 async def test_without_faults_it_keeps_the_contract():

@@ -98,7 +98,7 @@ def run_on_storage(
     from tidegate.events import configured, standalone  # noqa: PLC0415 - needs an extra
 
     try:
-        bus = standalone.build_admin_bus(configured.config_of(config), outbox=outbox)
+        bus = standalone.build_admin_bus(configured.read_events_config(config), outbox=outbox)
     except ConfigError as error:
         raise CommandFailed(str(error), 2) from None
     if not bus.dlq.enabled:
@@ -114,11 +114,11 @@ def run_on_storage(
 
 def _inspector(config: Path | None, given: list[str]) -> Inspector:
     from tidegate.events import EventBus  # noqa: PLC0415 - an extra
-    from tidegate.events.configured import config_of  # noqa: PLC0415 - likewise
+    from tidegate.events.configured import read_events_config  # noqa: PLC0415 - likewise
     from tidegate.events.transports import MemoryTransport  # noqa: PLC0415 - likewise
 
     try:
-        settings = config_of(config)
+        settings = read_events_config(config)
     except ConfigError as error:
         # It says itself which file is meant, or which variable.
         raise CommandFailed(str(error), 2) from None

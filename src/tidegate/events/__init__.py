@@ -41,9 +41,9 @@ from tidegate.events.declaration import Declaration, RawEvent, event
 from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.envelope import Envelope
 from tidegate.events.middleware import Delivery, MetricsRecorder, Middleware
+from tidegate.events.publisher import SendResult
 from tidegate.events.reporting import ErrorSink
 from tidegate.events.retry import Retry
-from tidegate.events.sending import SendResult
 from tidegate.events.subscriptions import HandlerSubscription
 
 if TYPE_CHECKING:

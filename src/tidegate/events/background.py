@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from tidegate.errors import BackgroundQueueFull, BusStopped
 from tidegate.events.dispatch import Dispatcher, finish, settle
 from tidegate.events.retry import Retry
-from tidegate.events.transports.base import Frame, GaveUp
+from tidegate.events.transports.base import Frame, OnFailure
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -35,24 +35,24 @@ class Background:
         gave_up: called for each frame that could not be published.
         size: the queue capacity.
         workers: the number of concurrent publishes.
-        patience: a frame waiting for queue space fails after this many seconds without any
+        timeout: a frame waiting for queue space fails after this many seconds without any
             successful publish.
     """
 
     def __init__(
         self,
         publish: Callable[[Frame], Awaitable[object]],
-        gave_up: GaveUp,
+        gave_up: OnFailure,
         *,
         size: int,
         workers: int,
-        patience: float,
+        timeout: float,
     ) -> None:
         self._publish = publish
         self._gave_up = gave_up
         self._size = size
         self._limit = size + workers
-        self._patience = patience
+        self._timeout = timeout
         # Frames per key that are queued, waiting for space or being published inline.
         self._keys: Counter[str] = Counter()
         # Frames waiting for space, by their publisher's future. If any, the queue counts as full.
@@ -65,7 +65,7 @@ class Background:
             self._deliver,
             concurrency=workers,
             retry=_ONCE,
-            undone=lambda error, frame, _: gave_up(error, frame),
+            on_failure=lambda error, frame, _: gave_up(error, frame),
         )
 
     @property
@@ -126,10 +126,10 @@ class Background:
         turn: asyncio.Future[None] = loop.create_future()
         self._line[turn] = _job(frame)
         self._count(frame.envelope.key)
-        reason: BaseException = TimeoutError(f"nothing was published for {self._patience} seconds")
+        reason: BaseException = TimeoutError(f"nothing was published for {self._timeout} seconds")
         try:
             since = loop.time()
-            while not (await asyncio.wait([turn], timeout=self._patience))[0]:
+            while not (await asyncio.wait([turn], timeout=self._timeout))[0]:
                 if self._published_at < since:
                     break
                 since = loop.time()

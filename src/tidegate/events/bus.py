@@ -20,27 +20,32 @@ from tidegate.errors import (
     ShutdownTimeout,
     TxBackgroundConflict,
 )
-from tidegate.events.attaching import Attachments
 from tidegate.events.background import Background
 from tidegate.events.configured import (
-    given_config,
-    given_routes,
-    middlewares_of,
+    build_middlewares,
+    build_transports,
     read_config,
-    transports_of,
+    resolve_config,
+    resolve_routes,
 )
-from tidegate.events.delivering import Pipelines
 from tidegate.events.dlq_admin import DeadLetterQueue
-from tidegate.events.ending import as_one, check_caller, end_all, end_in_order
-from tidegate.events.inspector import Inspector
-from tidegate.events.preparing import NO_OPTIONS, Options, Preparer, frame_of
+from tidegate.events.inspector import Inspector, StreamInspector
+from tidegate.events.publisher import (
+    NO_OPTIONS,
+    NO_TX,
+    Options,
+    Preparer,
+    Senders,
+    SendResult,
+    check_sync_tx,
+    check_tx,
+    encode_frame,
+)
 from tidegate.events.reporting import Reporter, log_error
 from tidegate.events.router import Route, Router
-from tidegate.events.sending import NO_TX, Senders, SendResult
-from tidegate.events.stream_inspector import StreamInspector
-from tidegate.events.subscriptions import HandlerSubscription, wanted
+from tidegate.events.shutdown import check_caller, combine_errors, stop_all, stop_in_order
+from tidegate.events.subscriptions import Attachments, HandlerSubscription, Pipelines, wanted
 from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
-from tidegate.events.transactions import check_sync_tx, check_tx
 from tidegate.events.transports.base import BusContext
 
 if TYPE_CHECKING:
@@ -107,9 +112,9 @@ class EventBus:
         config: EventsConfig | None = None,
         relay: bool | None = None,
     ) -> None:
-        self._config = config = given_config(config)
-        routes = given_routes(config, routes)
-        self._transports = transports_of(config, transports, routes)
+        self._config = config = resolve_config(config)
+        routes = resolve_routes(config, routes)
+        self._transports = build_transports(config, transports, routes)
         self._relays = [
             cast("RelayTransport", one)
             for one in self._transports.values()
@@ -130,12 +135,12 @@ class EventBus:
         self.stream_inspector = StreamInspector(self._transports.values())
         self.dlq = DeadLetterQueue(self._transports)
         self._report = Reporter(log_error if error_sink is None else error_sink)
-        self._middlewares = middlewares_of(config, middlewares, recorder)
+        self._middlewares = build_middlewares(config, middlewares, recorder)
         self._preparer = Preparer(config.source, self._middlewares)
         ways = self._transports, self._middlewares, config.publish_timeout
         self._senders = Senders(*ways)
         self._background = self._create_background()
-        self._patient_senders = Senders(*ways, waiting=lambda: self._background.waiting())  # noqa: PLW0108 - replaced on restart
+        self._waiting_senders = Senders(*ways, waiting=lambda: self._background.waiting())  # noqa: PLW0108 - replaced on restart
         self._context = BusContext(
             config=Config(events=config),
             router=self._router,
@@ -231,7 +236,7 @@ class EventBus:
         try:
             await self._begin(begun)
         except BaseException as error:
-            for problem in await end_all(begun, 0):
+            for problem in await stop_all(begun, 0):
                 error.add_note(f"while rolling back the start: {problem!r}")
             await self._pipelines.close()
             if not self._is_stopping():
@@ -273,14 +278,14 @@ class EventBus:
         self._state = "stopping"
         self._attachments.cancel()
         try:
-            problems = await end_in_order(self._background, self._transports.values(), deadline)
+            problems = await stop_in_order(self._background, self._transports.values(), deadline)
         finally:
             try:
                 await self._pipelines.close()
             finally:
                 self._state = "stopped"
                 self._ended.set()
-        problem = as_one(problems, timeout)
+        problem = combine_errors(problems, timeout)
         if problem is not None:
             raise problem
 
@@ -440,8 +445,8 @@ class EventBus:
         if tx is not NO_TX:
             return self._publish_here(event, tx, **options)
         assert self._loop is not None  # noqa: S101 - the bus is running
-        patience = (len(self._transports) + 1) * self._config.publish_timeout
-        return call_in_loop(self._loop, lambda: self.publish(event, **options), patience)
+        seconds = (len(self._transports) + 1) * self._config.publish_timeout
+        return call_in_loop(self._loop, lambda: self.publish(event, **options), seconds)
 
     def subscribe(
         self,
@@ -530,7 +535,7 @@ class EventBus:
             self._report,
             size=self._config.async_queue_size,
             workers=self._config.async_workers,
-            patience=self._config.publish_timeout,
+            timeout=self._config.publish_timeout,
         )
 
     async def _begin(self, begun: list[Transport]) -> None:
@@ -544,12 +549,12 @@ class EventBus:
             raise BusStopped
 
     async def _stop_start(self, timeout: float) -> None:  # noqa: ASYNC109 - a grace period
-        patience = max(timeout, _UNDO_SECONDS)
+        seconds = max(timeout, _UNDO_SECONDS)
         self._state = "stopping"
         with contextlib.suppress(RuntimeError):  # the start failed and is already rolling back
             self._starting.reschedule(0)
         try:
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(seconds):
                 await self._ended.wait()
         except TimeoutError:
             raise ShutdownTimeout(timeout, ["the start of a transport"]) from None
@@ -587,7 +592,7 @@ class EventBus:
             return None
         names = self._router.for_publish(envelope.type, transactional=tx is not NO_TX)
         if deliver_at is None and not self._channel_resolvers:
-            return frame_of(envelope), names
+            return encode_frame(envelope), names
         route = self._router.way(envelope.type)
         if deliver_at is not None:
             if route.relay is None:
@@ -598,7 +603,7 @@ class EventBus:
                     "Use datetime.now(UTC) + timedelta(...)."
                 )
             deliver_at = deliver_at.astimezone(UTC)
-        frame, channels = frame_of(envelope), ()
+        frame, channels = encode_frame(envelope), ()
         for name in route.relayed or names:
             if name in self._channel_resolvers:
                 channels = self._channel_resolvers[name](frame, route.channel)
@@ -621,4 +626,4 @@ class EventBus:
         return [] if prepared is None else self._senders.send_here(*prepared, tx)
 
     async def _publish_frame(self, frame: Frame) -> None:
-        await self._patient_senders.send(frame, self._router.for_publish(frame.envelope.type))
+        await self._waiting_senders.send(frame, self._router.for_publish(frame.envelope.type))

@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ENTRY_POINTS",
-    "config_of",
-    "given_config",
-    "given_routes",
-    "middlewares_of",
+    "build_middlewares",
+    "build_transports",
     "read_config",
-    "transports_of",
+    "read_events_config",
+    "resolve_config",
+    "resolve_routes",
 ]
 
 ENTRY_POINTS: Final = "tidegate.transports"
@@ -51,7 +51,9 @@ _BUILT_IN: Final[dict[str, Callable[[EventsConfig], Transport]]] = {
 }
 
 
-def config_of(source: EventsConfig | Path | str | Mapping[str, Any] | None) -> EventsConfig:
+def read_events_config(
+    source: EventsConfig | Path | str | Mapping[str, Any] | None,
+) -> EventsConfig:
     """Load and validate the bus settings. ``None`` reads only the environment.
 
     Raises:
@@ -61,7 +63,7 @@ def config_of(source: EventsConfig | Path | str | Mapping[str, Any] | None) -> E
 
 
 def read_config(source: Config | EventsConfig | Path | str | Mapping[str, Any] | None) -> Config:
-    """Like `config_of`, but return all sections."""
+    """Like `read_events_config`, but return all sections."""
     if isinstance(source, Config):
         return source
     if isinstance(source, EventsConfig):
@@ -85,7 +87,7 @@ def _as_mapping(section: Section) -> dict[str, Any]:
     }
 
 
-def given_config(config: EventsConfig | None) -> EventsConfig:
+def resolve_config(config: EventsConfig | None) -> EventsConfig:
     """Validate the bus's ``config`` argument, or return the defaults.
 
     Raises:
@@ -99,10 +101,10 @@ def given_config(config: EventsConfig | None) -> EventsConfig:
             f"config must be an EventsConfig, not a {type(config).__name__}; use "
             "EventBus.from_config(...) for a file path or a dict"
         )
-    return config_of(config)
+    return read_events_config(config)
 
 
-def given_routes(
+def resolve_routes(
     config: EventsConfig, routes: Iterable[Route | Mapping[str, Any]] | None
 ) -> tuple[Route, ...]:
     """Validate the bus's ``routes`` argument, or return the configured routes.
@@ -114,7 +116,7 @@ def given_routes(
     found: list[Route] = []
     for one in config.routing if routes is None else routes:
         if isinstance(one, Mapping):
-            found += config_of({"events": {"routing": [one]}}).routing
+            found += read_events_config({"events": {"routing": [one]}}).routing
         elif isinstance(one, Route):
             found.append(one)
         else:
@@ -122,7 +124,7 @@ def given_routes(
     return tuple(found)
 
 
-def middlewares_of(
+def build_middlewares(
     config: EventsConfig, own: Iterable[Middleware], recorder: MetricsRecorder | None
 ) -> list[Middleware]:
     """Return the enabled and custom middleware, outermost first.
@@ -148,7 +150,7 @@ def middlewares_of(
     return in_order([*found, *own])
 
 
-def transports_of(
+def build_transports(
     config: EventsConfig, own: Iterable[Transport], routes: Iterable[Route]
 ) -> dict[str, Transport]:
     """Return the custom, built-in and third-party transports by name.

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 from tidegate.events.envelope import MAX_CORRELATION_ID
 
-__all__ = ["CorrelationMiddleware", "correlation_id", "tidied"]
+__all__ = ["CorrelationMiddleware", "correlation_id", "sanitize_id"]
 
 correlation_id: Final[ContextVar[str]] = ContextVar("tidegate_correlation_id", default="")
 """The default correlation id of published events.
@@ -23,7 +23,7 @@ _Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 _App = Callable[[_Scope, _Receive, _Send], Awaitable[None]]
 
 
-def tidied(given: object) -> str:
+def sanitize_id(given: object) -> str:
     """Convert a value such as a UUID to a valid correlation id, truncating if needed."""
     text = str(given)[:MAX_CORRELATION_ID]
     return text if text.isprintable() else "".join(char for char in text if char.isprintable())
@@ -42,7 +42,7 @@ class CorrelationMiddleware:
             await self._app(scope, receive, send)
             return
         given = next((value for name, value in scope["headers"] if name == self._header), b"")
-        token = correlation_id.set(tidied(given.decode("latin-1")) or str(uuid4()))
+        token = correlation_id.set(sanitize_id(given.decode("latin-1")) or str(uuid4()))
         try:
             await self._app(scope, receive, send)
         finally:

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from tidegate.events.retry import Retry
     from tidegate.events.transports.base import Deliver, Frame
 
-__all__ = ["Dispatcher", "Undone", "finish", "settle"]
+__all__ = ["Dispatcher", "OnDispatchFailure", "finish", "settle"]
 
-Undone = Callable[[BaseException, "Frame", int], None]
+OnDispatchFailure = Callable[[BaseException, "Frame", int], None]
 """Called with the error, the frame and the attempt count when a frame will not be handled."""
 
 _BURST: Final = 64
@@ -48,31 +48,37 @@ class Dispatcher:
         deliver: the handler. An exception fails the frame but does not stop the dispatcher.
         concurrency: the maximum number of concurrent calls. Calls for one key never overlap.
         retry: the retry policy.
-        undone: called for each frame that will not be handled.
+        on_failure: called for each frame that will not be handled.
     """
 
     __slots__ = (
+        "_aborted",
         "_alone",
+        "_changed",
         "_concurrency",
         "_context",
-        "_cut",
         "_deadline",
         "_deliver",
         "_due",
         "_held",
         "_later",
-        "_news",
+        "_on_failure",
         "_queue",
         "_retry",
         "_running",
         "_serial",
-        "_undone",
         "name",
         "size",
     )
 
     def __init__(
-        self, name: str, deliver: Deliver, *, concurrency: int, retry: Retry, undone: Undone
+        self,
+        name: str,
+        deliver: Deliver,
+        *,
+        concurrency: int,
+        retry: Retry,
+        on_failure: OnDispatchFailure,
     ) -> None:
         self.name = name
         self.size = 0
@@ -81,7 +87,7 @@ class Dispatcher:
         # True if calls cannot overlap, so running keys need no tracking.
         self._alone = concurrency == 1
         self._retry = retry
-        self._undone = undone
+        self._on_failure = on_failure
         self._context = copy_context()
         self._queue: deque[Frame] = deque()
         # Due retries and unblocked frames. They run before the queue.
@@ -92,10 +98,10 @@ class Dispatcher:
         self._later: dict[int, tuple[asyncio.TimerHandle, Frame, int, BaseException]] = {}
         self._serial = count()
         self._running: dict[asyncio.Task[None], tuple[Frame, int] | None] = {}
-        self._news: asyncio.Future[None] | None = None
+        self._changed: asyncio.Future[None] | None = None
         # No retry is scheduled after this loop time.
         self._deadline = float("inf")
-        self._cut: ShutdownTimeout | None = None
+        self._aborted: ShutdownTimeout | None = None
 
     @property
     def closed(self) -> bool:
@@ -123,7 +129,7 @@ class Dispatcher:
         self.size += 1
         self._queue.append(frame)
         if len(self._running) < self._concurrency:
-            self._employ()
+            self._spawn_worker()
 
     def hold(self, frame: Frame) -> None:
         """Count a frame that is handled elsewhere, and block its key until `release`.
@@ -139,7 +145,7 @@ class Dispatcher:
         self._free(frame)
         self._done()
         if self._due:
-            self._employ()
+            self._spawn_worker()
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[None]:
@@ -149,8 +155,8 @@ class Dispatcher:
             if job is not None and job[0].envelope.key is not None:
                 self._held.setdefault(job[0].envelope.key, deque())
         self._concurrency += 1
-        if (self._queue or self._due) and self._cut is None:
-            self._employ()
+        if (self._queue or self._due) and self._aborted is None:
+            self._spawn_worker()
         try:
             yield
         finally:
@@ -182,10 +188,10 @@ class Dispatcher:
 
     async def change(self) -> None:
         """Wait until a frame completes or is discarded."""
-        if self._news is None:
-            self._news = asyncio.get_running_loop().create_future()
+        if self._changed is None:
+            self._changed = asyncio.get_running_loop().create_future()
         # Waiters share the future, so one waiter's cancellation must not cancel it.
-        await asyncio.shield(self._news)
+        await asyncio.shield(self._changed)
 
     def finish_by(self, deadline: float) -> None:
         """Fail the frames whose next retry is after ``deadline`` (loop time)."""
@@ -195,9 +201,9 @@ class Dispatcher:
                 handle.cancel()
                 del self._later[serial]
                 self._free(frame)
-                self._employ()
+                self._spawn_worker()
                 self._done()
-                self._undone(error, frame, attempt)
+                self._on_failure(error, frame, attempt)
 
     def close(self, reason: BaseException) -> None:
         """Fail all waiting frames and start no more calls. Running calls continue."""
@@ -212,14 +218,14 @@ class Dispatcher:
             held.clear()
         for error, frame, attempt in waiting:
             self._done()
-            self._undone(error, frame, attempt)
+            self._on_failure(error, frame, attempt)
 
-    async def cut(self, timeout: float) -> bool:  # noqa: ASYNC109 - a grace period
+    async def abort(self, timeout: float) -> bool:  # noqa: ASYNC109 - a grace period
         """Cancel running calls and fail all frames. Return whether a call was running.
 
         ``timeout`` is the expired grace period, for the error message.
         """
-        self._cut = reason = ShutdownTimeout(timeout, [self.name])
+        self._aborted = reason = ShutdownTimeout(timeout, [self.name])
         self.close(reason)
         late = any(self._running.values())
         tasks = list(self._running)
@@ -232,10 +238,10 @@ class Dispatcher:
             job = self._running.pop(task, None)
             if job is not None:
                 self._done()
-                self._undone(reason, *job)
+                self._on_failure(reason, *job)
         return late
 
-    def _employ(self) -> None:
+    def _spawn_worker(self) -> None:
         """Start a worker if the concurrency limit allows."""
         if len(self._running) < self._concurrency:
             loop, context = asyncio.get_running_loop(), self._context.copy()
@@ -246,22 +252,22 @@ class Dispatcher:
 
     def _left(self, task: asyncio.Task[None]) -> None:
         """Replace a worker that was cancelled before it began."""
-        if task in self._running and self._cut is None:
+        if task in self._running and self._aborted is None:
             del self._running[task]
             if self._queue or self._due:
-                self._employ()
+                self._spawn_worker()
 
     async def _work(self) -> None:
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - for the type checker
         try:
             while await self._handle_some(task):
-                await self._breathe(task)
+                await self._yield_to_loop(task)
         finally:
             self._running.pop(task, None)
-            if (self._queue or self._due) and self._cut is None:
+            if (self._queue or self._due) and self._aborted is None:
                 with contextlib.suppress(RuntimeError):  # the event loop is closed
-                    self._employ()
+                    self._spawn_worker()
 
     async def _handle_some(self, task: asyncio.Task[None]) -> bool:
         """Handle a burst of frames. Return whether this worker should continue."""
@@ -275,8 +281,8 @@ class Dispatcher:
             try:
                 await deliver(frame, attempt)
             except asyncio.CancelledError as cancelled:
-                if self._cut is not None:
-                    self._settle(task, self._cut)
+                if self._aborted is not None:
+                    self._settle(task, self._aborted)
                     raise
                 self._settle(task, cancelled)
             except (KeyboardInterrupt, SystemExit, GeneratorExit) as end:
@@ -286,7 +292,7 @@ class Dispatcher:
             except BaseException as error:  # noqa: BLE001 - continue with the next frame
                 self._settle(task, error)
             else:
-                if self._held or self._cut is not None:
+                if self._held or self._aborted is not None:
                     self._settle(task, None)
                 else:
                     self._done()
@@ -300,7 +306,7 @@ class Dispatcher:
         running[task] = None
         return True
 
-    async def _breathe(self, task: asyncio.Task[None]) -> None:
+    async def _yield_to_loop(self, task: asyncio.Task[None]) -> None:
         """Yield to the event loop."""
         if task.cancelling():
             # Cancelled by its handler or at program exit. `_work` starts a replacement.
@@ -353,12 +359,12 @@ class Dispatcher:
             self._free(frame)
         self._done()
         if error is not None:
-            self._undone(error, frame, attempt)
+            self._on_failure(error, frame, attempt)
 
     def _again(self, serial: int) -> None:
         _, frame, attempt, _ = self._later.pop(serial)
         self._due.append((frame, attempt + 1))
-        self._employ()
+        self._spawn_worker()
 
     def _free(self, frame: Frame) -> None:
         """Unblock the next frame with this frame's key."""
@@ -372,9 +378,9 @@ class Dispatcher:
 
     def _done(self) -> None:
         self.size -= 1
-        if self._news is not None:
-            self._news.set_result(None)
-            self._news = None
+        if self._changed is not None:
+            self._changed.set_result(None)
+            self._changed = None
 
 
 async def settle(dispatchers: Sequence[Dispatcher], timeout: float) -> None:  # noqa: ASYNC109
@@ -399,7 +405,7 @@ async def finish(dispatchers: Sequence[Dispatcher], timeout: float) -> None:  # 
     try:
         await settle(dispatchers, timeout)
     finally:
-        late = await asyncio.gather(*(one.cut(timeout) for one in dispatchers))
+        late = await asyncio.gather(*(one.abort(timeout) for one in dispatchers))
     names = [one.name for one, was_late in zip(dispatchers, late, strict=True) if was_late]
     if names:
         raise ShutdownTimeout(timeout, names)

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 __all__ = [
     "Handler",
     "bind_arguments",
-    "caller_of",
-    "classes_of",
+    "build_caller",
+    "find_event_classes",
     "is_async",
     "name_of",
     "takes_tx",
@@ -51,7 +51,7 @@ def is_async(function: Callable[..., Any]) -> bool:
     return any(map(inspect.iscoroutinefunction, _functions(function)))
 
 
-def caller_of(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope], Awaitable[Any]]:
+def build_caller(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope], Awaitable[Any]]:
     """Adapt a handler to an async function of the envelope. Sync handlers run in ``threads``.
 
     Raises:
@@ -73,7 +73,7 @@ def caller_of(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope], 
     return call
 
 
-def classes_of(handler: Handler) -> dict[str, Declaration]:
+def find_event_classes(handler: Handler) -> dict[str, Declaration]:
     """Return the declared classes in a handler's annotations, by event type.
 
     Ambiguous types are omitted: a string annotation can match two classes with the same name.
@@ -105,7 +105,7 @@ def takes_tx(handler: Handler) -> bool:
 
 
 def bind_arguments(handler: Handler, *, with_tx: bool = False) -> Callable[..., Any]:
-    """Adapt a handler to the signature ``(envelope)`` or ``(envelope, tx)``. See `caller_of`."""
+    """Adapt a handler to the signature ``(envelope)`` or ``(envelope, tx)``. See `build_caller`."""
     positional, keywords = _arguments(handler, with_tx=with_tx)
     if any(
         inspect.isgeneratorfunction(one) or inspect.isasyncgenfunction(one)

@@ -8,9 +8,12 @@ from tidegate.events.declaration import declaration_of
 from tidegate.events.envelope import check_type
 
 if TYPE_CHECKING:
-    from tidegate.events.router import Router, Way
+    from collections.abc import Iterable
 
-__all__ = ["Inspector"]
+    from tidegate.events.router import ResolvedRoute, Router
+    from tidegate.events.transports.base import StreamInfo, StreamTransport, Transport
+
+__all__ = ["Inspector", "StreamInspector"]
 
 
 class Inspector:
@@ -22,11 +25,11 @@ class Inspector:
         self._router = router
 
     @property
-    def routes(self) -> list[Way]:
+    def routes(self) -> list[ResolvedRoute]:
         """The resolved routes in match order, with the default last."""
         return self._router.ways
 
-    def way(self, event_type: str | type) -> Way:
+    def way(self, event_type: str | type) -> ResolvedRoute:
         """Return the resolved route of an event type.
 
         Raises:
@@ -71,3 +74,30 @@ def _type_of(event_type: str | type) -> str:
         return declaration_of(event_type).type
     check_type(event_type)
     return event_type
+
+
+class StreamInspector:
+    """Reports stream lengths, consumer groups and lag for transports with ``streams()``."""
+
+    __slots__ = ("_keepers",)
+
+    def __init__(self, transports: Iterable[Transport]) -> None:
+        self._keepers: list[StreamTransport] = [
+            one  # type: ignore[misc]
+            for one in transports
+            if callable(getattr(one, "streams", None))
+        ]
+
+    @property
+    def enabled(self) -> bool:
+        """Whether a transport keeps streams."""
+        return bool(self._keepers)
+
+    async def streams(self) -> list[StreamInfo]:
+        """List all streams with their consumer groups.
+
+        Raises:
+            Exception: a transport could not be queried. A failure that affects one stream is
+                returned in its ``error`` instead.
+        """
+        return [info for one in self._keepers for info in await one.streams()]

@@ -77,12 +77,12 @@ def check_body(
             return
     except Exception as error:  # noqa: BLE001 - user code can raise anything
         problem = f"no handler could read it: {error}"
-    problem = _unsaid(plain(event), json.decode(body)) or problem
+    problem = _find_lost_value(plain(event), json.decode(body)) or problem
     if problem is not None:
         raise ValueError(problem)
 
 
-def _unsaid(value: Any, written: Any) -> str | None:
+def _find_lost_value(value: Any, written: Any) -> str | None:
     """Describe the first value that was lost in encoding, if any."""
     waiting = [(value, written)]
     while waiting:

@@ -60,8 +60,8 @@ class Pattern:
         self._beginning = "".join(letter for one in letters for letter in one or ())
         # Sets of token positions are bitmasks, which makes comparing patterns fast.
         self._stars = sum(1 << at for at, one in enumerate(tokens) if one is None)
-        self._covering = _Places(tokens, frozenset.issuperset)
-        self._meeting = _Places(tokens, frozenset.intersection)
+        self._covering = _PositionMasks(tokens, frozenset.issuperset)
+        self._meeting = _PositionMasks(tokens, frozenset.intersection)
 
     def matches(self, event_type: str) -> bool:
         """Whether an event type matches."""
@@ -114,7 +114,7 @@ class Pattern:
         return f"Pattern({self.text!r})"
 
 
-class _Places(dict[frozenset[str], int]):
+class _PositionMasks(dict[frozenset[str], int]):
     """Maps a character set to the bitmask of the token positions that fit it."""
 
     def __init__(

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tidegate.events.declaration import RawEvent
 from tidegate.events.envelope import Envelope
 from tidegate.events.handlers import is_async
-from tidegate.events.subscriptions import event_of
+from tidegate.events.subscriptions import decode_event
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
@@ -50,7 +50,7 @@ class Reporter:
         envelope = replace(frame.envelope, headers=frame.envelope.headers.copy())
         # Decode from the body, because the publisher may have mutated the original object.
         try:
-            event = event_of(frame)
+            event = decode_event(frame)
         except Exception:  # noqa: BLE001 - the failure must still be reported
             event = RawEvent(envelope.type, Raw(frame.body))
         try:

@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
     from tidegate.events.capabilities import Capabilities
 
-__all__ = ["Route", "Router", "Way"]
+__all__ = ["ResolvedRoute", "Route", "Router", "Way"]
 
 _DEFAULT: Final = "default_transport"
-_MAX_REMEMBERED: Final = 4096
+_MAX_CACHED: Final = 4096
 
 
-class Way(Struct, frozen=True, kw_only=True):
+class ResolvedRoute(Struct, frozen=True, kw_only=True):
     """The transports that publish, relay and deliver one event type."""
 
     rule: str
@@ -42,6 +42,10 @@ class Way(Struct, frozen=True, kw_only=True):
     """The transport that subscribers use: the most durable one that delivers."""
     channel: tuple[str, ...] = ()
     """Channel templates for events that declare none."""
+
+
+Way = ResolvedRoute
+"""Compatibility alias."""
 
 
 class Router:
@@ -74,23 +78,23 @@ class Router:
         self._transports = transports
         self._relays = relays or {}
         self._default = self._way(_DEFAULT, (default,))
-        self._rules = [(Pattern(one.pattern), self._rule_of(one)) for one in routes]
-        self._found: dict[str, Way] = {}
-        self.warnings = [*self._shadowed(), *self._forgetful()]
+        self._rules = [(Pattern(one.pattern), self._resolve_rule(one)) for one in routes]
+        self._found: dict[str, ResolvedRoute] = {}
+        self.warnings = [*self._shadowed(), *self._lossy_sinks()]
 
     @property
-    def ways(self) -> list[Way]:
+    def ways(self) -> list[ResolvedRoute]:
         """The resolved routes in match order, with the default last."""
         return [*(way for _, way in self._rules), self._default]
 
-    def way(self, event_type: str) -> Way:
+    def way(self, event_type: str) -> ResolvedRoute:
         """Resolve the route of an event type."""
         way = self._found.get(event_type)
         if way is None:
             plain = event_type.removeprefix(DLQ_PREFIX)
             rules = (way for pattern, way in self._rules if pattern.matches(plain))
             way = next(rules, self._default)
-            if len(self._found) >= _MAX_REMEMBERED:
+            if len(self._found) >= _MAX_CACHED:
                 self._found.clear()  # bound the cache if types are generated dynamically
             self._found[event_type] = way
         return way
@@ -112,13 +116,13 @@ class Router:
     def for_subscribe(self, wanted: str) -> tuple[str, ...]:
         """Return the transport that delivers an event type, or all that a pattern needs.
 
-        To avoid duplicates, each event must be taken only from its route's `Way.subscribe`.
+        To avoid duplicates, take each event only from its route's `ResolvedRoute.subscribe`.
 
         Raises:
             NoRouteMatched: all the transports are publish-only.
             InvalidConfig: the pattern is malformed.
         """
-        ways = self._ways_of(Pattern(wanted)) if is_pattern(wanted) else [self.way(wanted)]
+        ways = self._matching_routes(Pattern(wanted)) if is_pattern(wanted) else [self.way(wanted)]
         found = dict.fromkeys(way.subscribe for way in ways if way.subscribe is not None)
         if not found:
             named = ", ".join(dict.fromkeys(name for way in ways for name in way.transports))
@@ -128,8 +132,8 @@ class Router:
             raise NoRouteMatched(wanted, problem)
         return tuple(found)
 
-    def _ways_of(self, wanted: Pattern) -> list[Way]:
-        ways: list[Way] = []
+    def _matching_routes(self, wanted: Pattern) -> list[ResolvedRoute]:
+        ways: list[ResolvedRoute] = []
         plain = wanted.without_dlq()
         for pattern, way in self._rules:
             if pattern.overlaps(plain):
@@ -138,7 +142,7 @@ class Router:
                 return ways
         return [*ways, self._default]
 
-    def _rule_of(self, route: Route) -> Way:
+    def _resolve_rule(self, route: Route) -> ResolvedRoute:
         names = route.transports
         where = f"the route of {route.pattern!a}"
         if isinstance(names, str):
@@ -150,7 +154,7 @@ class Router:
         channel = (route.channel,) if isinstance(route.channel, str) else tuple(route.channel)
         return replace(self._way(route.pattern, tuple(names), where), channel=channel)
 
-    def _way(self, rule: str, names: tuple[str, ...], where: str = _DEFAULT) -> Way:
+    def _way(self, rule: str, names: tuple[str, ...], where: str = _DEFAULT) -> ResolvedRoute:
         for name in names:
             self._known(name, where)
         relays = [name for name in names if name in self._relays]
@@ -163,7 +167,7 @@ class Router:
         if relay is not None:
             others = others or (self._sink(relay),)
         publish = others if relay is None else (relay,)
-        return Way(
+        return ResolvedRoute(
             rule=rule,
             transports=names,
             publish=publish,
@@ -215,7 +219,7 @@ class Router:
                     break
         return found
 
-    def _forgetful(self) -> list[str]:
+    def _lossy_sinks(self) -> list[str]:
         lossy = {
             (way.relay, name)
             for way in self.ways

@@ -30,14 +30,14 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def call_in_loop(
-    loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[_ResultT]], patience: float
+    loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[_ResultT]], timeout: float
 ) -> _ResultT:
     """Run a coroutine function in another thread's event loop and return its result.
 
     The call inherits this thread's context variables. It never starts after this function exits.
 
     Raises:
-        TimeoutError: no result within ``patience`` seconds. The message says whether the call
+        TimeoutError: no result within ``timeout`` seconds. The message says whether the call
             started.
     """
     # The call starts only if the event loop takes this lock before the caller times out.
@@ -50,12 +50,12 @@ def call_in_loop(
 
     future = asyncio.run_coroutine_threadsafe(begin(), loop)
     try:
-        if wait([future], patience).done:
+        if wait([future], timeout).done:
             return future.result()
         if turn.acquire(blocking=False):
-            problem = f"something blocked the event loop for {patience:g} s; nothing was done"
+            problem = f"something blocked the event loop for {timeout:g} s; nothing was done"
         else:
-            problem = f"the event loop had no result after {patience:g} s; it may have been done"
+            problem = f"the event loop had no result after {timeout:g} s; it may have been done"
         raise TimeoutError(problem)
     finally:
         turn.acquire(blocking=False)
@@ -85,20 +85,20 @@ class DaemonThreads:
             if not future.done():
                 future.set_result((value, error))
             else:
-                _let_go(value)
+                _discard_result(value)
 
         def done(value: Any, error: BaseException | None) -> None:
             try:
                 loop.call_soon_threadsafe(settle, value, error)
             except RuntimeError:  # the loop is closed
-                _let_go(value)
+                _discard_result(value)
 
         self._take().put((contextvars.copy_context(), call, done))
         try:
             value, error = await future
         except asyncio.CancelledError:
             if not future.cancelled():  # the result arrived just before the cancellation
-                _let_go(future.result()[0])
+                _discard_result(future.result()[0])
             raise
         if error is not None:
             raise error
@@ -136,7 +136,7 @@ class DaemonThreads:
             del context, call, done, value, error
 
 
-def _let_go(value: Any) -> None:
+def _discard_result(value: Any) -> None:
     """Close a returned coroutine that will never be awaited."""
     if inspect.iscoroutine(value):
         value.close()

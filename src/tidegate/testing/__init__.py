@@ -51,7 +51,7 @@ __all__ = [
     "run_simulated",
 ]
 
-_HOMES: Final = {
+_MODULES: Final = {
     "Appended": "tidegate.testing.faulty_store",
     "At": "tidegate.testing.watch",
     "BadRelay": "tidegate.testing.relay",
@@ -81,7 +81,7 @@ _HOMES: Final = {
 
 
 def __getattr__(name: str) -> Any:
-    home = _HOMES.get(name)
+    home = _MODULES.get(name)
     if home is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(home), name)

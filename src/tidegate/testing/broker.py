@@ -6,14 +6,14 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final
 
-from tidegate.testing.bench import Bench, takes_clock
+from tidegate.testing.broker_harness import BrokerHarness, takes_clock
 from tidegate.testing.checks import (
     delivery,
-    harm,
-    keeping,
     publishing,
     reading,
+    retention,
     snapshots,
+    store_faults,
     through_node,
 )
 from tidegate.testing.clocks import ManualClock
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from tidegate.gateway.brokers.base import Broker
-    from tidegate.testing.bench import Check
+    from tidegate.testing.broker_harness import Check
     from tidegate.testing.faults import BrokerFaults
 
 __all__ = ["BROKER_CHECKS", "check_broker"]
@@ -31,11 +31,11 @@ __all__ = ["BROKER_CHECKS", "check_broker"]
 BROKER_CHECKS: Final[tuple[Check, ...]] = (
     *publishing.CHECKS,
     *reading.CHECKS,
-    *keeping.CHECKS,
+    *retention.CHECKS,
     *delivery.CHECKS,
     *snapshots.CHECKS,
     *through_node.CHECKS,
-    *harm.CHECKS,
+    *store_faults.CHECKS,
 )
 """All checks, in the order in which they run."""
 
@@ -84,10 +84,12 @@ async def check_broker(
         name = check.__name__
         if only is not None and name not in only:
             continue
-        bench = Bench(make_broker, faults=faults, seed=seed, patience=patience, clock=clock)
+        harness = BrokerHarness(
+            make_broker, faults=faults, seed=seed, patience=patience, clock=clock
+        )
         try:
             async with asyncio.timeout(check_timeout):
-                await check(bench)
+                await check(harness)
         except CheckSkipped as skip:
             skipped[name] = skip.reason
         except Exception as error:  # noqa: BLE001 - whatever a broker raises, it fails the check

@@ -246,7 +246,7 @@ class FaultyStore:
             self._tips[channel] = serial
             for broker in self._brokers:
                 broker.tell(channel, publication)
-            self._happen(channel)
+            self._inject_faults(channel)
         return result
 
     def history(self, channel: str, **options: Any) -> HistoryPage:
@@ -270,7 +270,7 @@ class FaultyStore:
     def _state(self) -> _State:
         return _State(_copy_store(self._store), dict(self._tips))
 
-    def _happen(self, channel: str) -> None:
+    def _inject_faults(self, channel: str) -> None:
         """Inject each fault with its probability."""
         faults = self.faults
         draw = self._rng.random
@@ -292,13 +292,13 @@ def _copy_store(store: MemoryStore) -> MemoryStore:
     """Copy a store's mutable state, sharing its events and its random source."""
     clone = copy.copy(store)
     state = vars(clone)
-    state["_channels"] = _twins(state["_channels"])
+    state["_channels"] = _copy_channels(state["_channels"])
     state["_key_queues"] = {ttl: queue.copy() for ttl, queue in state["_key_queues"].items()}
     state["_to_sweep"] = []
     return clone
 
 
-def _twins(channels: dict[str, Any]) -> dict[str, Any]:
+def _copy_channels(channels: dict[str, Any]) -> dict[str, Any]:
     copies: dict[str, Any] = {}
     for name, channel in channels.items():
         twin = copies[name] = copy.copy(channel)
@@ -385,7 +385,7 @@ class FaultyBroker:
                 self._refuse()
                 results = [self._append(request) for request in batch]
             await self._answer()
-        except _AnswerLostError as error:
+        except _ResponseLostError as error:
             return [_failed(request, error, certain=False) for request in batch]
         except BrokerUnavailable as error:
             return [_failed(request, error, certain=True) for request in batch]
@@ -476,10 +476,10 @@ class FaultyBroker:
         await self._pause()
         if self._rng.random() < self._store.faults.lose_answer:
             self._store.counts["answers_lost"] += 1
-            raise _AnswerLostError("the broker's response was lost")
+            raise _ResponseLostError("the broker's response was lost")
 
 
-class _AnswerLostError(BrokerUnavailable):
+class _ResponseLostError(BrokerUnavailable):
     """The call took effect, but its response was lost."""
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tidegate.config.events import EventsConfig
 from tidegate.errors import HandlerCrashed
 from tidegate.events.bus import EventBus
-from tidegate.events.configured import given_config
+from tidegate.events.configured import resolve_config
 from tidegate.events.middleware import Middleware
 from tidegate.events.threads import running_loop
 from tidegate.events.transports import Capabilities, MemoryTransport
@@ -30,7 +30,7 @@ __all__ = ["RecordingBus"]
 _EventT = TypeVar("_EventT")
 
 _CAPABILITIES: Final = Capabilities(ordered=True, transactional=True)
-_PATIENCE: Final = 10.0
+_PUBLISH_TIMEOUT: Final = 10.0
 
 
 class RecordingBus(EventBus):
@@ -71,7 +71,7 @@ class RecordingBus(EventBus):
         here = EventsConfig()
         super().__init__(
             config=replace(
-                given_config(config),
+                resolve_config(config),
                 routing=here.routing,
                 default_transport=here.default_transport,
                 transports=here.transports,
@@ -161,7 +161,7 @@ class _Memory(MemoryTransport):
             return await self.publish(frames)
         # `EventBus.publish_sync` calls from a thread that may block; handlers run on the loop.
         sent = asyncio.run_coroutine_threadsafe(self.publish(frames), self._loop)
-        return sent.result(_PATIENCE)
+        return sent.result(_PUBLISH_TIMEOUT)
 
 
 class _Recorder(Middleware):

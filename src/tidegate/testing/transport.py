@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from tidegate.testing.checks.transports import TRANSPORT_CHECKS
 from tidegate.testing.report import CheckFailed, CheckReport, CheckSkipped, Failure
-from tidegate.testing.transport_bench import TransportBench
+from tidegate.testing.transport_harness import TransportHarness
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -59,7 +59,7 @@ async def check_transport(
             continue
         try:
             async with asyncio.timeout(check_timeout):
-                await check(TransportBench(make_transport, capabilities, patience))
+                await check(TransportHarness(make_transport, capabilities, patience))
         except CheckSkipped as skip:
             skipped[name] = skip.reason
         except Exception as error:  # noqa: BLE001 - whatever a transport raises, it fails the check

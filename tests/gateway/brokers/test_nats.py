@@ -13,7 +13,7 @@ from tidegate.gateway.brokers.nats import NatsBroker
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo
 from tidegate.gateway.continuity import find
 from tidegate.testing import RecordingSink
-from tidegate.testing.bench import assert_linked, read_all, requests_for, stored
+from tidegate.testing.broker_harness import assert_linked, read_all, requests_for, stored
 
 pytestmark = pytest.mark.backends
 

@@ -13,7 +13,7 @@ from tidegate import Gateway
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.position import number_of
-from tidegate.testing.bench import assert_linked, requests_for, stored
+from tidegate.testing.broker_harness import assert_linked, requests_for, stored
 from tidegate.testing.sinks import RecordingSink
 
 META, HISTORY, TOPIC = (f"tidegate:{{0}}:{kind}:a" for kind in ("meta", "history", "events:0"))

@@ -6,8 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from tidegate.errors import HandlerCrashed
+from tidegate.events.dlq import format_error
 from tidegate.events.middleware.base import Middleware
-from tidegate.events.scrub import text_of
 
 if TYPE_CHECKING:
     from tidegate.events.middleware.base import Delivery, Handle
@@ -39,4 +39,4 @@ class Recover(Middleware):
 
 
 def _crashed(delivery: Delivery, error: BaseException) -> HandlerCrashed:
-    return HandlerCrashed(delivery.envelope.type, delivery.handler, text_of(error))
+    return HandlerCrashed(delivery.envelope.type, delivery.handler, format_error(error))

@@ -10,8 +10,8 @@ from tidegate.events.transports.base import (
     Capabilities,
     Deliver,
     Frame,
-    GaveUp,
     GroupInfo,
+    OnFailure,
     StreamInfo,
     StreamTransport,
     SubscriptionSpec,
@@ -36,6 +36,7 @@ __all__ = [
     "GaveUp",
     "GroupInfo",
     "MemoryTransport",
+    "OnFailure",
     "StreamInfo",
     "StreamTransport",
     "SubscriptionSpec",
@@ -43,6 +44,9 @@ __all__ = [
     "TransportSubscription",
     "TxTransport",
 ]
+
+GaveUp = OnFailure
+"""Compatibility alias."""
 
 # These need extras, so they are imported on first use and left out of __all__.
 _MODULES = {

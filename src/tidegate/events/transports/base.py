@@ -26,8 +26,8 @@ __all__ = [
     "Capabilities",
     "Deliver",
     "Frame",
-    "GaveUp",
     "GroupInfo",
+    "OnFailure",
     "Receipt",
     "RelayTransport",
     "StreamInfo",
@@ -92,7 +92,7 @@ def rounds_by_key(frames: Sequence[Frame]) -> list[list[int]]:
 Deliver = Callable[..., Awaitable[None]]
 """Handles a frame or raises. The optional second argument is the attempt number (default 1)."""
 
-GaveUp = Callable[[BaseException, Frame], None]
+OnFailure = Callable[[BaseException, Frame], None]
 """Called for an accepted frame that will not be handled. Must not block or raise."""
 
 
@@ -111,7 +111,7 @@ class BusContext(msgspec.Struct, kw_only=True):
     router: Router
     transports: Mapping[str, Transport]
     send: Callable[[str, Sequence[Frame]], Awaitable[Sequence[BaseException | None]]]
-    report: GaveUp
+    report: OnFailure
 
 
 class SubscriptionSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,7 +127,7 @@ class SubscriptionSpec(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     pattern: str
-    gave_up: GaveUp
+    gave_up: OnFailure
     name: str = "handler"
     group: str | None = None
     concurrency: int = 1

@@ -29,7 +29,7 @@ FullPolicy = Literal["error", "block", "drop_oldest"]
 _CAPABILITIES: Final = Capabilities(ordered=True)
 _TIMEOUT: Final = 5.0
 _ONCE: Final = Retry(attempts=1)
-_MAX_REMEMBERED: Final = 4096
+_MAX_CACHED: Final = 4096
 _BURST: Final = 64
 """A publisher yields to handlers after this many consecutive events."""
 
@@ -170,7 +170,9 @@ class MemoryTransport:
         """
         if self._stopping:
             raise BusStopped
-        subscription = _Subscription(spec, deliver, self._queue_size, self._bury, self._leave)
+        subscription = _Subscription(
+            spec, deliver, self._queue_size, self._deliver_dead_letter, self._leave
+        )
         self._subscriptions.append(subscription)
         self._matching.clear()
         return subscription
@@ -210,7 +212,7 @@ class MemoryTransport:
         """Wait for space in all queues, in FIFO order."""
         subscriptions = self._to(frame.envelope.type)
         # Join all wait lists atomically, so that one publisher is always first in all of its lists.
-        with _Turn(subscriptions) as turn:
+        with _Waiter(subscriptions) as turn:
             await asyncio.sleep(0)
             async with asyncio.timeout_at(deadline):
                 await turn.come()
@@ -221,7 +223,7 @@ class MemoryTransport:
         """Wait for space in one queue at a time, without blocking publishers to the others."""
         async with asyncio.timeout_at(deadline):
             while full := [one for one in self._to(frame.envelope.type) if one.full]:
-                with _Turn(full[:1]) as turn:
+                with _Waiter(full[:1]) as turn:
                     await turn.come()
         self._put(self._to(frame.envelope.type), frame)
 
@@ -235,13 +237,13 @@ class MemoryTransport:
         """Return the subscriptions that match an event type."""
         found = self._matching.get(event_type)
         if found is None:
-            if len(self._matching) >= _MAX_REMEMBERED:
+            if len(self._matching) >= _MAX_CACHED:
                 self._matching.clear()  # bound the cache if types are generated dynamically
             found = tuple(one for one in self._subscriptions if one.matches(event_type))
             self._matching[event_type] = found
         return found
 
-    def _bury(self, letter: Frame) -> None:
+    def _deliver_dead_letter(self, letter: Frame) -> None:
         """Deliver a dead letter to its subscribers."""
         for one in self._to(letter.envelope.type):
             if one.dispatcher.closed:
@@ -260,7 +262,7 @@ class MemoryTransport:
             self._leaving.append(subscription)
 
 
-class _Turn:
+class _Waiter:
     """A publisher's entry in the wait lists for queue space."""
 
     __slots__ = ("_first", "_subscriptions")
@@ -269,7 +271,7 @@ class _Turn:
         self._subscriptions = subscriptions
         self._first = asyncio.Event()
 
-    def __enter__(self) -> _Turn:
+    def __enter__(self) -> _Waiter:
         for one in self._subscriptions:
             one.line.append(self._first)
             one.yield_after_burst()  # disable the fast path to prevent overtaking
@@ -297,7 +299,7 @@ class _Subscription:
     """A handler with its queue."""
 
     __slots__ = (
-        "_bury",
+        "_deliver_dead_letter",
         "_group",
         "_leave",
         "dispatcher",
@@ -314,7 +316,7 @@ class _Subscription:
         spec: SubscriptionSpec,
         deliver: Deliver,
         queue_size: int,
-        bury: Callable[[Frame], None],
+        deliver_dead_letter: Callable[[Frame], None],
         leave: Callable[[_Subscription], None],
     ) -> None:
         self.dispatcher = Dispatcher(
@@ -322,7 +324,7 @@ class _Subscription:
             deliver,
             concurrency=spec.concurrency,
             retry=spec.retry or _ONCE,
-            undone=self._undone,
+            on_failure=self._on_failure,
         )
         # Including running calls makes the limit independent of task scheduling.
         self.limit = queue_size + spec.concurrency
@@ -337,7 +339,7 @@ class _Subscription:
             Pattern(spec.pattern).matches if is_pattern(spec.pattern) else spec.pattern.__eq__
         )
         self._group = spec.group
-        self._bury = bury
+        self._deliver_dead_letter = deliver_dead_letter
         self._leave = leave
 
     @property
@@ -360,9 +362,9 @@ class _Subscription:
         dropped = self.dispatcher.drop_oldest()
         if dropped is not None:
             frame, attempts = dropped
-            self._undone(reason, frame, attempts)
+            self._on_failure(reason, frame, attempts)
 
-    def _undone(self, error: BaseException, frame: Frame, attempts: int) -> None:
+    def _on_failure(self, error: BaseException, frame: Frame, attempts: int) -> None:
         self.gave_up(error, frame)
         if attempts:
             now = datetime.now(UTC)
@@ -370,4 +372,4 @@ class _Subscription:
                 frame.envelope, error, attempts=attempts, group=self._group, now=now
             )
             if letter is not None:
-                self._bury(Frame(letter, frame.body))
+                self._deliver_dead_letter(Frame(letter, frame.body))

@@ -6,11 +6,11 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from tidegate.gateway.position import number_of
-from tidegate.testing.bench import assert_linked, linked_from, requests_for, stored
+from tidegate.testing.broker_harness import assert_linked, linked_from, requests_for, stored
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, Head, HistoryPage
-    from tidegate.testing.bench import Bench
+    from tidegate.testing.broker_harness import BrokerHarness
     from tidegate.testing.sinks import RecordingSink
 
 __all__ = [
@@ -27,7 +27,7 @@ __all__ = [
 
 
 async def _arrived(
-    bench: Bench, broker: Broker, sink: RecordingSink, channel: str, start: Head
+    harness: BrokerHarness, broker: Broker, sink: RecordingSink, channel: str, start: Head
 ) -> None:
     """Wait until all events from a head on have been delivered, in whatever order."""
     end = (await broker.heads([channel]))[channel]
@@ -35,16 +35,16 @@ async def _arrived(
         lambda: (
             linked_from(sink.of(channel), start.epoch, start.position, end.position) is not None
         ),
-        bench.patience,
+        harness.patience,
         f"every event of {channel} from {start.position!r} to {end.position!r} is delivered; "
         f"{len(sink.of(channel))} were",
     )
 
 
-async def subscribe_takes_many_channels(bench: Bench) -> None:
+async def subscribe_takes_many_channels(harness: BrokerHarness) -> None:
     """subscribe returns the head of each channel and creates the epoch where there is none."""
-    async with bench.broker() as (broker, sink):
-        names = bench.channels(60)
+    async with harness.broker() as (broker, sink):
+        names = harness.channels(60)
         for name in names[::2]:
             stored(await broker.publish(requests_for(name, range(2))), 2)
         heads = await broker.subscribe(name for name in names)
@@ -64,25 +64,25 @@ async def subscribe_takes_many_channels(bench: Bench) -> None:
             assert result.epoch == heads[result.channel].epoch, "the event began another epoch"
             assert result.prev == heads[result.channel].position, "the event does not link"
         for name in names:
-            await _arrived(bench, broker, sink, name, heads[name])
+            await _arrived(harness, broker, sink, name, heads[name])
 
 
-async def a_subscriber_gets_every_event_after_the_head(bench: Bench) -> None:
+async def a_subscriber_gets_every_event_after_the_head(harness: BrokerHarness) -> None:
     """Every event after the head that subscribe returned is delivered, whenever it is published."""
-    async with bench.broker() as (broker, sink):
+    async with harness.broker() as (broker, sink):
         for size in (0, 1000):
-            names = bench.channels(16)
+            names = harness.channels(16)
             done = asyncio.Event()
             publishers = [
-                asyncio.ensure_future(_publish_until(bench, broker, name, size, done))
+                asyncio.ensure_future(_publish_until(harness, broker, name, size, done))
                 for name in names
             ]
             heads: dict[str, Head] = {}
             try:
                 for name in names:
-                    for _ in range(bench.rng.randrange(4)):
+                    for _ in range(harness.rng.randrange(4)):
                         await asyncio.sleep(0)
-                    if bench.rng.random() < 0.4:
+                    if harness.rng.random() < 0.4:
                         # Resubscribe immediately after unsubscribing.
                         await broker.subscribe([name])
                         await broker.unsubscribe([name])
@@ -94,82 +94,82 @@ async def a_subscriber_gets_every_event_after_the_head(bench: Bench) -> None:
             for publisher in publishers:
                 await publisher
             for name in names:
-                await _arrived(bench, broker, sink, name, heads[name])
+                await _arrived(harness, broker, sink, name, heads[name])
 
 
 async def _publish_until(
-    bench: Bench, broker: Broker, channel: str, size: int, done: asyncio.Event
+    harness: BrokerHarness, broker: Broker, channel: str, size: int, done: asyncio.Event
 ) -> None:
     for n in range(400):
         if done.is_set():
             return
         stored(await broker.publish(requests_for(channel, [n], size=size)), 1)
-        for _ in range(bench.rng.randrange(3)):
+        for _ in range(harness.rng.randrange(3)):
             await asyncio.sleep(0)
 
 
-async def subscribing_again_is_harmless(bench: Bench) -> None:
+async def subscribing_again_is_harmless(harness: BrokerHarness) -> None:
     """A second subscribe returns the current head, and delivery continues."""
-    async with bench.broker() as (broker, sink):
-        channel = bench.channel()
+    async with harness.broker() as (broker, sink):
+        channel = harness.channel()
         start = (await broker.subscribe([channel]))[channel]
         for n in range(5):
             stored(await broker.publish(requests_for(channel, [n])), 1)
             head = (await broker.subscribe([channel, channel]))[channel]
             assert head == (await broker.heads([channel]))[channel], "the head is stale"
-        await _arrived(bench, broker, sink, channel, start)
+        await _arrived(harness, broker, sink, channel, start)
         await broker.unsubscribe([channel])
         stored(await broker.publish(requests_for(channel, ["unseen"])), 1)
         start = (await broker.subscribe([channel]))[channel]
         stored(await broker.publish(requests_for(channel, ["seen"])), 1)
-        await _arrived(bench, broker, sink, channel, start)
+        await _arrived(harness, broker, sink, channel, start)
 
 
-async def unsubscribe_ends_the_delivery(bench: Bench) -> None:
+async def unsubscribe_ends_the_delivery(harness: BrokerHarness) -> None:
     """Delivery stops eventually after unsubscribe."""
-    async with bench.broker() as (broker, sink):
-        channel, marker = bench.channels(2)
+    async with harness.broker() as (broker, sink):
+        channel, marker = harness.channels(2)
         await broker.subscribe([channel, marker])
-        await broker.unsubscribe([channel, bench.channel()])
+        await broker.unsubscribe([channel, harness.channel()])
         await broker.unsubscribe([])
 
         async def silent() -> bool:
-            return not await _is_told(bench, broker, sink, channel, marker)
+            return not await _is_delivered(harness, broker, sink, channel, marker)
 
-        await bench.eventually(silent, "an event of an unsubscribed channel is not delivered")
+        await harness.eventually(silent, "an event of an unsubscribed channel is not delivered")
 
 
-async def nobody_is_told_of_other_channels(bench: Bench) -> None:
+async def nobody_is_told_of_other_channels(harness: BrokerHarness) -> None:
     """Only events of subscribed channels are delivered."""
-    async with bench.broker() as (broker, sink):
-        channel, marker = bench.channels(2)
+    async with harness.broker() as (broker, sink):
+        channel, marker = harness.channels(2)
         await broker.subscribe([marker])
         await broker.history(channel)
         await broker.heads([channel])
         for _ in range(3):
-            assert not await _is_told(bench, broker, sink, channel, marker), (
+            assert not await _is_delivered(harness, broker, sink, channel, marker), (
                 "an event of a channel that was never subscribed is delivered"
             )
 
 
-async def _is_told(
-    bench: Bench, broker: Broker, sink: RecordingSink, channel: str, marker: str
+async def _is_delivered(
+    harness: BrokerHarness, broker: Broker, sink: RecordingSink, channel: str, marker: str
 ) -> bool:
     """Return whether an event in ``channel`` arrives before a later one in ``marker``."""
     (result,) = stored(await broker.publish(requests_for(channel, ["x"])), 1)
     (mark,) = stored(await broker.publish(requests_for(marker, ["x"])), 1)
     await sink.until(
         lambda: any(event.position == mark.position for event in sink.of(marker)),
-        bench.patience,
+        harness.patience,
         "the marker is delivered",
     )
     return any(event.position == result.position for event in sink.of(channel))
 
 
-async def a_removed_history_is_a_new_epoch(bench: Bench) -> None:
+async def a_removed_history_is_a_new_epoch(harness: BrokerHarness) -> None:
     """remove_history drops events and snapshot, starts a new epoch and notifies nodes."""
-    async with bench.broker() as (broker, sink):
-        channel, other = bench.channels(2)
+    async with harness.broker() as (broker, sink):
+        channel, other = harness.channels(2)
         await broker.subscribe([channel, other])
         stored(await broker.publish(requests_for(other, ["x"])), 1)
         positions: list[str] = []
@@ -196,13 +196,13 @@ async def a_removed_history_is_a_new_epoch(bench: Bench) -> None:
             assert await broker.get_snapshot(channel) is None, "the snapshot was not removed"
             await sink.until(
                 lambda head=head: head in sink.resets.get(channel, []),  # type: ignore[misc]
-                bench.patience,
+                harness.patience,
                 "on_reset reports the new epoch",
             )
         assert len(set(positions)) == len(positions), "a position was handed out twice"
         assert len((await broker.history(other)).publications) == 1, "another channel was touched"
         assert other not in sink.resets, "another channel was reset"
-        unknown = bench.channel()
+        unknown = harness.channel()
         head = await broker.remove_history(unknown)
         assert (await broker.history(unknown)).head == head, "wrong head for an unknown channel"
         # A version from the old epoch must not suppress events in the new one.
@@ -212,22 +212,22 @@ async def a_removed_history_is_a_new_epoch(bench: Bench) -> None:
         assert not result.suppressed, "a version survived remove_history"
 
 
-async def removing_while_others_publish_leaves_one_chain(bench: Bench) -> None:
+async def removing_while_others_publish_leaves_one_chain(harness: BrokerHarness) -> None:
     """A publish concurrent with remove_history belongs entirely to one epoch."""
-    async with bench.broker() as (broker, sink):
-        channel = bench.channel()
+    async with harness.broker() as (broker, sink):
+        channel = harness.channel()
         start = (await broker.subscribe([channel]))[channel]
         done = asyncio.Event()
         publishers = [
-            asyncio.ensure_future(_publish_until(bench, broker, channel, 1000, done))
+            asyncio.ensure_future(_publish_until(harness, broker, channel, 1000, done))
             for _ in range(2)
         ]
         try:
             for _ in range(8):
-                for _ in range(bench.rng.randrange(6)):
+                for _ in range(harness.rng.randrange(6)):
                     await asyncio.sleep(0)
                 start = await broker.remove_history(channel)
-                _assert_whole_life(await broker.history(channel))
+                _assert_complete_epoch(await broker.history(channel))
         finally:
             done.set()
         for publisher in publishers:
@@ -236,11 +236,11 @@ async def removing_while_others_publish_leaves_one_chain(bench: Bench) -> None:
         assert page.head.epoch == start.epoch, (
             "the epoch differs from the one remove_history returned"
         )
-        _assert_whole_life(page)
-        await _arrived(bench, broker, sink, channel, start)
+        _assert_complete_epoch(page)
+        await _arrived(harness, broker, sink, channel, start)
 
 
-def _assert_whole_life(page: HistoryPage) -> None:
+def _assert_complete_epoch(page: HistoryPage) -> None:
     """Assert that a page holds its entire epoch, from the first event to the head."""
     assert_linked(page.publications, epoch=page.head.epoch, prev="")
     last = page.publications[-1].position if page.publications else ""
@@ -249,16 +249,16 @@ def _assert_whole_life(page: HistoryPage) -> None:
     )
 
 
-async def nodes_share_one_history(bench: Bench) -> None:
+async def nodes_share_one_history(harness: BrokerHarness) -> None:
     """All nodes of a shared broker see the same chain and are notified of each other's changes."""
-    bench.need_shared()
-    async with bench.broker() as (one, one_sink), bench.broker() as (two, two_sink):
-        channel = bench.channel()
+    harness.need_shared()
+    async with harness.broker() as (one, one_sink), harness.broker() as (two, two_sink):
+        channel = harness.channel()
         start = (await one.subscribe([channel]))[channel]
         assert (await two.subscribe([channel]))[channel] == start, "the nodes disagree on the head"
         done = asyncio.Event()
         publishers = [
-            asyncio.ensure_future(_publish_until(bench, broker, channel, 1000, done))
+            asyncio.ensure_future(_publish_until(harness, broker, channel, 1000, done))
             for broker in (one, two, one)
         ]
         await asyncio.sleep(0.05)
@@ -270,12 +270,12 @@ async def nodes_share_one_history(bench: Bench) -> None:
         (again,) = stored(await two.publish(keyed), 1)
         assert again.duplicate, "a key is known to one node only"
         assert again.position == first.position, "a duplicate must return the original position"
-        await _arrived(bench, one, one_sink, channel, start)
-        await _arrived(bench, two, two_sink, channel, start)
+        await _arrived(harness, one, one_sink, channel, start)
+        await _arrived(harness, two, two_sink, channel, start)
         head = await one.remove_history(channel)
         await two_sink.until(
             lambda: head in two_sink.resets.get(channel, []),
-            bench.patience,
+            harness.patience,
             "the other node is notified of the new epoch",
         )
         assert (await two.heads([channel]))[channel] == head, "the nodes disagree on the head"

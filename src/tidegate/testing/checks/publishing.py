@@ -9,11 +9,11 @@ import msgspec
 
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.position import is_position, unpack
-from tidegate.testing.bench import assert_linked, read_all, requests_for, stored
+from tidegate.testing.broker_harness import assert_linked, read_all, requests_for, stored
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Publication, PublishRequest
-    from tidegate.testing.bench import Bench
+    from tidegate.testing.broker_harness import BrokerHarness
 
 __all__ = [
     "CHECKS",
@@ -30,11 +30,11 @@ __all__ = [
 ]
 
 
-async def each_request_has_its_result(bench: Bench) -> None:
+async def each_request_has_its_result(harness: BrokerHarness) -> None:
     """publish returns one result for each request, in order, with a position and an epoch."""
-    async with bench.broker() as (broker, _):
+    async with harness.broker() as (broker, _):
         assert await broker.publish([]) == [], "an empty batch must return no results"
-        one, other = bench.channels(2)
+        one, other = harness.channels(2)
         batch = [
             *requests_for(one, range(3)),
             *requests_for(other, range(2)),
@@ -50,10 +50,10 @@ async def each_request_has_its_result(bench: Bench) -> None:
             assert not result.suppressed, "an event without a version was suppressed"
 
 
-async def prev_names_the_event_before(bench: Bench) -> None:
+async def prev_names_the_event_before(harness: BrokerHarness) -> None:
     """prev is the position of the channel's previous event, in results and in the history."""
-    async with bench.broker() as (broker, _):
-        channel = bench.channel()
+    async with harness.broker() as (broker, _):
+        channel = harness.channel()
         head = (await broker.heads([channel]))[channel]
         results: list[PublishResult] = []
         for many in (1, 3, 1, 40, 2):
@@ -71,11 +71,11 @@ async def prev_names_the_event_before(bench: Bench) -> None:
             assert head.epoch == results[0].epoch, "the first publish began another epoch"
 
 
-async def each_channel_has_a_chain_of_its_own(bench: Bench) -> None:
+async def each_channel_has_a_chain_of_its_own(harness: BrokerHarness) -> None:
     """An event appears only in the channel it was published to."""
-    async with bench.broker() as (broker, _):
-        names = bench.channels(5)
-        batch = [requests_for(bench.rng.choice(names), [n])[0] for n in range(60)]
+    async with harness.broker() as (broker, _):
+        names = harness.channels(5)
+        batch = [requests_for(harness.rng.choice(names), [n])[0] for n in range(60)]
         results = stored(await broker.publish(batch), 60)
         for name in names:
             page = await broker.history(name)
@@ -90,20 +90,20 @@ async def each_channel_has_a_chain_of_its_own(bench: Bench) -> None:
             )
 
 
-async def positions_have_a_random_part(bench: Bench) -> None:
+async def positions_have_a_random_part(harness: BrokerHarness) -> None:
     """A position ends in 4 random bytes, drawn for each event and never derived from it."""
-    async with bench.broker() as (broker, _):
-        channel, other = bench.channels(2)
+    async with harness.broker() as (broker, _):
+        channel, other = harness.channels(2)
         results = stored(await broker.publish(requests_for(channel, ["same"] * 150)))
         results += stored(await broker.publish(requests_for(other, ["same"] * 150)))
         parts = {unpack(result.position)[8:] for result in results}
         assert len(parts) > 290, f"300 events have only {len(parts)} distinct random parts"
 
 
-async def what_was_published_is_stored_as_it_was(bench: Bench) -> None:
+async def what_was_published_is_stored_as_it_was(harness: BrokerHarness) -> None:
     """Type, payload, tags and version are returned unchanged."""
-    async with bench.broker() as (broker, sink):
-        channel = bench.channel()
+    async with harness.broker() as (broker, sink):
+        channel = harness.channel()
         await broker.subscribe([channel])
         base = requests_for(channel, ["x"])[0]
         payload = '{"data":"ä\U0001f30a\\u0000\\n\u2028","_meta":{"serverTimestamp":1}}'.encode()
@@ -117,7 +117,7 @@ async def what_was_published_is_stored_as_it_was(bench: Bench) -> None:
         last = results[-1].position
         await sink.until(
             lambda: any(event.position == last for event in sink.of(channel)),
-            bench.patience,
+            harness.patience,
             "what was published is delivered",
         )
         page = await broker.history(channel)
@@ -141,9 +141,9 @@ def _assert_same(request: PublishRequest, result: PublishResult, event: Publicat
     )
 
 
-async def one_bad_item_does_not_touch_the_others(bench: Bench) -> None:
+async def one_bad_item_does_not_touch_the_others(harness: BrokerHarness) -> None:
     """An item that cannot be stored has a PublishError of its own; the others are stored."""
-    async with bench.broker() as (broker, _):
+    async with harness.broker() as (broker, _):
         base = requests_for("check:bad", ["x"])[0]
         for bad in (
             msgspec.structs.replace(base, type="\ud800"),
@@ -152,7 +152,7 @@ async def one_bad_item_does_not_touch_the_others(bench: Bench) -> None:
             msgspec.structs.replace(base, version=2**80),
             msgspec.structs.replace(base, payload=b"0" * (9 * 1024 * 1024)),
         ):
-            channel, other = bench.channels(2)
+            channel, other = harness.channels(2)
             first, last = requests_for(channel, ["first", "last"])
             batch = [
                 first,
@@ -179,10 +179,10 @@ async def one_bad_item_does_not_touch_the_others(bench: Bench) -> None:
                 assert what.error, "the error has no message"
 
 
-async def concurrent_publishes_keep_the_order_of_the_calls(bench: Bench) -> None:
+async def concurrent_publishes_keep_the_order_of_the_calls(harness: BrokerHarness) -> None:
     """Concurrent calls are appended in the order in which they were made."""
-    async with bench.broker() as (broker, _):
-        channel, other = bench.channels(2)
+    async with harness.broker() as (broker, _):
+        channel, other = harness.channels(2)
         batches = [
             requests_for(channel, [f"{n}.{i}" for i in range(1 + n % 3)])
             + requests_for(other, [n])[: n % 2]
@@ -201,14 +201,14 @@ async def concurrent_publishes_keep_the_order_of_the_calls(bench: Bench) -> None
                 prev = result.position
 
 
-async def cancelled_publishes_leave_a_chain(bench: Bench) -> None:
+async def cancelled_publishes_leave_a_chain(harness: BrokerHarness) -> None:
     """A cancelled publish may take effect, but breaks neither the chain nor other publishes."""
-    async with bench.broker() as (broker, _):
-        channel = bench.channel()
+    async with harness.broker() as (broker, _):
+        channel = harness.channel()
         kept: list[asyncio.Task[list[PublishResult | PublishError]]] = []
         for n in range(80):
             task = asyncio.ensure_future(broker.publish(requests_for(channel, [n])))
-            for _ in range(bench.rng.randrange(4)):
+            for _ in range(harness.rng.randrange(4)):
                 await asyncio.sleep(0)
             if n % 2:
                 task.cancel()
@@ -225,10 +225,10 @@ async def cancelled_publishes_leave_a_chain(bench: Bench) -> None:
         assert page.head.position == results[-1].position, "the head is not the last event"
 
 
-async def the_same_key_gives_the_first_result(bench: Bench) -> None:
+async def the_same_key_gives_the_first_result(harness: BrokerHarness) -> None:
     """The second publish of an idempotency key in a channel returns the first one's result."""
-    async with bench.broker() as (broker, _):
-        channel, other = bench.channels(2)
+    async with harness.broker() as (broker, _):
+        channel, other = harness.channels(2)
         # Repeat the key in the same batch, in later batches, after other events and concurrently.
         keyed = requests_for(channel, ["keyed"], idempotency_key="k")
         plain = requests_for(channel, ["plain"])
@@ -270,10 +270,10 @@ async def the_same_key_gives_the_first_result(bench: Bench) -> None:
         )
 
 
-async def versions_only_go_up(bench: Bench) -> None:
+async def versions_only_go_up(harness: BrokerHarness) -> None:
     """A publish whose version is not above the channel's last one is reported as suppressed."""
-    async with bench.broker() as (broker, _):
-        channel = bench.channel()
+    async with harness.broker() as (broker, _):
+        channel = harness.channel()
         head = ""
         published = 0
         last: int | None = None
@@ -296,7 +296,7 @@ async def versions_only_go_up(bench: Bench) -> None:
         assert len(page.publications) == published, "a suppressed publish was stored"
         assert_linked(page.publications, prev="")
         # Within one batch. The key check precedes the version check.
-        other = bench.channel()
+        other = harness.channel()
         keyed = requests_for(other, ["a"], version=3, idempotency_key="k")
         results = stored(
             await broker.publish([*keyed, *requests_for(other, ["b"], version=3), *keyed]), 3
@@ -307,7 +307,7 @@ async def versions_only_go_up(bench: Bench) -> None:
         assert [r.duplicate for r in results] == [False, False, True], (
             "wrong duplicate flags within a batch"
         )
-        low = requests_for(bench.channel(), ["a"], version=0)
+        low = requests_for(harness.channel(), ["a"], version=0)
         assert not stored(await broker.publish(low))[0].suppressed, (
             "a first version of 0 must not be suppressed"
         )

@@ -9,11 +9,11 @@ import msgspec
 
 from tidegate.gateway.brokers.base import HISTORY_LIMIT, PAGE_BYTES
 from tidegate.gateway.position import make_position, number_of
-from tidegate.testing.bench import assert_linked, read_all, requests_for, stored
+from tidegate.testing.broker_harness import assert_linked, read_all, requests_for, stored
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, HistoryPage
-    from tidegate.testing.bench import Bench
+    from tidegate.testing.broker_harness import BrokerHarness
 
 __all__ = [
     "CHECKS",
@@ -28,8 +28,8 @@ __all__ = [
 ]
 
 
-async def _filled(bench: Bench, broker: Broker, many: int) -> tuple[str, list[str]]:
-    channel = bench.channel()
+async def _filled(harness: BrokerHarness, broker: Broker, many: int) -> tuple[str, list[str]]:
+    channel = harness.channel()
     results = stored(await broker.publish(requests_for(channel, range(many))), many)
     return channel, [result.position for result in results]
 
@@ -38,15 +38,15 @@ def _positions(page: HistoryPage) -> list[str]:
     return [event.position for event in page.publications]
 
 
-def _stranger(position: str, step: int) -> str:
+def _unused_position(position: str, step: int) -> str:
     """Return an unused position next to an existing one."""
     return make_position(number_of(position) + step, b"\xff\xff\xff\xff" if step < 0 else b"\0" * 4)
 
 
-async def a_page_starts_after_a_position(bench: Bench) -> None:
+async def a_page_starts_after_a_position(harness: BrokerHarness) -> None:
     """history(after=) returns later events, oldest first. The position need not exist."""
-    async with bench.broker() as (broker, _):
-        channel, positions = await _filled(bench, broker, 8)
+    async with harness.broker() as (broker, _):
+        channel, positions = await _filled(harness, broker, 8)
         assert _positions(await broker.history(channel)) == positions, (
             "expected all events, oldest first"
         )
@@ -57,7 +57,7 @@ async def a_page_starts_after_a_position(bench: Bench) -> None:
         for index, position in enumerate(positions):
             page = await broker.history(channel, after=position)
             assert _positions(page) == positions[index + 1 :], "wrong events after a position"
-            for stranger in (_stranger(position, -1), _stranger(position, 1)):
+            for stranger in (_unused_position(position, -1), _unused_position(position, 1)):
                 wanted = [other for other in positions if other > stranger]
                 page = await broker.history(channel, after=stranger)
                 assert _positions(page) == wanted, "wrong events after a nonexistent position"
@@ -68,10 +68,10 @@ async def a_page_starts_after_a_position(bench: Bench) -> None:
         assert page.head.position == positions[-1], "the page must carry the channel's head"
 
 
-async def a_page_starts_before_a_position_newest_first(bench: Bench) -> None:
+async def a_page_starts_before_a_position_newest_first(harness: BrokerHarness) -> None:
     """history(newest_first=True) goes backwards, from the newest or from before ``after``."""
-    async with bench.broker() as (broker, _):
-        channel, positions = await _filled(bench, broker, 6)
+    async with harness.broker() as (broker, _):
+        channel, positions = await _filled(harness, broker, 6)
         backwards = positions[::-1]
         page = await broker.history(channel, newest_first=True)
         assert _positions(page) == backwards, "expected all events, newest first"
@@ -83,17 +83,17 @@ async def a_page_starts_before_a_position_newest_first(bench: Bench) -> None:
             page = await broker.history(channel, after=position, newest_first=True)
             assert _positions(page) == backwards[index + 1 :], "wrong events before a position"
             assert page.complete, "a page that reaches the oldest event must be complete"
-            stranger = _stranger(position, 1)
+            stranger = _unused_position(position, 1)
             page = await broker.history(channel, after=stranger, newest_first=True, limit=3)
             wanted = [other for other in backwards if other < stranger]
             assert _positions(page) == wanted[:3], "wrong events before a nonexistent position"
             assert page.complete == (len(wanted) <= 3), "complete is wrong, newest first"
 
 
-async def a_page_tells_whether_it_is_complete(bench: Bench) -> None:
+async def a_page_tells_whether_it_is_complete(harness: BrokerHarness) -> None:
     """complete means that no events follow the page; limit=0 reads only the head."""
-    async with bench.broker() as (broker, _):
-        channel, positions = await _filled(bench, broker, 7)
+    async with harness.broker() as (broker, _):
+        channel, positions = await _filled(harness, broker, 7)
         for limit in range(1, 10):
             page = await broker.history(channel, limit=limit)
             assert _positions(page) == positions[:limit], f"limit={limit}"
@@ -112,10 +112,10 @@ async def a_page_tells_whether_it_is_complete(bench: Bench) -> None:
             )
 
 
-async def a_page_has_at_most_the_default_limit(bench: Bench) -> None:
+async def a_page_has_at_most_the_default_limit(harness: BrokerHarness) -> None:
     """Without a limit a page has 1000 events at most."""
-    async with bench.broker() as (broker, _):
-        channel = bench.channel()
+    async with harness.broker() as (broker, _):
+        channel = harness.channel()
         many = HISTORY_LIMIT + 30
         stored(await broker.publish(requests_for(channel, range(many), size=2 * many)), many)
         page = await broker.history(channel)
@@ -126,10 +126,10 @@ async def a_page_has_at_most_the_default_limit(bench: Bench) -> None:
         assert_linked(events, prev="")
 
 
-async def a_page_ends_by_its_bytes(bench: Bench) -> None:
+async def a_page_ends_by_its_bytes(harness: BrokerHarness) -> None:
     """A page has at least one event and ends with the one that brings its payloads to 4 MiB."""
-    async with bench.broker() as (broker, _):
-        channel = bench.channel()
+    async with harness.broker() as (broker, _):
+        channel = harness.channel()
         base = requests_for(channel, [""])[0]
         many = 9
         big = b'{"data":"' + b"x" * (700 * 1024) + b'","_meta":{}}'
@@ -152,10 +152,10 @@ async def a_page_ends_by_its_bytes(bench: Bench) -> None:
             assert seen == sorted(seen, reverse=newest_first), "not in order"
 
 
-async def an_unknown_channel_gets_an_epoch(bench: Bench) -> None:
+async def an_unknown_channel_gets_an_epoch(harness: BrokerHarness) -> None:
     """history, subscribe and heads accept a new channel; its first event links to their head."""
-    async with bench.broker() as (broker, _):
-        by_history, by_subscribe, by_heads = bench.channels(3)
+    async with harness.broker() as (broker, _):
+        by_history, by_subscribe, by_heads = harness.channels(3)
         page = await broker.history(by_history)
         assert not page.publications, "a new channel must have no events"
         assert page.complete, "an empty page must be complete"
@@ -177,10 +177,10 @@ async def an_unknown_channel_gets_an_epoch(bench: Bench) -> None:
         assert len({head.epoch for head in heads.values()}) == 3, "channels share an epoch"
 
 
-async def heads_are_those_of_the_history(bench: Bench) -> None:
+async def heads_are_those_of_the_history(harness: BrokerHarness) -> None:
     """heads returns every channel's head in one call, even if its events were dropped."""
-    async with bench.broker() as (broker, _):
-        names = bench.channels(40)
+    async with harness.broker() as (broker, _):
+        names = harness.channels(40)
         for index, name in enumerate(names):
             if index % 4:
                 size = 0 if index % 4 == 1 else 5
@@ -198,13 +198,13 @@ async def heads_are_those_of_the_history(bench: Bench) -> None:
         )
 
 
-async def page_and_head_are_read_at_once(bench: Bench) -> None:
+async def page_and_head_are_read_at_once(harness: BrokerHarness) -> None:
     """A page and its head come from one atomic read, also while others publish and trim."""
-    async with bench.broker() as (broker, _):
+    async with harness.broker() as (broker, _):
         for size in (3, 1000):
-            channel = bench.channel()
+            channel = harness.channel()
             done = asyncio.Event()
-            publisher = asyncio.ensure_future(_publish_many(bench, broker, channel, size, done))
+            publisher = asyncio.ensure_future(_publish_many(harness, broker, channel, size, done))
             readers = [asyncio.ensure_future(_read_many(broker, channel, done)) for _ in range(3)]
             try:
                 await publisher
@@ -215,13 +215,13 @@ async def page_and_head_are_read_at_once(bench: Bench) -> None:
 
 
 async def _publish_many(
-    bench: Bench, broker: Broker, channel: str, size: int, done: asyncio.Event
+    harness: BrokerHarness, broker: Broker, channel: str, size: int, done: asyncio.Event
 ) -> None:
     try:
         for n in range(120):
             batch = requests_for(channel, [f"{n}.{i}" for i in range(1 + n % 3)], size=size)
             stored(await broker.publish(batch))
-            for _ in range(bench.rng.randrange(3)):
+            for _ in range(harness.rng.randrange(3)):
                 await asyncio.sleep(0)
     finally:
         done.set()

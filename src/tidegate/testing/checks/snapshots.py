@@ -6,19 +6,19 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import SnapshotAhead
 from tidegate.gateway.position import make_position, number_of
-from tidegate.testing.bench import requests_for, stored
+from tidegate.testing.broker_harness import requests_for, stored
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker
-    from tidegate.testing.bench import Bench
+    from tidegate.testing.broker_harness import BrokerHarness
 
 __all__ = ["CHECKS", "a_snapshot_comes_back_as_it_was", "a_snapshot_only_moves_forward"]
 
 
-async def a_snapshot_comes_back_as_it_was(bench: Bench) -> None:
+async def a_snapshot_comes_back_as_it_was(harness: BrokerHarness) -> None:
     """get_snapshot returns the state, position and epoch that put_snapshot stored."""
-    async with bench.broker() as (broker, _):
-        channel, other = bench.channels(2)
+    async with harness.broker() as (broker, _):
+        channel, other = harness.channels(2)
         assert await broker.get_snapshot(channel) is None, "there is a snapshot already"
         (result,) = stored(await broker.publish(requests_for(channel, ["x"])), 1)
         for state in (
@@ -37,10 +37,10 @@ async def a_snapshot_comes_back_as_it_was(bench: Bench) -> None:
         assert await broker.get_snapshot(other) is None, "the snapshot leaked to another channel"
 
 
-async def a_snapshot_only_moves_forward(bench: Bench) -> None:
+async def a_snapshot_only_moves_forward(harness: BrokerHarness) -> None:
     """put_snapshot raises SnapshotAhead for a position ahead of the head or behind the stored."""
-    async with bench.broker() as (broker, _):
-        channel = bench.channel()
+    async with harness.broker() as (broker, _):
+        channel = harness.channel()
         results = stored(await broker.publish(requests_for(channel, range(6), size=2)), 6)
         places = [result.position for result in results]
         ahead = make_position(number_of(places[-1]) + 1, b"\0\0\0\0")

@@ -22,7 +22,7 @@ from tidegate.errors import (
     TransportUnavailable,
 )
 from tidegate.events.dlq import deduplication_id
-from tidegate.events.ending import as_one
+from tidegate.events.shutdown import combine_errors
 from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
 from tidegate.events.transports.jetstream.dead_letters import JetStreamDeadLetters
 from tidegate.events.transports.jetstream.store import Store, read_floor, translate_errors
@@ -108,7 +108,9 @@ class JetStreamTransport:
         self._consuming = False
         stops = [one.consumer.stop(timeout) for one in self._subscriptions.values()]
         results = await asyncio.gather(*stops, return_exceptions=True)
-        if problem := as_one([one for one in results if isinstance(one, Exception)], timeout):
+        if problem := combine_errors(
+            [one for one in results if isinstance(one, Exception)], timeout
+        ):
             raise problem
 
     async def stop(self, timeout: float) -> None:  # noqa: ASYNC109

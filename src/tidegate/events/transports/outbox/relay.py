@@ -21,9 +21,8 @@ from tidegate.errors import (
     UnknownPayload,
 )
 from tidegate.events.codec import decode
-from tidegate.events.dlq import dead_letter, is_dead_letter
+from tidegate.events.dlq import dead_letter, format_error, is_dead_letter, scrub
 from tidegate.events.retry import Retry
-from tidegate.events.scrub import scrub, text_of
 from tidegate.events.transports.base import Frame, rounds_by_key
 from tidegate.events.transports.outbox.lease import LeaseLost
 from tidegate.events.transports.outbox.writer import build_row
@@ -258,7 +257,7 @@ class Relay:
             self._limit = min(self._limit * 2, self._config.batch_size)
         if first is not None and all(isinstance(result, _UNAVAILABLE) for result in results):
             if outage is None:
-                _LOG.warning("Outbox rows are waiting for %s: %s", target, text_of(first))
+                _LOG.warning("Outbox rows are waiting for %s: %s", target, format_error(first))
             since = now if outage is None else outage[0]
             self._outages[target] = since, now + min(_MAX_PAUSE, 0.1 + (now - since) / 2), first
         elif self._outages.pop(target, None):
@@ -279,7 +278,7 @@ class Relay:
         outage = max((now - since for since, _, _ in self._outages.values()), default=0.0)
         updates, dead, letters, dropped = [], [], [], []
         for row, frame, error in failed:
-            row.last_error = scrub(text_of(error)).replace("\0", " ")
+            row.last_error = scrub(format_error(error)).replace("\0", " ")
             if isinstance(error, _UNAVAILABLE):
                 row.attempts -= 1
                 # During a short outage of all targets the queue stays as it is. Otherwise the row

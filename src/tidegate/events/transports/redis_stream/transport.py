@@ -21,7 +21,7 @@ from tidegate.errors import (
     TransportUnavailable,
 )
 from tidegate.events.codec import encode
-from tidegate.events.ending import as_one
+from tidegate.events.shutdown import combine_errors
 from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
 from tidegate.events.transports.redis_stream.store import Store
@@ -112,7 +112,9 @@ class RedisStreamTransport:
         self._consuming = False
         stops = [one.consumer.stop(timeout) for one in self._subscriptions.values()]
         results = await asyncio.gather(*stops, return_exceptions=True)
-        if problem := as_one([one for one in results if isinstance(one, Exception)], timeout):
+        if problem := combine_errors(
+            [one for one in results if isinstance(one, Exception)], timeout
+        ):
             raise problem
 
     async def stop(self, timeout: float) -> None:  # noqa: ASYNC109

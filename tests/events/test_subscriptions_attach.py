@@ -7,10 +7,8 @@ import pytest
 from tests.events.support import Undone, UserCreated, frame
 from tidegate.config import EventsConfig
 from tidegate.errors import BusStopped
-from tidegate.events.attaching import Attachments
-from tidegate.events.delivering import Pipelines
 from tidegate.events.router import Router
-from tidegate.events.subscriptions import HandlerSubscription
+from tidegate.events.subscriptions import Attachments, HandlerSubscription, Pipelines
 from tidegate.events.threads import DaemonThreads
 from tidegate.events.transports import Capabilities
 

@@ -7,8 +7,8 @@ import pytest
 from tests.testing.planted import MemoryBroker
 from tidegate.gateway.brokers.base import Publication, PublishError
 from tidegate.testing import ManualClock
-from tidegate.testing.bench import (
-    Bench,
+from tidegate.testing.broker_harness import (
+    BrokerHarness,
     assert_linked,
     linked_from,
     read_all,
@@ -20,7 +20,7 @@ from tidegate.testing.report import CheckSkipped
 
 
 def bench(make_broker=MemoryBroker, **options):
-    return Bench(make_broker, faults=None, seed=0, patience=0.05, **options)
+    return BrokerHarness(make_broker, faults=None, seed=0, patience=0.05, **options)
 
 
 def event(position, prev, epoch="e"):

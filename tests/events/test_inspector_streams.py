@@ -3,7 +3,7 @@
 import pytest
 
 from tidegate.events import EventBus
-from tidegate.events.stream_inspector import StreamInspector
+from tidegate.events.inspector import StreamInspector
 from tidegate.events.transports import MemoryTransport
 
 GROUP = {"name": "mail", "consumers": 2, "pending": 1, "lag": None, "last_delivered_id": "5-0"}

@@ -10,7 +10,7 @@ from tests.testing.planted import MemoryBroker, failures
 from tidegate.gateway.brokers import memory
 from tidegate.gateway.brokers.base import BrokerCapabilities
 from tidegate.gateway.brokers.sqlite import SqliteBroker
-from tidegate.testing.checks import keeping
+from tidegate.testing.checks import retention
 
 replace = msgspec.structs.replace
 LEFT = []
@@ -124,7 +124,7 @@ async def test_numbers_that_follow_the_clock_alone_are_caught(monkeypatch):
     assert await failures(MemoryBroker, check) == {check}
 
 
-@pytest.mark.parametrize("check", [check.__name__ for check in keeping.CHECKS])
+@pytest.mark.parametrize("check", [check.__name__ for check in retention.CHECKS])
 async def test_a_right_broker_passes(check):
     assert await failures(MemoryBroker, check, patience=10.0) == set()
 

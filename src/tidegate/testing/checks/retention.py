@@ -6,11 +6,11 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from tidegate.gateway.position import number_of
-from tidegate.testing.bench import assert_linked, requests_for, stored
+from tidegate.testing.broker_harness import assert_linked, requests_for, stored
 from tidegate.testing.report import CheckSkipped
 
 if TYPE_CHECKING:
-    from tidegate.testing.bench import Bench
+    from tidegate.testing.broker_harness import BrokerHarness
 
 __all__ = [
     "CHECKS",
@@ -28,11 +28,11 @@ __all__ = [
 ]
 
 
-async def history_has_exactly_its_size(bench: Bench) -> None:
+async def history_has_exactly_its_size(harness: BrokerHarness) -> None:
     """policy.size is how many of the newest events are kept, no more and no less."""
-    async with bench.broker() as (broker, _):
+    async with harness.broker() as (broker, _):
         for size in (1, 4, 100):
-            channel = bench.channel()
+            channel = harness.channel()
             results = stored(await broker.publish(requests_for(channel, range(3), size=size)))
             for many in (1, 1, 130, 2):
                 results += stored(
@@ -50,10 +50,10 @@ async def history_has_exactly_its_size(bench: Bench) -> None:
                 assert first.prev == before, "trimming changed the prev of the oldest event"
 
 
-async def the_last_policy_holds(bench: Bench) -> None:
+async def the_last_policy_holds(harness: BrokerHarness) -> None:
     """The latest publish sets the policy: a smaller size drops events, a larger one keeps more."""
-    async with bench.broker() as (broker, _):
-        channel = bench.channel()
+    async with harness.broker() as (broker, _):
+        channel = harness.channel()
         kept = 0
         for size, many in ((4, 6), (2, 1), (5, 1), (5, 4), (0, 1), (3, 2), (1, 1)):
             stored(await broker.publish(requests_for(channel, range(many), size=size)), many)
@@ -65,10 +65,10 @@ async def the_last_policy_holds(bench: Bench) -> None:
             assert_linked(page.publications, epoch=page.head.epoch)
 
 
-async def without_history_the_chain_goes_on(bench: Bench) -> None:
+async def without_history_the_chain_goes_on(harness: BrokerHarness) -> None:
     """policy.size 0 keeps no event: positions are handed out, linked and delivered."""
-    async with bench.broker() as (broker, sink):
-        channel = bench.channel()
+    async with harness.broker() as (broker, sink):
+        channel = harness.channel()
         head = (await broker.subscribe([channel]))[channel]
         results = stored(await broker.publish(requests_for(channel, range(5), size=0)), 5)
         results += stored(await broker.publish(requests_for(channel, range(1), size=0)), 1)
@@ -86,25 +86,25 @@ async def without_history_the_chain_goes_on(bench: Bench) -> None:
                 {result.position for result in results}
                 <= {event.position for event in sink.of(channel)}
             ),
-            bench.patience,
+            harness.patience,
             "events without history are delivered",
         )
 
 
-async def history_is_dropped_after_its_ttl(bench: Bench) -> None:
+async def history_is_dropped_after_its_ttl(harness: BrokerHarness) -> None:
     """After policy.ttl all events are dropped; epoch, head and the chain stay."""
-    async with bench.broker() as (broker, _):
-        channel, other = bench.channels(2)
-        ttl = 1.0 if bench.clock is None else 600.0
+    async with harness.broker() as (broker, _):
+        channel, other = harness.channels(2)
+        ttl = 1.0 if harness.clock is None else 600.0
         results = stored(await broker.publish(requests_for(channel, range(5), ttl=ttl)), 5)
         stored(await broker.publish(requests_for(other, range(2))), 2)
         assert len((await broker.history(channel)).publications) == 5, "events expired early"
-        await bench.pass_time(ttl * 1.05)
+        await harness.pass_time(ttl * 1.05)
 
         async def dropped() -> bool:
             return not (await broker.history(channel)).publications
 
-        await bench.eventually(dropped, "the events are dropped")
+        await harness.eventually(dropped, "the events are dropped")
         page = await broker.history(channel)
         assert page.complete, "an empty page must be complete"
         head = page.head
@@ -121,11 +121,11 @@ async def history_is_dropped_after_its_ttl(bench: Bench) -> None:
         assert len((await broker.history(other)).publications) == 2, "another channel expired too"
 
 
-async def the_ttl_counts_from_the_last_publish(bench: Bench) -> None:
+async def the_ttl_counts_from_the_last_publish(harness: BrokerHarness) -> None:
     """Each publish keeps all events of its channel for another ttl."""
-    clock = bench.need_clock()
-    async with bench.broker() as (broker, _):
-        channel = bench.channel()
+    clock = harness.need_clock()
+    async with harness.broker() as (broker, _):
+        channel = harness.channel()
         for _ in range(4):
             stored(await broker.publish(requests_for(channel, ["x"], ttl=100.0)), 1)
             clock.advance(70.0)
@@ -139,14 +139,14 @@ async def the_ttl_counts_from_the_last_publish(bench: Bench) -> None:
         async def dropped() -> bool:
             return not (await broker.history(channel)).publications
 
-        await bench.eventually(dropped, "the events are dropped")
+        await harness.eventually(dropped, "the events are dropped")
 
 
-async def a_key_is_remembered_for_its_time(bench: Bench) -> None:
+async def a_key_is_remembered_for_its_time(harness: BrokerHarness) -> None:
     """An idempotency key lasts for policy.idempotency_ttl, even if its event is dropped."""
-    clock = bench.need_clock()
-    async with bench.broker() as (broker, _):
-        channel = bench.channel()
+    clock = harness.need_clock()
+    async with harness.broker() as (broker, _):
+        channel = harness.channel()
         keyed = requests_for(
             channel, ["x"], size=2, ttl=10.0, idempotency_ttl=1000.0, idempotency_key="k"
         )
@@ -164,16 +164,16 @@ async def a_key_is_remembered_for_its_time(bench: Bench) -> None:
             (result,) = stored(await broker.publish(keyed), 1)
             return not result.duplicate
 
-        await bench.eventually(forgotten, "the key is forgotten")
+        await harness.eventually(forgotten, "the key is forgotten")
 
 
-async def a_clock_that_goes_back_breaks_nothing(bench: Bench) -> None:
+async def a_clock_that_goes_back_breaks_nothing(harness: BrokerHarness) -> None:
     """Positions keep increasing and stay linked when the clock goes back."""
-    clock = bench.need_clock()
+    clock = harness.need_clock()
     now = clock.now
     try:
-        async with bench.broker() as (broker, sink):
-            channel = bench.channel()
+        async with harness.broker() as (broker, sink):
+            channel = harness.channel()
             await broker.subscribe([channel])
             results = []
             for step in (0.0, -3600.0, 1.0, -86400.0 * 400, 2.0, -now, 0.5):
@@ -193,18 +193,18 @@ async def a_clock_that_goes_back_breaks_nothing(bench: Bench) -> None:
                 lambda: (
                     {event.position for event in sink.of(channel)} >= {r.position for r in results}
                 ),
-                bench.patience,
+                harness.patience,
                 "the events are delivered",
             )
     finally:
         clock.now = now
 
 
-async def a_restart_keeps_what_was_acknowledged(bench: Bench) -> None:
+async def a_restart_keeps_what_was_acknowledged(harness: BrokerHarness) -> None:
     """A durable broker keeps epochs, events, keys, versions and snapshots across a restart."""
-    bench.need_durable()
-    channel, empty, removed = bench.channels(3)
-    async with bench.broker() as (broker, _):
+    harness.need_durable()
+    channel, empty, removed = harness.channels(3)
+    async with harness.broker() as (broker, _):
         empty_head = (await broker.subscribe([empty]))[empty]
         results = stored(await broker.publish(requests_for(channel, range(6), size=4)), 6)
         (keyed,) = stored(
@@ -217,7 +217,7 @@ async def a_restart_keeps_what_was_acknowledged(bench: Bench) -> None:
         removed_head = await broker.remove_history(removed)
         await broker.put_snapshot(channel, b'{"n":1}', results[2].position)
         before = await broker.history(channel)
-    async with bench.broker() as (broker, sink):
+    async with harness.broker() as (broker, sink):
         assert await broker.history(channel) == before, "the restart changed the history"
         heads = await broker.subscribe([channel, empty, removed])
         assert heads[channel] == before.head, "the restart changed the head"
@@ -236,43 +236,45 @@ async def a_restart_keeps_what_was_acknowledged(bench: Bench) -> None:
         (new,) = stored(await broker.publish(requests_for(channel, ["new"], size=4)), 1)
         assert new.prev == before.head.position, "the next event does not link"
         assert new.epoch == before.head.epoch, "the next event began another epoch"
-        await sink.until(lambda: sink.of(channel), bench.patience, "the next event is delivered")
+        await sink.until(lambda: sink.of(channel), harness.patience, "the next event is delivered")
 
 
-async def a_restart_of_a_broker_that_keeps_nothing_is_a_new_epoch(bench: Bench) -> None:
+async def a_restart_of_a_broker_that_keeps_nothing_is_a_new_epoch(harness: BrokerHarness) -> None:
     """A broker that loses its history on restart starts a new epoch."""
-    capabilities = bench.make().capabilities
+    capabilities = harness.make().capabilities
     if capabilities.durable or capabilities.shared:
         raise CheckSkipped("the broker's history outlives it")
-    channel = bench.channel()
+    channel = harness.channel()
     epochs = set()
     for _ in range(3):
-        async with bench.broker() as (broker, _):
+        async with harness.broker() as (broker, _):
             (result,) = stored(await broker.publish(requests_for(channel, ["x"])), 1)
             epochs.add(result.epoch)
     assert len(epochs) == 3, "an old epoch was reused"
 
 
-async def stop_is_idempotent(bench: Bench) -> None:
+async def stop_is_idempotent(harness: BrokerHarness) -> None:
     """stop may be called before start, repeatedly and concurrently."""
-    broker = bench.make()
+    broker = harness.make()
     await broker.stop()
     await broker.stop()
-    async with bench.broker() as (broker, _):
-        await broker.publish(requests_for(bench.channel(), ["x"]))
+    async with harness.broker() as (broker, _):
+        await broker.publish(requests_for(harness.channel(), ["x"]))
         await asyncio.gather(broker.stop(), broker.stop())
         await broker.stop()
 
 
-async def stop_leaves_no_task_behind(bench: Bench) -> None:
+async def stop_leaves_no_task_behind(harness: BrokerHarness) -> None:
     """stop ends all of the broker's tasks and its calls to the sink."""
     before = asyncio.all_tasks()
-    async with bench.broker() as (broker, sink):
-        channel = bench.channel()
+    async with harness.broker() as (broker, sink):
+        channel = harness.channel()
         await broker.subscribe([channel])
         for n in range(5):
             stored(await broker.publish(requests_for(channel, [n])), 1)
-        await sink.until(lambda: len(sink.of(channel)) >= 5, bench.patience, "events are delivered")
+        await sink.until(
+            lambda: len(sink.of(channel)) >= 5, harness.patience, "events are delivered"
+        )
         assert sink.strangers == 0, "the sink was called outside the event loop's thread"
     for _ in range(3):
         await asyncio.sleep(0)

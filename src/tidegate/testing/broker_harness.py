@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from tidegate.testing.faults import BrokerFaults
 
 __all__ = [
-    "Bench",
+    "BrokerHarness",
     "Check",
     "assert_linked",
     "linked_from",
@@ -38,11 +38,11 @@ __all__ = [
     "takes_clock",
 ]
 
-Check = Callable[["Bench"], Awaitable[None]]
+Check = Callable[["BrokerHarness"], Awaitable[None]]
 """A contract check. Reports show its name and the first line of its docstring."""
 
 
-class Bench:
+class BrokerHarness:
     """Creates brokers and unique channel names for the checks.
 
     Args:

@@ -9,7 +9,7 @@ import pytest
 from tests.events.support import UserCreated
 from tidegate.errors import TxRequired
 from tidegate.events import RawEvent
-from tidegate.events.transactions import check_sync_tx, check_tx
+from tidegate.events.publisher import check_sync_tx, check_tx
 
 
 class AsyncSession:

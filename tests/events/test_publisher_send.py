@@ -7,7 +7,7 @@ import pytest
 from tests.events.support import frame
 from tidegate.errors import EventBusError
 from tidegate.events import Middleware
-from tidegate.events.sending import NO_TX, Senders
+from tidegate.events.publisher import NO_TX, Senders
 
 
 class Transport:
@@ -65,12 +65,12 @@ async def test_a_transport_that_does_not_answer_for_each_event_is_named(answer):
 
     for middlewares in ([], [Plain()]):
         wrong = Senders({"one": Wrong("one")}, middlewares, 5)
-        with pytest.raises(EventBusError, match=r"^transport one answered "):
+        with pytest.raises(EventBusError, match=r"^transport one returned "):
             await wrong.send(frame(1), ["one"])
 
 
 async def test_an_answer_that_is_no_exception_is_no_refusal_but_a_mistake():
-    with pytest.raises(EventBusError, match=r"^transport one, .* answered True: "):
+    with pytest.raises(EventBusError, match=r"^transport one .* returned True; "):
         await senders(Transport("one", error=True)).send(frame(1), ["one"])
 
 

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.events.scrub import MAX_ERROR_BYTES, scrub, text_of
+from tidegate.events.dlq import MAX_ERROR_BYTES, format_error, scrub
 
 
 class Speechless(Exception):
@@ -15,7 +15,7 @@ class Speechless(Exception):
     [(OSError("no"), "OSError: no"), (OSError(), "OSError"), (Speechless(), "Speechless")],
 )
 def test_an_error_has_its_name_and_its_text_if_it_can_say_it(error, text):
-    assert text_of(error) == text
+    assert format_error(error) == text
 
 
 @pytest.mark.parametrize(

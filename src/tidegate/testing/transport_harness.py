@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Capabilities, Transport, TransportSubscription
 
-__all__ = ["FrameReader", "TransportBench", "TransportCheck"]
+__all__ = ["FrameReader", "TransportCheck", "TransportHarness"]
 
-TransportCheck = Callable[["TransportBench"], Awaitable[None]]
+TransportCheck = Callable[["TransportHarness"], Awaitable[None]]
 """A contract check. Reports show its name and the first line of its docstring."""
 
 
@@ -107,7 +107,7 @@ class FrameReader:
         return self.data
 
 
-class TransportBench:
+class TransportHarness:
     """Creates transports and unique event types for the checks.
 
     Args:

@@ -8,9 +8,9 @@ import pytest
 from tests.testing.planted import failures
 from tidegate.gateway.brokers.sqlite import SqliteBroker
 from tidegate.testing import BrokerFaults, FaultyStore, check_broker
-from tidegate.testing.checks import harm
+from tidegate.testing.checks import store_faults
 
-NAMES = [check.__name__ for check in harm.CHECKS]
+NAMES = [check.__name__ for check in store_faults.CHECKS]
 
 
 class StoreHarm(BrokerFaults):

@@ -4,11 +4,11 @@ import pytest
 
 from tidegate.events.transports import Capabilities, MemoryTransport
 from tidegate.testing.report import CheckSkipped
-from tidegate.testing.transport_bench import TransportBench
+from tidegate.testing.transport_harness import TransportHarness
 
 
 def bench(**capabilities):
-    return TransportBench(MemoryTransport, Capabilities(**capabilities), 0.05)
+    return TransportHarness(MemoryTransport, Capabilities(**capabilities), 0.05)
 
 
 async def test_a_reader_notes_each_event_once_and_each_attempt():

@@ -9,7 +9,7 @@ from tidegate.errors import ShutdownTimeout
 from tidegate.events import Retry
 from tidegate.events.background import Background
 from tidegate.events.dispatch import Dispatcher
-from tidegate.events.ending import Queues, as_one, end_all, end_in_order
+from tidegate.events.shutdown import Queues, combine_errors, stop_all, stop_in_order
 from tidegate.events.transports import Capabilities, MemoryTransport
 
 
@@ -28,11 +28,11 @@ class One:
 async def test_all_are_ended_whatever_the_others_do():
     error = ConnectionError()
     some = [One("a"), One("b", error), One("c", "hang"), One("d")]
-    late, other = sorted(await end_all(some, -1), key=lambda one: type(one) is not ShutdownTimeout)
+    late, other = sorted(await stop_all(some, -1), key=lambda one: type(one) is not ShutdownTimeout)
     assert other is error
     assert late.handlers == ("c",)
     assert [one.given for one in some] == [0] * 4
-    assert await end_all([], 1) == []
+    assert await stop_all([], 1) == []
 
 
 async def test_queues_end_when_none_of_them_has_work_for_another():
@@ -45,12 +45,12 @@ async def test_queues_end_when_none_of_them_has_work_for_another():
     class Queue:
         def __init__(self):
             retry = Retry(attempts=1)
-            one = Dispatcher("h", pass_on, concurrency=1, retry=retry, undone=Undone())
+            one = Dispatcher("h", pass_on, concurrency=1, retry=retry, on_failure=Undone())
             self.dispatchers = [one]
 
     seen, queues = [], [Queue(), Queue()]
     queues[1].dispatchers[0].put(frame(1))
-    assert await end_all([Queues(queues)], 5) == []
+    assert await stop_all([Queues(queues)], 5) == []
     assert seen == [1] * 10
 
 
@@ -58,7 +58,7 @@ async def test_queues_end_when_none_of_them_has_work_for_another():
     "error", [asyncio.CancelledError(), SystemError(), ExceptionGroup("", [OSError()])]
 )
 async def test_whatever_one_raises_is_a_problem_of_its_own(error):
-    (problem,) = await end_all([One("a", error), One("b")], 1)
+    (problem,) = await stop_all([One("a", error), One("b")], 1)
     assert problem is error or "the stop of a raised CancelledError" in str(problem)
 
 
@@ -72,19 +72,19 @@ async def test_those_that_relay_end_before_the_others():
             ends.append(self.name)
 
     ends = []
-    options = {"size": 1, "workers": 1, "patience": 1}
+    options = {"size": 1, "workers": 1, "timeout": 1}
     background = Background(lambda _: pytest.fail("published"), Undone(), **options)
     some = [Transport("a"), MemoryTransport(), Transport("relay", publish_only=True)]
     deadline = asyncio.get_running_loop().time() + 5
-    assert await end_in_order(background, some, deadline) == []
+    assert await stop_in_order(background, some, deadline) == []
     assert ends == ["relay", "a"]
 
 
 def test_what_went_wrong_is_raised_as_one():
     late = [ShutdownTimeout(1, ["a", "b"]), ShutdownTimeout(1, ["b", "c"])]
-    assert as_one([], 5) is None
-    joined = as_one(late, 5)
+    assert combine_errors([], 5) is None
+    joined = combine_errors(late, 5)
     assert (joined.timeout, joined.handlers) == (5, ("a", "b", "c"))
     error = OSError()
-    assert as_one([error], 5) is error
-    assert as_one([error, *late], 5).exceptions[1] is error
+    assert combine_errors([error], 5) is error
+    assert combine_errors([error, *late], 5).exceptions[1] is error

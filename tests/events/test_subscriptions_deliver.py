@@ -5,8 +5,7 @@ import pytest
 from tests.events.support import UserCreated, frame
 from tidegate.errors import UnknownPayload
 from tidegate.events import Envelope, Middleware, correlation_id
-from tidegate.events.delivering import deliver_to
-from tidegate.events.subscriptions import HandlerSubscription
+from tidegate.events.subscriptions import HandlerSubscription, deliver_to
 from tidegate.events.threads import DaemonThreads
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tidegate.events.dispatch import Dispatcher
     from tidegate.events.transports.base import RelayTransport, Transport
 
-__all__ = ["Queues", "Stoppable", "as_one", "check_caller", "end_all", "end_in_order"]
+__all__ = ["Queues", "Stoppable", "check_caller", "combine_errors", "stop_all", "stop_in_order"]
 
 _GRACE: Final = 0.25
 """Extra seconds after the deadline for cancelling handlers and reporting failures."""
@@ -72,7 +72,7 @@ def check_caller(transports: Iterable[Transport]) -> None:
             )
 
 
-async def end_in_order(
+async def stop_in_order(
     background: Background, transports: Iterable[Transport], deadline: float
 ) -> list[Exception]:
     """Stop background publishing and transports by ``deadline`` (loop time). Return the errors.
@@ -104,15 +104,15 @@ async def end_in_order(
     try:
         await background.settle(deadline - time())
         for some in phases:
-            problems += await end_all(some, deadline - time())
+            problems += await stop_all(some, deadline - time())
     except asyncio.CancelledError:
         for some in phases:
-            await end_all(some, 0)
+            await stop_all(some, 0)
         raise
     return problems
 
 
-async def end_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]:  # noqa: ASYNC109
+async def stop_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]:  # noqa: ASYNC109
     """Stop components concurrently and return their errors.
 
     Those still stopping are cancelled after ``timeout`` seconds, or when this call is cancelled.
@@ -145,7 +145,7 @@ async def end_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]:
     return problems
 
 
-def as_one(problems: Sequence[Exception], timeout: float) -> Exception | None:
+def combine_errors(problems: Sequence[Exception], timeout: float) -> Exception | None:
     """Merge timeouts into one `ShutdownTimeout`, and several errors into an `ExceptionGroup`."""
     late = [one for one in problems if isinstance(one, ShutdownTimeout)]
     others = [one for one in problems if not isinstance(one, ShutdownTimeout)]

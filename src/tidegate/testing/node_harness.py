@@ -10,7 +10,7 @@ from tidegate.gateway.brokers.base import PublishResult
 from tidegate.gateway.namespaces import Namespace, Namespaces
 from tidegate.gateway.node import Node
 from tidegate.gateway.subscription import StreamRequest
-from tidegate.testing.bench import requests_for
+from tidegate.testing.broker_harness import requests_for
 from tidegate.testing.relay import BadRelay
 from tidegate.testing.sinks import MessageFaults
 
@@ -18,30 +18,30 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from tidegate.gateway.subscription import Subscription
-    from tidegate.testing.bench import Bench
+    from tidegate.testing.broker_harness import BrokerHarness
     from tidegate.testing.watch import StreamWatch
 
-__all__ = ["Site"]
+__all__ = ["NodeHarness"]
 
 
-class Site:
+class NodeHarness:
     """Runs one `node` over a new `broker`, as an async context manager.
 
     Args:
-        bench: creates the broker.
+        harness: creates the broker.
         size: how many events each channel keeps.
         messages: faults of the broker's messages; none by default.
     """
 
     def __init__(
-        self, bench: Bench, *, size: int = 1000, messages: MessageFaults | None = None
+        self, harness: BrokerHarness, *, size: int = 1000, messages: MessageFaults | None = None
     ) -> None:
-        self._bench = bench
+        self._harness = harness
         self._size = size
         faults = MessageFaults() if messages is None else messages
-        self.broker = BadRelay(bench.make(), faults, bench.rng)
+        self.broker = BadRelay(harness.make(), faults, harness.rng)
         namespaces = Namespaces([Namespace(name="check", history_size=size)])
-        self.node = Node(self.broker, namespaces, rng=bench.rng.random)
+        self.node = Node(self.broker, namespaces, rng=harness.rng.random)
         self._streams: dict[StreamWatch, tuple[tuple[str, ...], Subscription]] = {}
 
     async def __aenter__(self) -> Self:
@@ -62,7 +62,7 @@ class Site:
         stream = self.node.subscribe(StreamRequest(channels=names, cursor=watch.reopen()))
         self._streams[watch] = (names, stream)
 
-    def cut(self, watch: StreamWatch) -> None:
+    def disconnect(self, watch: StreamWatch) -> None:
         """Abort a client's stream."""
         _, stream = self._streams.pop(watch)
         stream.abort()
@@ -87,20 +87,20 @@ class Site:
     async def until(self, condition: Callable[[], object], what: str) -> None:
         """Read until ``condition`` holds. Raises `AssertionError` on timeout."""
         now = asyncio.get_running_loop().time
-        deadline = now() + self._bench.patience
+        deadline = now() + self._harness.patience
         while True:
             self.read()
             if condition():
                 return
-            assert now() < deadline, f"not within {self._bench.patience:g} s: {what}"
+            assert now() < deadline, f"not within {self._harness.patience:g} s: {what}"
             await asyncio.sleep(0.005)
 
     async def until_at_heads(self, *watches: StreamWatch) -> None:
         """Read until these clients have caught up. Raises `AssertionError` on timeout."""
         now = asyncio.get_running_loop().time
-        deadline = now() + self._bench.patience
+        deadline = now() + self._harness.patience
         while behind := [text for watch in watches for text in await self._behind(watch)]:
-            assert now() < deadline, f"not within {self._bench.patience:g} s: {behind[0]}"
+            assert now() < deadline, f"not within {self._harness.patience:g} s: {behind[0]}"
             self.read()
             await asyncio.sleep(0.01)
 

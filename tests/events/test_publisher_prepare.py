@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.events.support import UserCreated
 from tidegate.errors import InvalidEventType, MissingExtra, PayloadTooLarge
 from tidegate.events import Middleware, RawEvent, correlation_id
-from tidegate.events.preparing import Options, Preparer, frame_of
+from tidegate.events.publisher import Options, Preparer, encode_frame
 
 
 class Change(Middleware):
@@ -90,7 +90,7 @@ def test_one_that_drops_an_event_is_in_the_log(caplog):
 
 def test_a_middleware_may_change_the_payload():
     changed = Preparer("s", [Change(payload=RawEvent("a", 1))]).envelope(UserCreated("7"))
-    assert frame_of(changed).body == b"1"
+    assert encode_frame(changed).body == b"1"
 
 
 def test_a_missing_package_is_named(monkeypatch):
