@@ -178,7 +178,7 @@ choose_python() { # sets PY
         PY=$(find_python true) || PY=
     fi
     if can_apt; then
-        # Debian splits ensurepip off; the package of the plain name brings a python3 if there is none.
+        # Debian packages ensurepip separately. The unversioned package also installs python3.
         case "$PY" in
             "" | /usr/bin/python3 | /usr/bin/python3.*)
                 package=python3-venv
@@ -206,7 +206,7 @@ fingerprint() { # what .venv depends on; a moved checkout needs a new editable i
     } | cksum
 }
 
-compiled() { # or there is no need
+compiled() { # also true if the extension is not required
     [ -z "$COMPILER" ] || [ -e "$C_PART.abi3.so" ]
 }
 
@@ -228,7 +228,7 @@ need_headers() {
     has_headers || die "missing: Python.h of $base (Debian: python3-dev); install it and run this again"
 }
 
-venv_usable() { # it runs, and was made at this place: the programs in it name their interpreter in full
+venv_usable() { # it runs and was created at this path; its scripts have absolute shebangs
     recent "$VENV/bin/python" && "$VENV/bin/python" -I -m pip --version >/dev/null 2>&1 &&
         head -n 1 "$VENV/bin/pip" | grep -qF "$(pwd -P)/$VENV/"
 }
@@ -277,7 +277,7 @@ NPM=
 for need in "$@"; do
     case "$need" in
         compiler)
-            # Elsewhere it is not compiled at all.
+            # Other platforms do not build the extension.
             if [ "$(uname -s)" = Linux ]; then
                 need_compiler
                 COMPILER=1

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Writes requirements/dev.txt anew: the newest versions that pyproject.toml allows, pinned.
-# No hashes and no index in it, so that it serves any index and any platform.
+# Regenerates requirements/dev.txt with the newest versions that pyproject.toml allows.
+# It omits hashes and index URLs, so it works with any index and platform.
 set -eu
 cd "$(dirname "$0")/.."
 

@@ -1,1 +1,1 @@
-"""A server with live sessions, and a page that shows what happens when one disturbs it."""
+"""A server with live sessions, and a page that shows how streams recover from failures."""

@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 PORT = 8765
 START_SECONDS = 30
 STOP_SECONDS = 10
-# So that a command or server that always fails does not fail all the time.
+# Prevents a tight restart loop when a command or the server keeps failing.
 PAUSE_SECONDS = 2
 
 
@@ -38,7 +38,7 @@ def main() -> int:
 
 
 def free_port(wanted: int) -> int:
-    """Return ``wanted`` if nobody listens there, else another port."""
+    """Return ``wanted`` if that port is free, otherwise another port."""
     for port in (wanted, 0):
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)) as probe:
             found: int = probe.getsockname()[1]
@@ -49,7 +49,7 @@ def free_port(wanted: int) -> int:
 
 
 async def demo(port: int) -> int:
-    """Run the server and what feeds it until a signal comes, or until the server fails."""
+    """Run the server and its publisher until a signal arrives or the server fails."""
     url = f"http://127.0.0.1:{port}"
     told_to_stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -73,7 +73,7 @@ async def demo(port: int) -> int:
 
 
 async def keep_serving(port: int, first: asyncio.Event) -> None:
-    """Run the server; start it again when it asks for that. Returns when it has failed."""
+    """Run the server and restart it on request. Return when it fails."""
     while True:
         async with started(
             sys.executable, "-m", "examples.demo.server", str(port), stdout=PIPE
@@ -99,7 +99,7 @@ async def keep_serving(port: int, first: asyncio.Event) -> None:
 
 
 async def feed_build(url: str, first: asyncio.Event) -> None:
-    """Publish the lines of a real command into session/build, for ever."""
+    """Publish a real command's output to session/build until cancelled."""
     await first.wait()
     source = Path(tidegate.__file__).parent
     command = [sys.executable, str(Path(__file__).parent / "source_lines.py"), str(source)]
@@ -123,7 +123,7 @@ async def started(
         stdin=DEVNULL,
         stdout=stdout,
         cwd=ROOT,
-        # A proxy has no business between the two.
+        # Local requests must not go through a proxy.
         env={**os.environ, "NO_PROXY": "127.0.0.1", "no_proxy": "127.0.0.1"},
     )
     try:
@@ -133,7 +133,7 @@ async def started(
 
 
 async def end(process: Process) -> None:
-    """Ask a process to end, and make it."""
+    """Terminate a process, and kill it if it does not exit."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         if process.returncode is not None:
             return

@@ -1,7 +1,7 @@
-"""The demo's application: sessions of Tidegate in an ordinary Starlette app, and buttons for it.
+"""The demo application: Tidegate sessions in a Starlette app, with fault injection routes.
 
-What an application of your own needs of this is in `create_app` alone: two `Sessions`, their
-routes, and a lifespan. The rest is there to disturb it.
+A real application needs only what is in `create_app`: two `Sessions`, their routes and a
+lifespan. The rest injects faults.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ HEADERS = {
 
 
 def create_app(stop: Callable[[], None]) -> Starlette:
-    """Make the application.
+    """Create the application.
 
     Args:
         stop: called when the page asks for a restart and all streams have ended.
@@ -57,7 +57,7 @@ def create_app(stop: Callable[[], None]) -> Starlette:
     seen: Counter[str] = Counter()
 
     def on_diagnostic(session_id: str, kind: str, data: dict[str, Any]) -> None:
-        # What is noticed about the channel of the diagnostics would only make more of it.
+        # Reporting on the diagnostics session itself would cause a feedback loop.
         if session_id != "diagnostics":
             report = {"session": session_id, "kind": kind, "data": data}
             sessions.create("diagnostics").publish("diagnostic", report)
@@ -71,14 +71,14 @@ def create_app(stop: Callable[[], None]) -> Starlette:
         "on_diagnostic": on_diagnostic,
     }
     sessions = Sessions(**options)
-    # Its history is short, so that one can fall out of it.
+    # A short history makes it easy to trigger a resync.
     small = Sessions(**options, ring_size=SMALL_RING)
     cuttable = Cuttable()
 
     @asynccontextmanager
     async def lifespan(_: Starlette) -> AsyncIterator[None]:
         async with drain, sessions, small:
-            # EventSource never comes back to a session that is not there.
+            # EventSource stops reconnecting if the session does not exist.
             for name in ("build", "story", "diagnostics"):
                 sessions.create(name)
             small.create("flood")
@@ -130,22 +130,22 @@ def create_app(stop: Callable[[], None]) -> Starlette:
 
 # -- the flood -----------------------------------------------------------------------------
 
-# A browser takes some ten megabytes before it makes a sender wait. Sixteen of these are still less
-# than the bytes that a backlog may have, so it is the number of events that passes the bounds.
+# A browser buffers about 10 MB before applying backpressure. Sixteen of these events stay below
+# the backlog's byte limit, so the event count limit is reached first.
 WATER = "~" * 120_000
 
 
-# A server that stops waits for the requests that it is answering: these end when its streams do.
+# Shutdown waits for running requests, so these floods stop when a drain starts.
 
 
 async def flood_until(channel: Channel, count: Callable[[], int], drain: Drain) -> dict[str, Any]:
-    """Publish big events until one more is counted, until it would be too many, or to a drain."""
+    """Publish large events until the count rises, the limit is reached or a drain starts."""
     before = count()
     for published in range(1, 3000):
         channel.publish("flood", {"filler": WATER})
         if count() > before:
             return {"reached": True, "published": published}
-        # Time for those who do read.
+        # Let healthy clients keep up.
         await asyncio.sleep(0.003)
         if drain.draining:
             break
@@ -153,7 +153,7 @@ async def flood_until(channel: Channel, count: Callable[[], int], drain: Drain) 
 
 
 async def pass_the_ring(channel: Channel, drain: Drain) -> dict[str, Any]:
-    """Publish so many small events that nothing older is left for replay, or to a drain."""
+    """Publish small events until they displace the whole history or a drain starts."""
     for published in range(1, channel.ring_size + 1):
         channel.publish("tide", {"number": published - 1})
         await asyncio.sleep(0.002)
@@ -184,7 +184,7 @@ def page_routes() -> list[Route]:
 def from_our_page(
     handler: Callable[[Request], Awaitable[Response]],
 ) -> Callable[[Request], Awaitable[Response]]:
-    """Refuse what another site's page could send: it cannot set this header without being asked."""
+    """Prevent CSRF: a cross-origin page cannot set this header without a preflight."""
 
     async def guarded(request: Request) -> Response:
         if request.headers.get("x-tidegate-demo") != "1":
@@ -195,23 +195,23 @@ def from_our_page(
 
 
 class Cuttable:
-    """Knows the sockets of open streams, to cut them as a failing network would."""
+    """Tracks the sockets of open streams in order to simulate network failures."""
 
     def __init__(self) -> None:
-        # The newest few of each: an older one of the same tab has ended, and cutting it is nothing.
+        # Keep only the newest few per tab. Older streams have already ended.
         self._transports: defaultdict[tuple[str, str], deque[TransportExtension]]
         self._transports = defaultdict(lambda: deque(maxlen=4))
 
     def cut(self, session_id: str, tab: str) -> int:
-        """Reset the connections that one tab has to a session; return how many it had lately."""
+        """Reset a tab's recent connections to a session, and return their number."""
         transports = self._transports.pop((session_id, tab), ())
         for transport in transports:
-            # Asked for now: a stream that was detached has put its own there.
+            # Look it up now, because detaching a stream replaces it.
             transport["reset"]()
         return len(transports)
 
     def around(self, app: ASGIApp) -> ASGIApp:
-        """Return ``app`` as one whose streams can be cut."""
+        """Wrap ``app`` so that its streams can be reset."""
 
         async def wrapped(scope: Scope, receive: Receive, send: Send) -> None:
             transport = transport_of(scope)

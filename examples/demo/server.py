@@ -18,7 +18,7 @@ RESTART = 75
 
 
 class Server(uvicorn.Server):
-    """uvicorn's server, which says when it can be reached."""
+    """A uvicorn server that announces when it is listening."""
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
@@ -44,7 +44,7 @@ def main() -> int:
         timeout_graceful_shutdown=5,
     )
     server = Server(config)
-    with contextlib.suppress(KeyboardInterrupt):  # Ctrl-C, after uvicorn has obeyed it
+    with contextlib.suppress(KeyboardInterrupt):  # re-raised by uvicorn after shutdown
         server.run()
     return RESTART if restart else 0
 

@@ -1,4 +1,4 @@
-"""A generator that writes like a language model: token by token, and not all at once."""
+"""A generator that streams text token by token, like a language model."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ import { FetchReader } from "./sse.js";
 
 const CONTROL = ["state_resync_required", "replay_complete", "slow_client_warning", "client_evicted",
   "stream_error"];
-// EventSource hands out only the types one listens for; these are all that the sessions carry.
+// EventSource delivers only types that have a listener. These are all the types the sessions use.
 const EVENTS = ["message", "output", "output_lost", "exit", "story_begin", "token", "story_end",
   "run_failed", "flood", "tide", "diagnostic", "session_closed", "event_unserializable"];
 const TAB = crypto.getRandomValues(new Uint32Array(1))[0].toString(36);
@@ -56,8 +56,8 @@ class EventSourceFeed {
     source.onopen = () => pane.state("live");
     source.onerror = () => {
       const closed = source.readyState === EventSource.CLOSED;
-      pane.state(closed ? "closed" : "away", closed ? "closed for good" : "reconnecting");
-      pane.note(closed ? "refused for good" : "the connection is gone; EventSource comes back by itself");
+      pane.state(closed ? "closed" : "away", closed ? "closed permanently" : "reconnecting");
+      pane.note(closed ? "rejected permanently" : "connection lost; EventSource reconnects automatically");
     };
     for (const type of CONTROL) {
       source.addEventListener(type, (event) => pane.control(type, JSON.parse(event.data).data));
@@ -123,7 +123,7 @@ panes.story.on("leave", (button) => {
   button.setAttribute("aria-pressed", String(!away));
   button.textContent = away ? "Leave" : "Come back";
   if (away) {
-    panes.story.note(`coming back at ${story.cursor}`);
+    panes.story.note(`reconnecting at ${story.cursor}`);
     story.open(story.cursor);
   } else {
     panes.story.note("left; the story goes on without us");
@@ -164,7 +164,7 @@ const flood = {
       frame: (frame) => this.frame(frame),
       end: (why) => {
         this.pane.state("away", "reconnecting");
-        this.pane.note(`${why}; coming back at ${this.cursor}`);
+        this.pane.note(`${why}; reconnecting at ${this.cursor}`);
       },
     });
     for (;;) {

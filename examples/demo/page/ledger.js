@@ -1,12 +1,12 @@
-// Keeps the books of one stream: every id of an epoch exactly once and in order, or a resync frame
-// that says which ones are gone. Knows nothing of the page.
+// Verifies one stream: each id of an epoch arrives once and in order, or a resync frame reports
+// the gap. Independent of the DOM.
 
 export class Ledger {
   constructor() {
     this.epoch = null;
-    this.last = null; // the id seen last; null: the next one is taken as it comes
-    this.expected = null; // the id with which a resync says it goes on
-    this.joined = false; // the first replay is how a new page begins, not a resume
+    this.last = null; // the last id seen; null accepts any next id
+    this.expected = null; // the next id announced by a resync
+    this.joined = false; // a new page's first replay does not count as a resume
     this.counts = { events: 0, gaps: 0, duplicates: 0, announced: 0, resumes: 0, resyncs: 0,
       epochs: 0, warnings: 0, evictions: 0 };
   }
@@ -19,7 +19,7 @@ export class Ledger {
     const counts = this.counts;
     counts.events += 1;
     if (this.epoch !== null && epoch !== this.epoch) {
-      // The server's history began anew. Without a resync frame before it that is a silent gap.
+      // The server started a new epoch. Without a preceding resync frame, that is a silent gap.
       if (this.expected === null) counts.gaps += 1;
       this.last = null;
       counts.epochs += 1;

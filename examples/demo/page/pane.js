@@ -1,4 +1,4 @@
-// One session on the page: its log, its counters, its state. Text is only ever set as text.
+// One session's log, counters and state. Content is always inserted as text, never as HTML.
 
 import { Ledger } from "./ledger.js";
 

@@ -1,5 +1,5 @@
-// A reader of event streams on top of fetch. Unlike EventSource it can stop reading, which is what
-// a slow client does: the bytes then wait in the sockets, and in the end in the server.
+// An SSE reader built on fetch. Unlike EventSource it can pause, which simulates a slow client:
+// data backs up in the sockets and then in the server.
 
 export class Parser {
   constructor() {

@@ -6,7 +6,7 @@ __all__ = ["Capabilities"]
 
 
 class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
-    """What a transport promises.
+    """The guarantees and features of a transport.
 
     Attributes:
         durable: an accepted event survives the end of the process.
