@@ -81,7 +81,7 @@ def test_a_package_exports_only_what_its_modules_export(name):
 
 def test_the_top_level_names_are_the_documented_ones():
     text = (ROOT / "docs" / "index.md").read_text(encoding="utf-8")
-    section = text.partition("## Names at the top")[2].partition("\n## ")[0]
+    section = text.partition("## Top-level names")[2].partition("\n## ")[0]
     documented = re.findall(r"^\| `(\w+)`", section, re.MULTILINE)
     assert documented == sorted(documented, key=order)
     assert documented == list(tidegate.__all__)
