@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import logging
 import math
 import os
 import shutil
@@ -86,6 +87,7 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=Path(__file__).parents[1] / "docs/images")
     parser.add_argument("--all", action="store_true", help="every view, also at phone width")
     options = parser.parse_args()
+    logging.getLogger("tidegate.events").setLevel(logging.CRITICAL)  # The handler fails by design.
     with redis_server() as redis, tempfile.TemporaryDirectory() as folder:
         config = Path(folder, "tidegate.toml")
         config.write_text(CONFIG.format(redis.url))

@@ -32,8 +32,8 @@ export class Chain {
     }
     if (!head) return [frame];
     const expected = head.epoch === epoch ? head.position : "";
-    // Within an epoch, positions sort as strings.
-    if (prev !== expected && id <= expected) return [];
+    // Within one chain, positions sort as strings.
+    if (id === expected || (head.linked && prev !== expected && id < expected)) return [];
     Object.assign(head, { epoch, position: id });
     if (prev === expected || !head.linked) return [frame];
     const reason = "chain_broken";

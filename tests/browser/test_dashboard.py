@@ -21,6 +21,12 @@ pytestmark = [pytest.mark.browser, pytest.mark.timeout(180)]
 AXE = Path(__file__).parents[2] / "js/node_modules/axe-core/axe.min.js"
 HTML = "<b id=markup>bold</b>"
 STREAM = "/v1/dashboard/stream"
+RECORD_LATENCY = """() => {
+  const card = document.querySelector("#latency");
+  window.latencies = "";
+  new MutationObserver(() => (latencies += card.textContent))
+    .observe(card, { childList: true, subtree: true });
+}"""
 CONFIG = """
 gateway.broker = "{redis}"
 [events]
@@ -96,10 +102,11 @@ async def test_views_match_a_known_load(dashboard, nodes):
             for _ in range(count):
                 await stack.enter_async_context(user.stream("GET", "/v1/stream?channel=room:1"))
         await wait_for_text(page, "#streams p", re.compile(r"^6\s*on 2 nodes"))
+        await page.evaluate(RECORD_LATENCY)
         await publish(api, "room:1", *range(52))
-        await wait_for_text(page, "#latency", "ms p99")
         await wait_for_text(page, "#publishes", "· 52 total")
         await wait_for_text(page, "#deliveries", "· 260 total")
+        assert "ms p99" in await page.evaluate("latencies")
 
         await activate(page, "link", "Clients")
         await wait_for_text(page, "#client-list", HTML)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from tidegate.config import Config
 
-__all__ = ["config"]
+__all__ = ["check", "config", "show"]
 
 config = typer.Typer(help="Validate or print the effective settings.")
 

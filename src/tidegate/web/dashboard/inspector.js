@@ -8,7 +8,7 @@ const RENDER_DELAY_MS = 200;
 const form = byId("inspect");
 const table = new Table(
   "inspector",
-  { Time: "", Type: "", Position: "", Data: "code" },
+  { Time: "", Type: "", Data: "code", Position: "" },
   loadHistory,
 );
 let historyChannel;
@@ -16,7 +16,7 @@ let stream;
 let renderTimer;
 
 function toRow(key, { id, type, data, _meta }) {
-  return [key, _meta && formatTime(_meta.serverTimestamp), type, id, JSON.stringify(data)];
+  return [key, _meta && formatTime(_meta.serverTimestamp), type, JSON.stringify(data), id];
 }
 
 async function loadHistory(after) {
