@@ -171,16 +171,15 @@ def test_no_query_gets_further_than_an_error(text):
 
 
 def test_one_event_or_an_array_may_be_published():
-    (item,) = parse_publish(
+    (event,) = parse_publish(
         b'{"channel":"a","type":"m","data":[1],"idempotencyKey":"k","meta":{"x":1},'
         b'"tags":{"t":"v"},"version":2}'
     )
-    event = item.publishable()
-    assert item.targets == ["a"]
+    assert event.targets == ["a"]
     assert (event.channel, event.type, event.data, event.meta) == ("a", "m", [1], {"x": 1})
     assert (event.idempotency_key, event.tags, event.version) == ("k", {"t": "v"}, 2)
     (item,) = parse_publish(b'{"channel":"a","type":"m","version":97470.0}')
-    assert repr(item.publishable().version) == "97470"
+    assert repr(item.version) == "97470"
     items = parse_publish(b'[{"channels":["a","b","a"],"type":"m"},{"channel":"c","type":"n"}]')
     assert [item.targets for item in items] == [["a", "b"], ["c"]]
     assert parse_publish(b"[]") == []

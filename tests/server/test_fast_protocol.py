@@ -1,13 +1,18 @@
 """Calls that the fast path answers: byte for byte what uvicorn and the application answer."""
 
 import asyncio
+import hashlib
 import json
 import re
 
 import pytest
+from starlette.applications import Starlette
+from starlette.responses import Response
+from starlette.routing import Route
 
 from tests.server.two_ways import answer_of, request, serving
-from tests.servers import eventually
+from tests.servers import eventually, serve_app
+from tidegate.config import AccessConfig
 from tidegate.stream._uvicorn.fast_protocol import FastProtocol
 
 TOKEN = "a-token-of-many-characters"
@@ -328,3 +333,72 @@ async def test_who_does_not_read_his_answers_is_cut_in_the_end(served, monkeypat
     await reader.read()
     await eventually(lambda: not served.server.server_state.tasks)
     await eventually(lambda: not served.server.server_state.connections)
+
+
+async def exchange(connection, data):
+    reader, writer = connection
+    writer.write(data)
+    head = await reader.readuntil(b"\r\n\r\n")
+    await reader.readexactly(int(re.search(rb"content-length: (\d+)", head)[1]))
+    return int(head.split()[1])
+
+
+async def test_repeated_headers_are_parsed_once_for_any_body_length(served):
+    connection = await served.connect()
+    texts = ["", "x" * 1000, "y" * 100]
+    for text in texts:
+        assert await exchange(connection, post({**EVENT, "data": text})) == 200
+    assert await exchange(connection, post(b"{")) == 400
+    assert served.fast_path.called == 1
+    page = await served.gateway.history("room")
+    assert [json.loads(one.payload)["data"] for one in page.publications] == texts
+
+
+async def test_a_body_that_looks_like_the_previous_request_is_not_published(served):
+    connection = await served.connect()
+    inner = post(EVENT)
+    assert await exchange(connection, inner) == 200
+    (protocol,) = served.server.server_state.connections
+    connection[1].write(post(inner).removesuffix(inner))
+    await eventually(lambda: protocol.begun)
+    assert await exchange(connection, inner) == 400
+    assert len((await served.gateway.history("room")).publications) == 1
+
+
+async def test_a_connection_does_not_keep_a_changed_or_revoked_api_key():
+    key = "k" * 32
+    valid = post(EVENT, f"Authorization: Bearer {key}")
+    async with serving(dev=False, access=AccessConfig(api_keys=(key,))) as served:
+        connection = await served.connect()
+        requests = [valid, valid, valid.replace(b"kk", b"kx"), valid, post(EVENT), valid]
+        statuses = [await exchange(connection, data) for data in requests]
+        assert statuses == [200, 200, 401, 200, 401, 200]
+        digest = hashlib.sha256(hashlib.sha256(key.encode()).digest()).hexdigest()
+        await served.gateway.revoke(token_id=f"key-{digest[:12]}")
+        assert await exchange(connection, valid) == 403
+
+
+async def test_a_webhook_decides_for_each_channel_of_a_connection():
+    async def decide(asked):
+        if b"secret" in await asked.body():
+            return Response(status_code=403)
+        return Response('{"publish":["*"]}')
+
+    with serve_app(Starlette(routes=[Route("/", decide, methods=["POST"])])) as url:
+        async with serving(dev=False, access=AccessConfig(webhook=f"{url}/")) as served:
+            connection = await served.connect()
+            for channel, status in [("room", 200), ("room", 200), ("secret", 403)]:
+                data = post({**EVENT, "channel": channel}, "Authorization: Bearer x")
+                assert await exchange(connection, data) == status
+
+
+async def test_publishing_postpones_the_keep_alive_timeout(served):
+    connection = await served.connect()
+    for _ in range(2):
+        await exchange(connection, post(EVENT))
+    (protocol,) = served.server.server_state.connections
+    protocol.timeout_keep_alive_handler()
+    assert await exchange(connection, post(EVENT)) == 200
+    protocol.timeout_keep_alive = 0.01
+    protocol.timeout_keep_alive_handler()
+    assert await connection[0].read() == b""

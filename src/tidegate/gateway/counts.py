@@ -88,12 +88,9 @@ class NodeCounts:
 
     def published(self, results: Iterable[PublishResult | PublishError]) -> None:
         """Count the newly stored events."""
-        self.publications += sum(
-            [
-                isinstance(result, PublishResult) and not (result.duplicate or result.suppressed)
-                for result in results
-            ]
-        )
+        for result in results:
+            if isinstance(result, PublishResult) and not (result.duplicate or result.suppressed):
+                self.publications += 1
 
     def written(
         self, batch: Sequence[tuple[bytes, Entry[Any]]], streams: int, ago: float = 0.0

@@ -71,6 +71,10 @@ class Slot:
         self.text = text
         self.check = _check_of(text)
 
+    def cursor(self) -> str:
+        """Return the cursor that consists of this slot alone."""
+        return _head(self.check) + self.text
+
     def __repr__(self) -> str:
         return f"Slot({self.text!r})"
 

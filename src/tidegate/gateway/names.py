@@ -11,16 +11,17 @@ __all__ = ["DEFAULT_NAMESPACE", "checked_name", "is_channel_name", "namespace_of
 
 
 _NAME = re.compile(r"[A-Za-z0-9._~:@|+=-]{1,200}", re.ASCII)
+_DOTS = frozenset({".", ".."})
 
 
 def is_channel_name(name: object) -> bool:
     """Check for 1 to 200 of ``A-Z a-z 0-9 . _ ~ : @ | + = -``, other than ``.`` or ``..``."""
-    return isinstance(name, str) and _NAME.fullmatch(name) is not None and name not in {".", ".."}
+    return isinstance(name, str) and _NAME.fullmatch(name) is not None and name not in _DOTS
 
 
 def checked_name(name: object) -> str:
     """Return a valid channel name, or raise `InvalidChannelName`."""
-    if not isinstance(name, str) or not is_channel_name(name):
+    if not isinstance(name, str) or _NAME.fullmatch(name) is None or name in _DOTS:
         raise InvalidChannelName(name)
     return name
 

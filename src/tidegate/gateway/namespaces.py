@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tidegate.errors import UnknownNamespace
 from tidegate.gateway.brokers.base import HistoryPolicy
-from tidegate.gateway.names import namespace_of
+from tidegate.gateway.names import DEFAULT_NAMESPACE, namespace_of
 from tidegate.namespace import Namespace, Recovery, SlowPolicy, SnapshotProvider
 
 if TYPE_CHECKING:
@@ -73,7 +73,9 @@ class Namespaces:
 
     def policy_of(self, channel: str) -> HistoryPolicy:
         """Return a channel's cached retention policy, or raise `UnknownNamespace`."""
-        name = namespace_of(channel)
+        name, colon, _ = channel.partition(":")  # `namespace_of`, inlined for the publish path
+        if not colon:
+            name = DEFAULT_NAMESPACE
         policy = self._policies.get(name)
         if policy is not None:
             return policy

@@ -60,7 +60,8 @@ def make_position(number: int, random_part: bytes) -> str:
     """Encode a number above all earlier ones (1 to 2^64 - 1) and 4 fresh random bytes."""
     if not 1 <= number <= _MAX_NUMBER or len(random_part) != 4:
         raise ValueError("a position takes a number from 1 to 2^64-1 and 4 bytes")
-    return pack(number.to_bytes(8, "big") + random_part)
+    # `pack`, inlined for the publish path.
+    return b2a_base64(number.to_bytes(8) + random_part, newline=False).translate(_TO_OURS).decode()
 
 
 def number_of(position: str) -> int:
@@ -73,7 +74,7 @@ def next_number(last: int, now_ms: int) -> int:
 
     This preserves order within a millisecond and when the clock goes back.
     """
-    return max(now_ms, last + 1)
+    return now_ms if now_ms > last else last + 1
 
 
 def is_position(text: object) -> bool:

@@ -6,7 +6,8 @@ import asyncio
 import re
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -15,6 +16,7 @@ from tidegate.channel.names import event_type_problem
 from tidegate.errors import BrokerUnavailable, InvalidEvent
 from tidegate.gateway.brokers.base import PublishError, PublishRequest
 from tidegate.gateway.names import checked_name
+from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -30,6 +32,7 @@ __all__ = [
     "Published",
     "checked_tags",
     "encode_event",
+    "encode_request",
     "publish_all",
     "published",
 ]
@@ -40,6 +43,7 @@ _MAX_VERSION: Final = 2**53 - 1
 _KEY = re.compile(r"[!-~]{1,256}", re.ASCII)
 _PLAIN_LEVELS: Final = 100
 _SPARE_LEVELS: Final = 64
+_LF, _CR = b"\n\r"  # searching bytes for an integer is several times faster than for bytes
 
 
 class Publishable(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,8 +91,20 @@ class Published:
     suppressed: bool = False
 
 
+class _ParsedEvent(Protocol):
+    """A request body with the fields of `Publishable`."""
+
+    channel: Any
+    type: str
+    data: Any
+    idempotency_key: str | None
+    version: Any
+    tags: dict[str, str] | None
+    meta: dict[str, Any] | None
+
+
 def encode_event(
-    event: Publishable,
+    event: Publishable | _ParsedEvent,
     namespaces: Namespaces,
     *,
     now_ms: int,
@@ -102,31 +118,48 @@ def encode_event(
         InvalidEvent: a field is invalid, or data and metadata exceed ``max_event_bytes``.
         UnknownNamespace: a channel's namespace is not configured.
     """
-    names = [str.__str__(checked_name(name)) for name in channels or (event.channel,)]
+    if not channels:
+        return [encode_request(event, event.channel, namespaces, now_ms, max_event_bytes)]
+    names = [str.__str__(checked_name(name)) for name in channels]
     policies = [namespaces.policy_of(name) for name in names]
-    type_ = _checked_type(event.type)
+    request = encode_request(event, names[0], namespaces, now_ms, max_event_bytes)
+    return [
+        msgspec.structs.replace(request, channel=name, policy=policy)
+        for name, policy in zip(names, policies, strict=True)
+    ]
+
+
+def encode_request(
+    event: Publishable | _ParsedEvent,
+    channel: str,
+    namespaces: Namespaces,
+    now_ms: int,
+    max_event_bytes: int,
+) -> PublishRequest:
+    """Validate and encode an event for one channel. Raises as `encode_event` does."""
+    if type(checked_name(channel)) is not str:
+        channel = str.__str__(channel)
+    policy = namespaces.policy_of(channel)
+    type_ = _cached_type(event.type) if type(event.type) is str else _checked_type(event.type)
     tags = None if event.tags is None else checked_tags(event.tags)
-    version = _checked_version(event.version)
-    key = _checked_key(event.idempotency_key)
-    payload = _payload(event, tags, version, now_ms)
+    version = None if event.version is None else _checked_version(event.version)
+    key = None if event.idempotency_key is None else _checked_key(event.idempotency_key)
+    payload = _payload(event.data, event.meta, tags, version, now_ms)
     if len(payload) > max_event_bytes:
         raise InvalidEvent(
             "event_too_large",
             f"an event's data and metadata must be at most {max_event_bytes} bytes as JSON, not "
             f"{len(payload)}",
         )
-    return [
-        PublishRequest(
-            channel=name,
-            type=type_,
-            payload=payload,
-            tags=tags,
-            version=version,
-            idempotency_key=key,
-            policy=policy,
-        )
-        for name, policy in zip(names, policies, strict=True)
-    ]
+    return PublishRequest(
+        channel=channel,
+        type=type_,
+        payload=payload,
+        tags=tags,
+        version=version,
+        idempotency_key=key,
+        policy=policy,
+    )
 
 
 async def publish_all(
@@ -145,10 +178,13 @@ async def publish_all(
     start = 0
     while start < len(requests):
         end, size = start, 0
-        while end < min(start + TURN_EVENTS, len(requests)) and (end == start or size < TURN_BYTES):
-            size += len(requests[end].payload)
+        for request in requests[start : start + TURN_EVENTS]:
+            size += len(request.payload)
             end += 1
-        await pacer.admit(end - start, size)
+            if size >= TURN_BYTES:
+                break
+        if not pacer.try_admit(end - start, size):
+            await pacer.admit(end - start, size)
         if prepare is not None:
             prepare()
         results += await broker.publish(requests[start:end])
@@ -208,9 +244,10 @@ def _checked_type(given: object) -> str:
     return name
 
 
-def _checked_version(version: object) -> int | None:
-    if version is None:
-        return None
+_cached_type: Final = lru_cache(1024)(_checked_type)
+
+
+def _checked_version(version: object) -> int:
     if isinstance(version, bool) or not isinstance(version, int):
         raise InvalidEvent(
             "invalid_version", f"version must be an integer, not {type(version).__name__}"
@@ -220,9 +257,7 @@ def _checked_version(version: object) -> int | None:
     return int(version)
 
 
-def _checked_key(key: object) -> str | None:
-    if key is None:
-        return None
+def _checked_key(key: object) -> str:
     if not isinstance(key, str) or _KEY.fullmatch(key) is None:
         raise InvalidEvent(
             "invalid_idempotency_key",
@@ -231,16 +266,26 @@ def _checked_key(key: object) -> str | None:
     return str.__str__(key)
 
 
+class _Stamp(msgspec.Struct, gc=False, rename="camel"):
+    server_timestamp: int
+
+
+class _Payload(msgspec.Struct, gc=False, omit_defaults=True, rename={"meta": "_meta"}):
+    data: object
+    meta: object
+    tags: object = None
+    version: int | None = None
+
+
 def _payload(
-    event: Publishable, tags: Mapping[str, str] | None, version: int | None, now_ms: int
+    data: object, meta: object, tags: Mapping[str, str] | None, version: int | None, now_ms: int
 ) -> bytes:
-    if event.meta is not None and not isinstance(event.meta, dict):
-        raise InvalidEvent("invalid_meta", f"meta must be a dict, not {type(event.meta).__name__}")
-    body: dict[str, object] = {"data": event.data, "_meta": stamped_meta(event.meta, now_ms)}
-    if tags is not None:
-        body["tags"] = tags
-    if version is not None:
-        body["version"] = version
+    if meta is not None and not isinstance(meta, dict):
+        raise InvalidEvent("invalid_meta", f"meta must be a dict, not {type(meta).__name__}")
+    body = _Payload(data, stamped_meta(meta, now_ms) if meta else _Stamp(now_ms), tags, version)
+    if meta is None and type(data) is str:
+        # A string always encodes, has no depth, and has its line breaks escaped.
+        return dump_json(body)
     try:
         payload = encode_json(body)
         if payload.count(b"[") + payload.count(b"{") > _PLAIN_LEVELS:
@@ -250,7 +295,7 @@ def _payload(
         raise InvalidEvent("invalid_data", "the event is nested too deeply") from None
     except ValueError as error:
         raise InvalidEvent("invalid_data", f"the event is not JSON: {error}") from error
-    if b"\n" in payload or b"\r" in payload:
+    if _LF in payload or _CR in payload:
         # A line break would end the SSE data line.
         raise InvalidEvent("invalid_data", "raw JSON must not contain line breaks")
     return payload
@@ -277,13 +322,20 @@ class Pacer:
         self._waiting: deque[tuple[asyncio.Future[None], int, int]] = deque()
         self._pending = 0
 
-    async def admit(self, events: int, size: int) -> None:
-        """Reserve ``events`` and ``size`` bytes, suspending only if this iteration is full."""
+    def try_admit(self, events: int, size: int) -> bool:
+        """Reserve ``events`` and ``size`` bytes if they fit in this iteration."""
         # Do not overtake callers that were admitted but have not resumed yet.
-        if not self._pending and self._fits(events, size):
-            self._events += events
-            self._bytes += size
+        if self._pending or not self._fits(events, size):
+            return False
+        self._events += events
+        self._bytes += size
+        if not self._scheduled:
             self._schedule()
+        return True
+
+    async def admit(self, events: int, size: int) -> None:
+        """Like `try_admit`, but wait for an iteration with room."""
+        if self.try_admit(events, size):
             return
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append((turn, events, size))
@@ -299,9 +351,8 @@ class Pacer:
         )
 
     def _schedule(self) -> None:
-        if not self._scheduled:
-            self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._next_turn)
+        self._scheduled = True
+        asyncio.get_running_loop().call_soon(self._next_turn)
 
     def _next_turn(self) -> None:
         self._scheduled = False

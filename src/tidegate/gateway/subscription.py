@@ -318,6 +318,9 @@ class Subscription:
     def cursor(self) -> str:
         """The cursor after the last dequeued frame."""
         if self._text is None:
+            place = self._consumers[0].place if len(self._consumers) == 1 else None
+            if place is not None and self._cursor is None and not self.carried:
+                return place.slot.cursor()
             self._text = self._writer().text()
         return self._text
 
@@ -504,7 +507,7 @@ class Subscription:
     def _chunk(self, max_bytes: int) -> bytes:
         batch = self.take_frames(None, max_bytes)
         # Frames count as delivered once they are handed to the ASGI server.
-        self.counts.written(batch, 1)
+        self._node.counts.written(batch, 1)
         return b"".join([frame for frame, _ in batch])
 
     def frames(self) -> list[tuple[bytes, object]]:
@@ -855,6 +858,8 @@ class Subscription:
 
     def _leave(self) -> None:
         self.add_subscribers(-self._sharing)
+        if len(self._consumers) == 1 and self._consumers[0].place is not None:
+            self._writer()  # the cursor must outlive its consumer
         consumers, self._consumers = self._consumers, ()
         self._pulling = _NO_CONSUMERS
         self._parked = None

@@ -19,6 +19,7 @@ from tidegate.errors import ConfigError
 from tidegate.gateway import Gateway
 from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.access.grant import Grant
+from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.limits import StreamLimits
 from tidegate.server.dashboard import Dashboard
 from tidegate.server.event_routes import build_event_routes
@@ -167,6 +168,8 @@ def create_app(settings: ServerSettings) -> Starlette:
         {route.path: route.endpoint for route in gateway.routes if route.path == _PUBLISH},
         Guard(app, settings, token, access),
         None if cors is None else CORSMiddleware(app, **cors),
+        # Other brokers use timeouts, which need a task.
+        eager=type(gateway.node.broker) is MemoryBroker,
     )
     return app
 

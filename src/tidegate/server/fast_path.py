@@ -3,7 +3,7 @@
 Opening is most of a stream's cost, and all clients reconnect together after a restart. A request
 for channels already active on this node needs no I/O. It is parsed, checked and served in one call,
 with the same guard, query parsing and `EventStream` as any other. A publish is parsed and checked
-the same way, and its endpoint runs in a task.
+the same way, and a connection that repeats its request headers reuses the result.
 
 Other methods, incomplete or refused requests and streams that must wait fall back to uvicorn
 without side effects.
@@ -12,6 +12,7 @@ without side effects.
 from __future__ import annotations
 
 import logging
+import re
 from dataclasses import dataclass
 from functools import cache
 from http import HTTPStatus
@@ -22,7 +23,7 @@ from starlette.datastructures import Headers
 from starlette.requests import Request
 
 from tidegate.gateway.access.access import AUTHORIZATION
-from tidegate.stream.requests import BODY, FIRST
+from tidegate.stream.requests import BODY, FIRST, REUSED
 from tidegate.stream.responses import INTERNAL, error_response
 
 if TYPE_CHECKING:
@@ -44,7 +45,8 @@ __all__ = ["Call", "DirectStreams", "FastPath", "PendingStream", "read_request"]
 _log = logging.getLogger("tidegate.server")
 
 _MAX_HEAD: Final = 16 * 1024
-_CLOSE: Final = (b"connection", b"close")
+_CHUNKED: Final = (b"transfer-encoding", b"chunked")
+_LENGTH: Final = re.compile(rb"\r\ncontent-length: *([0-9]+)\r\n", re.IGNORECASE)
 
 _ASGI: Final = {"version": "3.0", "spec_version": "2.3"}
 _UNSUPPORTED_HEADERS: Final = frozenset({b"expect", b"transfer-encoding", b"upgrade"})
@@ -65,35 +67,58 @@ class PendingStream:
         self.response.write_to(taken, self.opened, self.scope, self.head)
 
 
-@dataclass(slots=True)
 class Call:
-    """A prepared endpoint call, to be run once in a task owned by the connection."""
+    """Calls an endpoint for one connection's consecutive requests with the same head.
 
-    _endpoint: Endpoint
-    _request: Request
-    _default_headers: Sequence[tuple[bytes, bytes]]
-    _allowed: list[tuple[bytes, bytes]]
+    Args:
+        data: the first request, from which `read_request` created `scope`.
+        allowed: CORS response headers.
+    """
 
-    async def answer(self) -> tuple[bytes, bool]:
-        """Run the endpoint. An exception is logged and becomes a 500 response.
+    __slots__ = ("_after", "_allowed", "_before", "_endpoint", "_request", "_scope")
 
-        Returns:
-            The encoded response, and whether to close the connection after it.
-        """
+    def __init__(
+        self, endpoint: Endpoint, data: bytes, scope: Scope, allowed: list[tuple[bytes, bytes]]
+    ) -> None:
+        self._endpoint = endpoint
+        self._scope = scope
+        self._request = Request(scope)
+        self._allowed = allowed
+        # The head before and after the digits of Content-Length.
+        self._before = self._after = b""
+        end = data.find(b"\r\n\r\n", 0, _MAX_HEAD) + 4
+        length = _LENGTH.search(data, 0, end)
+        if length is not None:
+            self._before, self._after = data[: length.start(1)], data[length.end(1) : end]
+            scope[REUSED] = True
+            # It would be wrong for later requests, and the body has been read.
+            scope["headers"].remove((b"content-length", scope[FIRST].pop(b"content-length")))
+
+    def reuse(self, data: bytes) -> bool:
+        """Accept `data` if it is one complete request that differs only in its body and length."""
+        start = data.find(b"\r\n\r\n") + 4
+        head = b"%b%d%b" % (self._before, len(data) - start, self._after)
+        # Compare hashes first: behind a proxy, timing could reveal another client's credentials.
+        if not self._before or data[:start] not in {head}:  # noqa: FURB171
+            return False
+        self._scope[BODY] = data[start:]
+        self._scope.pop(AUTHORIZATION, None)
+        return True
+
+    async def run(self) -> Response:
+        """Run the endpoint. An exception is logged and becomes a 500 response."""
         try:
-            response = await self._endpoint(self._request)
+            return await self._endpoint(self._request)
         except Exception:  # noqa: BLE001 - as Starlette and uvicorn do
-            _log.exception("the endpoint of %s failed", self._request.scope["path"])
-            response = error_response(500, "internal", INTERNAL)
-        return self.encoded(response)
+            _log.exception("the endpoint of %s failed", self._scope["path"])
+            return error_response(500, "internal", INTERNAL)
+        finally:
+            self._scope[BODY] = b""
 
-    def encoded(self, response: Response) -> tuple[bytes, bool]:
-        """Encode a response with the default and CORS headers, as `answer` does."""
-        head = _encode_head(
-            response.status_code, self._default_headers, response.raw_headers, self._allowed
-        )
-        data = b"".join([head, b"\r\n", response.body])
-        return data, _CLOSE in response.raw_headers
+    def encode(self, response: Response, default_headers: list[tuple[bytes, bytes]]) -> bytes:
+        """Encode a response with the default and CORS headers."""
+        headers = [*default_headers, *response.raw_headers, *self._allowed]
+        return _encode_response(response.status_code, headers, response.body)
 
 
 class FastPath:
@@ -105,6 +130,7 @@ class FastPath:
         calls: maps a ``POST`` path to its endpoint.
         guard: checks the host, origin and token.
         cors: supplies CORS headers, if enabled.
+        eager: the endpoints can run outside a task until they first suspend.
     """
 
     def __init__(
@@ -113,7 +139,10 @@ class FastPath:
         calls: Mapping[str, Endpoint],
         guard: Guard,
         cors: CORSMiddleware | None,
+        *,
+        eager: bool = False,
     ) -> None:
+        self.eager = eager
         self._streams = dict(streams)
         self._starts = tuple(f"GET {path}?".encode("ascii") for path in streams)
         self._calls = dict(calls)
@@ -170,8 +199,8 @@ class FastPath:
         if opened is None:
             return None
         # Nothing below may fail, or the subscription would leak.
-        head = _encode_head(200, default_headers, response.raw_headers, allowed)
-        return PendingStream(response, opened, scope, head + b"transfer-encoding: chunked\r\n\r\n")
+        head = _encode_response(200, [*default_headers, *response.raw_headers, *allowed, _CHUNKED])
+        return PendingStream(response, opened, scope, head)
 
     def is_call(self, data: bytes) -> bool:
         """Cheaply check whether the bytes look like a request to a known endpoint."""
@@ -184,7 +213,6 @@ class FastPath:
         client: tuple[str, int] | None,
         server: tuple[str, int | None] | None,
         state: dict[str, Any],
-        default_headers: Sequence[tuple[bytes, bytes]],
     ) -> Call | None:
         """Prepare a call, or return ``None``; the arguments are those of `begin`."""
         scope = read_request(data, b"POST")
@@ -194,7 +222,7 @@ class FastPath:
         endpoint = self._calls.get(scope["path"])
         if endpoint is None or self._guard.refusal(scope) is not None:
             return None
-        return Call(endpoint, Request(scope), default_headers, self._allowed(scope))
+        return Call(endpoint, data, scope, self._allowed(scope))
 
     def _allowed(self, scope: Scope) -> list[tuple[bytes, bytes]]:
         """Return the response headers that the CORS middleware would add."""
@@ -218,16 +246,16 @@ class FastPath:
         raise RuntimeError("unsupported Starlette version: CORSMiddleware.send() suspended")
 
 
-def _encode_head(status: int, *headers: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Encode a response head as uvicorn does, without the final blank line."""
-    # Twice as fast as %-formatting each header.
-    lines = [b": ".join(header) for some in headers for header in some]
-    return b"HTTP/1.1 %d %b\r\n%b\r\n" % (status, _phrase(status), b"\r\n".join(lines))
+def _encode_response(
+    status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes | memoryview = b""
+) -> bytes:
+    """Encode a response as uvicorn does."""
+    return b"\r\n".join([_status_line(status), *map(b": ".join, headers), b"", body])
 
 
 @cache
-def _phrase(status: int) -> bytes:
-    return HTTPStatus(status).phrase.encode("ascii")
+def _status_line(status: int) -> bytes:
+    return f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode("ascii")
 
 
 class _ParserCallbacks:

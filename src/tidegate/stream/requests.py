@@ -27,6 +27,7 @@ __all__ = [
     "FIRST",
     "GRANT",
     "RECHECK",
+    "REUSED",
     "BadInput",
     "BodyError",
     "BodyInterrupted",
@@ -47,6 +48,9 @@ GRANT: Final = "tidegate.grant"
 
 RECHECK: Final = "tidegate.recheck"
 """Optional scope key for a callable that raises if the credentials are no longer valid."""
+
+REUSED: Final = "tidegate.reused"
+"""Marks a scope that also serves its connection's next requests, if they have the same headers."""
 
 FIRST: Final = "tidegate.headers"
 """Optional scope key for a dict of each header's first value, which speeds up repeated lookups."""

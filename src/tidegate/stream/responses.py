@@ -71,10 +71,27 @@ _STATUS: Final[dict[str, int]] = {
 }
 
 
+class _JsonResponse(Response):
+    """Skips the general header handling of `Response`, which is slow for the publish path."""
+
+    media_type = "application/json"
+    background = None
+    status_code = 200
+
+    def __init__(self, body: bytes) -> None:
+        self.body = body
+        self.raw_headers = [
+            (b"content-length", b"%d" % len(body)),
+            (b"content-type", b"application/json"),
+        ]
+
+
 def json_response(
     payload: object, status: int = 200, headers: Mapping[str, str] | None = None
 ) -> Response:
     """Build a JSON response from any payload that msgspec can encode."""
+    if status == 200 and headers is None:
+        return _JsonResponse(dump_json(payload))
     return Response(dump_json(payload), status, headers, "application/json")
 
 
@@ -104,6 +121,8 @@ def by_method(endpoints: Mapping[str, Endpoint]) -> Endpoint:
 
     With a separate route per method, a 405 response would list only the first route's methods.
     """
+    if len(endpoints) == 1:
+        return next(iter(endpoints.values()))
 
     async def endpoint(request: Request) -> Response:
         method = "GET" if request.method == "HEAD" else request.method

@@ -17,7 +17,7 @@ from tidegate.gateway.access.credentials import bearer_of, cookie_of, ticket_of
 from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.access.revocation import Revocations
 from tidegate.gateway.access.webhook import UNAVAILABLE
-from tidegate.stream.requests import GRANT, RECHECK, header_of
+from tidegate.stream.requests import BODY, GRANT, RECHECK, REUSED, header_of
 
 if TYPE_CHECKING:
     from starlette.types import Scope
@@ -197,7 +197,7 @@ class Access:
         if bearer is not None:
             known = self._api_keys.grant_of(bearer)
             if known is not None:
-                return known
+                return _keep_grant(scope, known)
             if self._tokens is not None:
                 return self._tokens.grant_now(bearer)
             if self._rejects_unknown_keys:
@@ -225,13 +225,13 @@ class Access:
                     "configure [access], or pass allow_unauthenticated=True if your application "
                     "protects the routes itself."
                 )
-            return _EVERYTHING
+            return _keep_grant(scope, _EVERYTHING)
         raise NoCredentials
 
     def _validate(self, scope: Scope, grant: Grant) -> Grant:
         """Check expiry and revocation now, and again after the request body is read."""
         self._check(grant)
-        if scope["method"] not in _READING:
+        if BODY not in scope and scope["method"] not in _READING:
             scope[RECHECK] = partial(self._check, grant)
         return grant
 
@@ -250,6 +250,13 @@ class Access:
                 "origin_not_allowed",
                 "cookies are not accepted from another origin unless it is in allow_origins",
             )
+
+
+def _keep_grant(scope: Scope, grant: Grant) -> Grant:
+    """Keep a grant that depends only on the headers. Each request still checks for revocation."""
+    if REUSED in scope:
+        scope[GRANT] = grant
+    return grant
 
 
 async def _call_authorize(authorize: Authorize, request: Request, channels: Sequence[str]) -> Grant:

@@ -51,7 +51,7 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     shared: bool
 
 
-class PublishRequest(msgspec.Struct, frozen=True, kw_only=True):
+class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A validated, encoded event to publish.
 
     Attributes:
@@ -71,7 +71,7 @@ class PublishRequest(msgspec.Struct, frozen=True, kw_only=True):
     policy: HistoryPolicy = HistoryPolicy()
 
 
-class PublishResult(msgspec.Struct, frozen=True, kw_only=True):
+class PublishResult(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The result of a successful publish.
 
     Attributes:
@@ -104,7 +104,7 @@ class PublishError(msgspec.Struct, frozen=True, kw_only=True):
     certain: bool = False
 
 
-class Publication(msgspec.Struct, frozen=True, kw_only=True):
+class Publication(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A stored event, as read from history or delivered to nodes.
 
     Attributes:

@@ -6,9 +6,12 @@ import asyncio
 import logging
 import math
 import os
+import struct
 import time
 from bisect import bisect_left, bisect_right
 from collections import deque
+from functools import partial
+from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -66,7 +69,18 @@ def keep_seconds(policy: HistoryPolicy) -> float:
 
 
 def _memory_size(publication: Publication) -> int:
-    return len(publication.payload) + _EVENT_OVERHEAD + _TAG_BYTES * len(publication.tags or ())
+    size = len(publication.payload) + _EVENT_OVERHEAD
+    return size + _TAG_BYTES * len(publication.tags) if publication.tags else size
+
+
+def _random_parts(random_bytes: Callable[[int], bytes]) -> Callable[[], bytes]:
+    """Return a source of 4 random bytes that needs no system call per position."""
+    if random_bytes is not os.urandom:
+        return partial(random_bytes, 4)
+    blocks = iter(lambda: struct.unpack("4s" * 256, os.urandom(1024)), None)
+    parts = chain.from_iterable(blocks)
+    # A closure, so that a deep copy of the store cannot repeat the buffered bytes.
+    return lambda: next(parts)
 
 
 _NO_ENTRIES: Final[list[Publication | None]] = []
@@ -142,7 +156,8 @@ class _Channel:
         before = self.retained_bytes
         self.entries.append(publication)
         self.retained_bytes += _memory_size(publication)
-        self.keep_newest(size)
+        if len(self.entries) - self.first > size:
+            self.keep_newest(size)
         history_budget.charge(self.retained_bytes - before)
 
     def keep_newest(self, count: int) -> None:
@@ -176,6 +191,7 @@ class MemoryStore:
 
     def __init__(self, *, random_bytes: Callable[[int], bytes] = os.urandom) -> None:
         self._random_bytes = random_bytes
+        self._random_part = _random_parts(random_bytes)
         self._channels: dict[str, _Channel] = {}
         # Keys in insertion order, with one queue per TTL so that each is also in expiry order.
         self._key_queues: dict[float, deque[tuple[float, str, str]]] = {}
@@ -221,7 +237,7 @@ class MemoryStore:
         else:
             try:
                 number = next_number(channel.number, int(now * 1000))
-                position = make_position(number, self._random_bytes(4))
+                position = make_position(number, self._random_part())
             except (ValueError, OverflowError) as error:
                 problem = f"cannot create a position: {error}"
                 return PublishError(
@@ -237,7 +253,8 @@ class MemoryStore:
                 tags=request.tags,
                 version=version,
             )
-            channel.expire(now)
+            if now >= channel.expires:
+                channel.clear()
             channel.add(publication, policy.size)
             channel.expires = now + policy.ttl
             channel.number = number

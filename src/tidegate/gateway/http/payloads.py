@@ -13,11 +13,11 @@ from msgspec import UNSET, UnsetType
 
 from tidegate.errors import InvalidChannelName, InvalidEvent
 from tidegate.gateway.access.grant import SESSION
-from tidegate.gateway.brokers.base import HISTORY_LIMIT, PublishError
+from tidegate.gateway.brokers.base import HISTORY_LIMIT, PublishResult
 from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash
 from tidegate.gateway.names import checked_name
 from tidegate.gateway.position import is_position
-from tidegate.gateway.publishing import Publishable, checked_tags
+from tidegate.gateway.publishing import checked_tags
 from tidegate.gateway.subscription import StreamRequest
 from tidegate.stream.requests import BadInput, check_depth, decoded, is_raw_format, shown
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from starlette.datastructures import QueryParams
 
-    from tidegate.gateway.brokers.base import PublishResult
+    from tidegate.gateway.brokers.base import PublishError
 
 __all__ = [
     "MAX_ITEMS",
@@ -63,6 +63,9 @@ MAX_TICKET_SECONDS: Final = 86400
 MAX_PUBLISH_BYTES: Final = 16 * 1024 * 1024
 """Like `MAX_ITEMS`, a per-request limit that counts an event once per target channel."""
 
+_SHALLOW_BYTES: Final = 512
+"""A body of this size has at most 256 levels, well below the recursion limit."""
+
 _DEFAULT_PAGE: Final = 100
 _NUMBER = re.compile(r"[0-9]{1,16}", re.ASCII)
 
@@ -91,7 +94,7 @@ class StreamBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
         return self.channel or self.channels or []
 
 
-class PublishBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
+class PublishBody(msgspec.Struct, gc=False, forbid_unknown_fields=True, rename="camel"):
     """One event of ``POST /v1/publish``, for one channel or for several."""
 
     type: str
@@ -105,25 +108,8 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
 
     @property
     def targets(self) -> list[str]:
-        """The distinct target channels."""
-        names = [self.channel] if self.channel is not None else self.channels or []
-        return list(dict.fromkeys(names))
-
-    def publishable(self) -> Publishable:
-        """Convert to a `Publishable` for the first target channel."""
-        version = self.version
-        if isinstance(version, float) and version.is_integer():
-            # JSON Schema treats 1.0 as an integer. Other floats are rejected when encoding.
-            version = int(version)
-        return Publishable(
-            channel=self.targets[0],
-            type=self.type,
-            data=self.data,
-            idempotency_key=self.idempotency_key,
-            version=version,  # type: ignore[arg-type]
-            tags=self.tags,
-            meta=self.meta,
-        )
+        """The target channels."""
+        return [self.channel] if self.channel is not None else self.channels or []
 
 
 class SnapshotBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -150,7 +136,7 @@ class ErrorAnswer(msgspec.Struct):
     code: str
 
 
-class PublishOutcome(msgspec.Struct, kw_only=True):
+class PublishOutcome(msgspec.Struct, gc=False):
     """An event's stored position, or the error if storing it was not confirmed."""
 
     channel: str
@@ -274,14 +260,20 @@ def parse_publish(body: bytes) -> list[PublishBody]:
     """Parse an event or an array of events. Their content is validated when encoding."""
     given = decoded(_publish, body)
     items = given if isinstance(given, list) else [given]
-    check_depth(items)
-    count = 0
+    if len(body) > _SHALLOW_BYTES:
+        check_depth([item for item in items if type(item.data) is not str or item.meta])
+    count = len(items)
     for item in items:
         if (item.channel is None) == (item.channels is None):
             raise BadInput("invalid_body", "an event needs either channel or channels")
-        if not item.targets:
-            raise BadInput("channel_required", "channels must not be empty")
-        count += len(item.targets)
+        if item.channels is not None:
+            if not item.channels:
+                raise BadInput("channel_required", "channels must not be empty")
+            item.channels = list(dict.fromkeys(item.channels))
+            count += len(item.channels) - 1
+        if type(item.version) is float and item.version.is_integer():
+            # JSON Schema treats 1.0 as an integer. Other floats are rejected when encoding.
+            item.version = int(item.version)
     if count > MAX_ITEMS:
         raise BadInput(
             "too_many_events", f"one request can publish at most {MAX_ITEMS} events, not {count}"
@@ -346,14 +338,10 @@ def one_of(query: QueryParams, name: str) -> str | None:
 
 def outcome(result: PublishResult | PublishError) -> PublishOutcome:
     """Convert a broker's result to its HTTP representation."""
-    if isinstance(result, PublishError):
+    if not isinstance(result, PublishResult):
         return PublishOutcome(channel=result.channel, error=result.error, code=result.code)
     return PublishOutcome(
-        channel=result.channel,
-        id=result.position,
-        epoch=result.epoch,
-        duplicate=result.duplicate,
-        suppressed=result.suppressed or UNSET,
+        result.channel, result.position, result.epoch, result.duplicate, result.suppressed or UNSET
     )
 
 

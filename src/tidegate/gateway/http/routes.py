@@ -21,6 +21,7 @@ from tidegate.errors import (
     UnknownNamespace,
 )
 from tidegate.gateway.access.access import NoCredentials
+from tidegate.gateway.access.grant import EVERYTHING
 from tidegate.gateway.access.policy import denial_response
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.cluster.presence import JOIN, LEAVE
@@ -43,6 +44,7 @@ from tidegate.gateway.http.payloads import (
     parse_ticket,
 )
 from tidegate.gateway.names import checked_name
+from tidegate.gateway.publishing import encode_event, encode_request
 from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.opening import OpeningDenied
 from tidegate.stream.requests import BadInput, BodyError, body_error_response, read_body
@@ -56,6 +58,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant, Right
     from tidegate.gateway.brokers.base import PublishRequest, PublishResult
     from tidegate.gateway.http.admission import StreamAdmission
+    from tidegate.gateway.http.payloads import PublishBody
     from tidegate.gateway.service import GatewayService
 
     Endpoint = Callable[[Request], Awaitable[Response]]
@@ -64,6 +67,7 @@ __all__ = ["GatewayRoutes"]
 
 _log = logging.getLogger("tidegate.gateway")
 
+_PRESENCE_TYPES: Final = frozenset({JOIN, LEAVE})
 _SNAPSHOT_SECONDS: Final = 30.0
 _TICKET_BYTES: Final = 32 * 1024
 """The body limit for ticket requests. A larger ticket would not fit in a URL with its channels."""
@@ -101,6 +105,7 @@ class GatewayRoutes:
         self._access = gateway.access
         self._policy = admission.policy
         self._max_body_bytes = max_body_bytes
+        self._max_event_bytes = max_event_bytes
         self._max_publish_bytes = max(MAX_PUBLISH_BYTES, max_event_bytes, 2 * max_body_bytes)
         self._rng = rng
         one = "/v1/channels/{channel:path}"
@@ -216,47 +221,74 @@ class GatewayRoutes:
     async def _publish(self, request: Request) -> Response:
         # Authenticate before reading the body, when possible.
         grant = self._access.grant_now(request.scope, None)
-        items = parse_publish(await self._body(request))
-        names = list(dict.fromkeys(name for item in items for name in item.targets))
+        gateway = self._gateway
+        items = parse_publish(await read_body(request, self._max_body_bytes, drain=gateway.drain))
         if grant is None:
+            # The fast path creates a task at the first suspension, and timeouts need one.
+            await asyncio.sleep(0)
+            names = list(dict.fromkeys(name for item in items for name in item.targets))
             grant = await self._policy.grant(request, names)
+        requests = self._encode(items)
+        if EVERYTHING in grant.publish:
+            results = await gateway.publish_encoded(requests)
+        else:
+            results = await self._publish_granted(grant, requests)
+        if (
+            results
+            and isinstance(results[0], PublishError)
+            and all(
+                isinstance(one, PublishError) and one.code == "broker_unavailable"
+                for one in results
+            )
+        ):
+            return self._broker_unavailable(results[0].error)
+        return json_response(PublishAnswer([*map(outcome, results)]))
+
+    def _encode(self, items: Sequence[PublishBody]) -> list[PublishRequest]:
+        namespaces, now_ms = self._gateway.namespaces, self._gateway.node.now_ms()
+        limit = self._max_event_bytes
         requests: list[PublishRequest] = []
         for number, item in enumerate(items):
-            where = f"event {number}: " if len(items) > 1 else ""
             try:
-                requests += self._gateway.encode(item.publishable(), item.targets)
-                if item.type in {JOIN, LEAVE} and any(
-                    self._gateway.namespaces.of(name).join_leave for name in item.targets
-                ):
-                    raise BadInput(
-                        "invalid_event_type",
-                        f"{where}{item.type} is reserved where join_leave is on; use another type",
+                if item.channel is not None:
+                    requests.append(encode_request(item, item.channel, namespaces, now_ms, limit))
+                else:
+                    requests += encode_event(
+                        item,
+                        namespaces,
+                        now_ms=now_ms,
+                        max_event_bytes=limit,
+                        channels=item.channels,
                     )
-            except InvalidEvent as bad:
-                raise BadInput(bad.code, f"{where}{bad.problem}") from None
-            except InvalidChannelName as bad:
+                if item.type in _PRESENCE_TYPES:
+                    self._check_presence_type(item)
+            except (InvalidEvent, InvalidChannelName) as bad:
+                where = f"event {number}: " if len(items) > 1 else ""
+                if isinstance(bad, InvalidEvent):
+                    raise BadInput(bad.code, f"{where}{bad.problem}") from None
                 raise BadInput("invalid_channel", f"{where}{bad}") from None
-        size = sum(len(one.payload) for one in requests)
-        if size > self._max_publish_bytes and len(requests) > 1:
+        size = sum([len(one.payload) for one in requests]) if len(requests) > 1 else 0
+        if size > self._max_publish_bytes:
             # An event for many channels is stored once for each of them.
             raise BadInput(
                 "event_too_large",
                 f"one request can publish at most {self._max_publish_bytes} bytes over all its "
                 f"channels, not {size}",
             )
-        results = await self._publish_granted(grant, names, requests)
-        failures = [result for result in results if isinstance(result, PublishError)]
-        if failures and len(failures) == len(results):
-            codes = {failure.code for failure in failures}
-            if codes == {"broker_unavailable"}:
-                return self._broker_unavailable(failures[0].error)
-        return json_response(PublishAnswer([outcome(result) for result in results]))
+        return requests
+
+    def _check_presence_type(self, item: PublishBody) -> None:
+        if any(self._gateway.namespaces.of(name).join_leave for name in item.targets):
+            raise InvalidEvent(
+                "invalid_event_type",
+                f"{item.type} is reserved where join_leave is on; use another type",
+            )
 
     async def _publish_granted(
-        self, grant: Grant, names: Sequence[str], requests: list[PublishRequest]
+        self, grant: Grant, requests: list[PublishRequest]
     ) -> list[PublishResult | PublishError]:
         """Publish the permitted requests and return one result per request, in order."""
-        denied = self._policy.denied(grant, "publish", names)
+        denied = self._policy.denied(grant, "publish", {one.channel for one in requests})
         if not denied:
             return await self._gateway.publish_encoded(requests)
         allowed = [one for one in requests if one.channel not in denied]

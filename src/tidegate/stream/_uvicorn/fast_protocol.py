@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import types
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from tidegate.stream._uvicorn.protocol import DetachProtocol
 from tidegate.stream.responses import interrupted_response
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable, Coroutine, Generator
 
     from starlette.responses import Response
 
@@ -20,6 +21,7 @@ __all__ = ["FastHandler", "FastProtocol"]
 
 _log = logging.getLogger("tidegate.server")
 
+_CLOSE: Final = (b"connection", b"close")
 _MAX_WAITING: Final = 64 * 1024
 _UNREAD_SECONDS: Final = 30.0
 """Seconds that a client may leave responses unread before it is disconnected."""
@@ -30,13 +32,18 @@ class _Stream(Protocol):
 
 
 class _Call(Protocol):
-    async def answer(self) -> tuple[bytes, bool]: ...
+    def reuse(self, data: bytes) -> bool: ...
 
-    def encoded(self, response: Response) -> tuple[bytes, bool]: ...
+    async def run(self) -> Response: ...
+
+    def encode(self, response: Response, default_headers: list[tuple[bytes, bytes]]) -> bytes: ...
 
 
 class FastHandler(Protocol):
     """Handles raw requests ahead of uvicorn. See `tidegate.server.fast_path.FastPath`."""
+
+    eager: bool
+    """Whether calls can run outside a task until they first suspend."""
 
     def is_stream(self, data: bytes) -> bool:
         """Return whether the bytes look like a complete stream request."""
@@ -54,7 +61,7 @@ class FastHandler(Protocol):
 
 
 class FastProtocol(DetachProtocol):
-    """Runs fast-path endpoints in their own task and leaves other requests to uvicorn.
+    """Runs fast-path endpoints and leaves other requests to uvicorn.
 
     Incomplete and pipelined requests also go to uvicorn. Its parser never sees fast-path requests,
     so to uvicorn the connection just appears idle.
@@ -79,6 +86,8 @@ class FastProtocol(DetachProtocol):
         self._answering = False
         self._is_last = False
         self._waiting = b""
+        self._call: _Call | None = None
+        self._responded_at = 0.0
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
         """Process the bytes that were already read, before the loop reads more."""
@@ -106,18 +115,49 @@ class FastProtocol(DetachProtocol):
             if len(self._waiting) > _MAX_WAITING:
                 self.flow.pause_reading()
             return
-        if self._fast_path.is_call(data) and self._is_between_requests():
-            call = self._fast_path.call(
-                data,
-                client=self.client,
-                server=self.server,
-                state=self.app_state,
-                default_headers=self.server_state.default_headers,
-            )
-            if call is not None:
-                self._begin(call)
+        call = self._call
+        if call is None or not call.reuse(data):
+            # Any other input drops the call, so a reused one always starts between requests.
+            call = None
+            if self._fast_path.is_call(data) and self._is_between_requests():
+                call = self._fast_path.call(
+                    data, client=self.client, server=self.server, state=self.app_state
+                )
+            self._call = call
+            if call is None:
+                super().data_received(data)
                 return
-        super().data_received(data)
+            self.head_came()
+        running = call.run()
+        if not self._fast_path.eager:
+            self._start_task(self._respond(call, running))
+            return
+        try:
+            awaited = running.send(None)
+        except StopIteration as done:
+            response = done.value
+        else:
+            self._start_task(self._respond(call, _resume(running, awaited)))
+            return
+        self._write(call, response)
+        if self.flow.write_paused:
+            self._start_task(self._finish())
+        elif self.timeout_keep_alive_task is None or self.transport.get_write_buffer_size():
+            self.on_response_complete()
+        else:
+            # Cheaper than replacing the keep-alive timer for each request.
+            self._responded_at = self.loop.time()
+            self.server_state.total_requests += 1
+
+    def timeout_keep_alive_handler(self) -> None:
+        """Close the connection, unless it was used after the timer started."""
+        remaining = self._responded_at + self.timeout_keep_alive - self.loop.time()
+        if remaining > 0:
+            self.timeout_keep_alive_task = self.loop.call_later(
+                remaining, self.timeout_keep_alive_handler
+            )
+        else:
+            super().timeout_keep_alive_handler()
 
     def shutdown(self) -> None:
         """Close the connection after the current response."""
@@ -134,32 +174,31 @@ class FastProtocol(DetachProtocol):
             and not self.pipeline
         )
 
-    def _begin(self, call: _Call) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         self._unset_keepalive_if_required()
-        self.head_came()
         self._answering = True
-        task = self.loop.create_task(self._respond(call))
+        task = self.loop.create_task(work)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
-    async def _respond(self, call: _Call) -> None:
+    def _write(self, call: _Call, response: Response) -> None:
+        if not self.transport.is_closing():
+            self.transport.write(call.encode(response, self.server_state.default_headers))
+            if self._is_last or _CLOSE in response.raw_headers:
+                self.transport.close()
+
+    async def _respond(self, call: _Call, response: Awaitable[Response]) -> None:
         try:
-            data, is_last = await call.answer()
+            self._write(call, await response)
         except asyncio.CancelledError:
             # The graceful shutdown timed out.
             _log.warning("shutdown interrupted a request")
-            if not self.transport.is_closing():
-                data, _ = call.encoded(interrupted_response())
-                self.transport.write(data)
-                self.transport.close()
+            self._write(call, interrupted_response())
             raise
-        if self.transport.is_closing():
-            return
-        self.transport.write(data)
-        if is_last or self._is_last:
-            self.transport.close()
-            return
-        if self.flow.write_paused:
+        await self._finish()
+
+    async def _finish(self) -> None:
+        if self.flow.write_paused and not self.transport.is_closing():
             try:
                 # Apply backpressure until the client reads its responses.
                 async with asyncio.timeout(_UNREAD_SECONDS):
@@ -174,3 +213,18 @@ class FastProtocol(DetachProtocol):
         waiting, self._waiting = self._waiting, b""
         if waiting:
             self.data_received(waiting)
+
+
+@types.coroutine
+def _resume(running: Coroutine[Any, Any, Response], awaited: Any) -> Generator[Any, None, Response]:
+    """Continue a coroutine that has yielded `awaited`. Python 3.11 has no eager tasks."""
+    try:
+        while True:
+            try:
+                yield awaited
+            except BaseException as error:  # noqa: BLE001 - forwarded, as `await` does
+                awaited = running.throw(error)
+            else:
+                awaited = running.send(None)
+    except StopIteration as done:
+        return cast("Response", done.value)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -162,8 +161,10 @@ class WatchedTransport(asyncio.Transport):
                 self._watch = None
         # uvloop raises after close, and uvicorn reports a disconnect only to the last of several
         # pipelined requests.
-        with suppress(RuntimeError):
+        try:
             self._transport.write(data)
+        except RuntimeError:
+            return
 
     # The inherited ``writelines`` joins its input and calls ``write``.
 

@@ -243,8 +243,9 @@ class Connection:
         pieces = feed.frames()
         if pieces:
             self._write_batch(feed, pieces)
-            return self.blocked is not None
-        if feed.done:
+            if self.fd < 0 or self.blocked is not None:
+                return True
+        elif feed.done:
             # An evicted stream also ends cleanly if its socket accepted everything, so clients
             # unaware of evictions see no error.
             self._expire_in(_LINGER_SECONDS, graceful=not feed.evicted)

@@ -262,7 +262,7 @@ class Engine:
         The group is created when a second such stream arrives.
         """
         feed = connection.feed
-        if feed is None:
+        if feed is None or (connection.key and self._shared.get(connection.key) is connection):
             return
         own = feed.share_key()
         if own is None:
