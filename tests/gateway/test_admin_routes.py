@@ -162,6 +162,7 @@ def test_what_was_revoked_until_some_time_counts_again_then(served):
         ("POST", "/v1/streams/x/disconnect"),
         ("POST", "/v1/users/x/disconnect"),
         ("POST", "/v1/tokens/revoke"),
+        ("POST", "/v1/tokens/unrevoke"),
         ("GET", "/v1/events/streams"),
     ],
 )

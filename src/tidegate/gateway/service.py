@@ -406,7 +406,7 @@ class GatewayService:
             token_id: the token's ``jti``.
             user: instead, a user to refuse whatever credentials they present.
             until: the Unix time at which the credentials expire; ``leeway`` is added to it.
-                ``None`` makes the revocation permanent.
+                ``None`` keeps the revocation until `unrevoke`.
 
         Returns:
             The number of streams closed.
@@ -414,14 +414,25 @@ class GatewayService:
         Raises:
             BrokerUnavailable: the revocation applies on this node, which keeps trying to store it.
         """
-        if (token_id is None) == (user is None):
-            raise ValueError("give either token_id or user")
-        kind, name = ("user", str(user)) if token_id is None else ("token", str(token_id))
+        kind, name = _choose_subject(token_id, user)
         until = math.inf if until is None else until + self.access.leeway
         if self._running:
             return await self._cluster.revoke(kind, name, until)
-        self.revocations.merge([(kind, name, until)])
+        self.revocations.merge([self.revocations.build_revocation(kind, name, until)])
         return 0
+
+    async def unrevoke(
+        self, *, token_id: str | int | UUID | None = None, user: str | int | UUID | None = None
+    ) -> bool:
+        """Lift the revocation of a token or a user on all nodes, and return whether there was one.
+
+        The gateway must be running. A user's individually revoked tokens stay revoked.
+
+        Raises:
+            BrokerUnavailable: the revocation may still apply; call again.
+        """
+        self._check_running()
+        return await self._cluster.unrevoke(*_choose_subject(token_id, user))
 
     # -- channels --------------------------------------------------------------------------
 
@@ -499,3 +510,10 @@ class GatewayService:
     def _check(self, name: str) -> None:
         self.namespaces.of(checked_name(name))
         self._check_running()
+
+
+def _choose_subject(token_id: object, user: object) -> tuple[str, str]:
+    """Return the kind and name of a revocation."""
+    if (token_id is None) == (user is None):
+        raise ValueError("give either token_id or user")
+    return ("user", str(user)) if token_id is None else ("token", str(token_id))

@@ -429,8 +429,7 @@ def test_who_is_revoked_is_told_for_good(served, named):
         answer = served.client.get("/session/a/events", headers={**bearer(text), **EVENT_SOURCE})
         assert answer.status_code == 204
     finally:
-        revocations.revoke(**named, until=0)
-        revocations._expiry.clear()
+        revocations._entries.clear()
 
 
 # -- what else clients send ------------------------------------------------------------------

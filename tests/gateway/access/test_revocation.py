@@ -54,3 +54,19 @@ def test_when_it_is_full_what_ends_first_goes():
 def test_one_thing_is_revoked_at_a_time(names):
     with pytest.raises(ValueError, match="either"):
         Revocations().revoke(**names, until=1)
+
+
+def test_a_lift_covers_only_the_revocations_it_has_seen():
+    slow, fast = Clock(), Clock()
+    fast.now += 50
+    a, b = Revocations(clock=slow), Revocations(clock=fast)
+    b.revoke(user="ada", until=900)
+    a.merge(b.entries())
+    tombstone = a.build_tombstone("user", "ada")
+    a.merge([tombstone, *b.entries()])
+    assert (a.covers(None, "ada"), len(a)) == (False, 0)
+    fast.now += 1
+    for node in (a, b):
+        node.revoke(user="ada", until=900)
+        node.merge([tombstone])
+        assert node.covers(None, "ada")

@@ -10,7 +10,7 @@ import pytest
 from tests.nats_servers import nats_server
 from tests.servers import eventually
 from tidegate.gateway.brokers.nats import NatsBroker
-from tidegate.gateway.cluster.base import Member, Membership, NodeInfo
+from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, Revocation
 from tidegate.gateway.continuity import find
 from tidegate.testing import RecordingSink
 from tidegate.testing.broker_harness import assert_linked, read_all, requests_for, stored
@@ -143,11 +143,11 @@ async def test_cluster_state_notices_a_restored_backup(nats, broker):
         assert await revocations.poll_revocations() is None
         for user in ("kept", "lost"):
             await presence.update("n", [Membership("a", Member(user, user))], present=True)
-            await revocations.add_revocation("user", user, math.inf)
-            assert await revocations.poll_revocations() == [("user", user, math.inf)]
+            await revocations.add_revocation(Revocation("user", user, math.inf))
+            assert await revocations.poll_revocations() == [Revocation("user", user, math.inf)]
             assert await presence.audit("n") == (True, {"n"})
             await asyncio.to_thread(nats.back_up if user == "kept" else nats.restore)
         assert await controller.share_secret(b"a") == await controller.share_secret(b"b")
         assert await presence.audit("n") == (False, {"n"})
         assert await revocations.poll_revocations() is None
-        assert await revocations.load_revocations() == [("user", "kept", math.inf)]
+        assert await revocations.load_revocations() == [Revocation("user", "kept", math.inf)]

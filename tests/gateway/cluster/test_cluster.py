@@ -1,6 +1,8 @@
 """Nodes, revocations, tickets, limits and presence, over HTTP and on real brokers."""
 
 import asyncio
+import itertools
+import math
 import secrets
 import signal
 from contextlib import ExitStack, nullcontext
@@ -15,7 +17,7 @@ from tests.servers import open_stream, read_until, serve_app, serve_process, wai
 from tidegate.gateway import Gateway, Grant, Namespace, StreamLimits
 from tidegate.gateway.brokers import BrokerCapabilities
 from tidegate.gateway.brokers.memory import MemoryBroker
-from tidegate.gateway.cluster import ClusterStores
+from tidegate.gateway.cluster import ClusterStores, Revocation
 from tidegate.gateway.cluster.memory import MemoryController, MemoryPresence
 
 NAMESPACES = [
@@ -57,6 +59,9 @@ class RunningNode(ExitStack):
 
     def revoke(self, user):
         return self.http.post("/tokens/revoke", json={"user": user})
+
+    def unrevoke(self, user):
+        return self.http.post("/tokens/unrevoke", json={"user": user})
 
     def wait_for_members(self, *users, channel="room:1"):
         def matches():
@@ -165,6 +170,62 @@ def test_revocations_survive_a_restart_on_sqlite(tmp_path, start):
         node.revoke("ada")
     node = start(url)
     assert [node.status(user) for user in ("ada", "42", "bob")] == [403, 403, 200]
+
+
+def test_a_revocation_is_lifted_on_all_nodes(url, start):
+    a, b = start(url), start(url)
+    for _ in range(2):
+        a.revoke("ada")
+        wait_until(lambda: b.status("ada") == 403)
+        assert b.unrevoke("ada").json() == {"lifted": True}
+        wait_until(lambda: a.status("ada") == b.status("ada") == 200)
+    assert a.unrevoke("ada").json() == {"lifted": False}
+    assert a.unrevoke("").status_code == 400
+    assert start(url).status("ada") == 200
+
+
+async def check_stored_lifts(url):
+    async with Gateway(url) as gateway:
+        await gateway.revoke(token_id=7)
+        assert await gateway.unrevoke(token_id=7)
+    async with Gateway(url) as gateway:
+        assert not gateway.revocations.covers("7", None)
+        store = gateway.cluster.stores.revocations
+        states = [(math.inf, 1, 0), (math.inf, 1, 2), (9e9, 2, 2), (8e9, 3, 0)]
+        for number, pair in enumerate(itertools.permutations(states, 2)):
+            first, second = (Revocation("user", str(number), *state) for state in pair)
+            await store.add_revocation(first)
+            await store.add_revocation(second)
+            assert first.merge(second) in await store.load_revocations()
+    early = Gateway(url)
+    await early.revoke(token_id=7)
+    async with early:
+        assert early.revocations.covers("7", None)
+
+
+async def test_a_shared_store_keeps_lifts(url):
+    await check_stored_lifts(url)
+
+
+async def test_sqlite_keeps_lifts(tmp_path):
+    await check_stored_lifts(f"sqlite:///{tmp_path}/history")
+
+
+async def test_a_lift_needs_no_store():
+    async with Gateway("memory:") as gateway:
+        await gateway.revoke(user=7)
+        assert [await gateway.unrevoke(user=7) for _ in range(2)] == [True, False]
+
+
+def test_a_lift_survives_data_loss_and_a_node_that_missed_it(redis, start):
+    a, b = (start(redis.url, presence_ttl=600) for _ in range(2))
+    a.revoke("ada")
+    redis.command("FLUSHALL")  # Until its next heartbeat, b receives no messages.
+    a.unrevoke("ada")
+    redis.command("FLUSHALL")
+    for node in (b, a, b):
+        node.unrevoke("nobody")  # synchronizes with the store
+    assert (a.status("ada"), b.status("ada")) == (200, 200)
 
 
 def test_the_user_limit_counts_all_nodes(url, start):

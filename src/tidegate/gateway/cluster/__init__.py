@@ -7,6 +7,7 @@ from tidegate.gateway.cluster.base import (
     NodeInfo,
     PresencePage,
     PresenceStore,
+    Revocation,
     RevocationStore,
     SharedRevocationStore,
 )
@@ -18,6 +19,7 @@ __all__ = [
     "NodeInfo",
     "PresencePage",
     "PresenceStore",
+    "Revocation",
     "RevocationStore",
     "SharedRevocationStore",
 ]

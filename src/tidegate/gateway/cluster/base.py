@@ -31,8 +31,37 @@ __all__ = [
 USER_GROUP: Final = "user/"
 """Prefix of the group holding a user's streams. Channel names cannot contain a slash."""
 
-Revocation = tuple[str, str, float]
-"""``"token"`` or ``"user"``, the id, and the Unix time at which it lapses (may be infinite)."""
+
+class Revocation(NamedTuple):
+    """The state of a revoked token or user.
+
+    A lifted revocation is kept as a tombstone, so that a node with an older copy cannot restore it.
+
+    Attributes:
+        kind: ``"token"`` or ``"user"``.
+        name: the id.
+        until: the Unix time at which the record lapses; may be infinite.
+        revoked_at: when it was last revoked, in Unix milliseconds.
+        lifted_before: revocations made before this time are lifted.
+    """
+
+    kind: str
+    name: str
+    until: float
+    revoked_at: int = 0
+    lifted_before: int = 0
+
+    @property
+    def lifted(self) -> bool:
+        """Whether this is a tombstone."""
+        return self.lifted_before > self.revoked_at
+
+    def merge(self, other: Revocation) -> Revocation:
+        """Combine two copies. Of those revoked since the last lift, the later ``until`` wins."""
+        lifted_before = max(self.lifted_before, other.lifted_before)
+        _, until = max((one.revoked_at >= lifted_before, one.until) for one in (self, other))
+        revoked_at = max(self.revoked_at, other.revoked_at)
+        return Revocation(self.kind, self.name, until, revoked_at, lifted_before)
 
 
 class NodeInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,11 +132,11 @@ class Controller(Protocol):
 class RevocationStore(Protocol):
     """Keeps revocations across restarts."""
 
-    async def add_revocation(self, kind: str, name: str, until: float) -> None:
-        """Store a revocation. If it exists, the later ``until`` wins."""
+    async def add_revocation(self, revocation: Revocation) -> None:
+        """Store a revocation, atomically combined with the stored one by `Revocation.merge`."""
 
     async def load_revocations(self) -> list[Revocation]:
-        """Return all revocations. Lapsed ones may be omitted."""
+        """Return all revocations, including lifted ones. Lapsed ones may be omitted."""
 
 
 @runtime_checkable

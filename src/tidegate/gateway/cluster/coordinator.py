@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.cluster.base import ClusterStores, NodeInfo, RevocationStore
+from tidegate.gateway.cluster.base import ClusterStores, NodeInfo, Revocation, RevocationStore
 from tidegate.gateway.cluster.memory import MemoryController, MemoryPresence
 from tidegate.gateway.cluster.messages import (
     Disconnect,
@@ -180,11 +180,24 @@ class Coordinator:
 
     async def revoke(self, kind: str, name: str, until: float) -> int:
         """Store a revocation and apply it on all nodes. Return how many streams were closed."""
-        request = Revoke(kind, name, None if until == math.inf else until)
+        return await self._distribute(self._access.revocations.build_revocation(kind, name, until))
+
+    async def unrevoke(self, kind: str, name: str) -> bool:
+        """Lift a revocation on all nodes. Return whether there was one."""
+        if self._revocations is not None:
+            await self._revocations.reload()
+        tombstone = self._access.revocations.build_tombstone(kind, name)
+        if tombstone is not None:
+            await self._distribute(tombstone)
+        return tombstone is not None
+
+    async def _distribute(self, entry: Revocation) -> int:
+        until = None if entry.until == math.inf else entry.until
+        request = Revoke(entry.kind, entry.name, until, entry.revoked_at, entry.lifted_before)
         # This node goes first, so that it is protected even if the broker is unavailable.
         local = await self._handle(request)
         if self._revocations is not None:
-            await self._revocations.save((kind, name, until))
+            await self._revocations.save(entry)
         replies, _ = await self._ask_peers(request)
         return local.count + sum(reply.count for reply in replies)
 
@@ -298,6 +311,9 @@ class Coordinator:
                 return Reply(await streams.disconnect([found] if found else []))
             case Revoke():
                 until = math.inf if request.until is None else request.until
-                self._access.revocations.merge([(request.kind, request.name, until)])
+                entry = Revocation(
+                    request.kind, request.name, until, request.revoked_at, request.lifted_before
+                )
+                self._access.revocations.merge([entry])
                 find = streams.of_user if request.kind == "user" else streams.of_token
-                return Reply(await streams.dismiss(find(request.name)))
+                return Reply(0 if entry.lifted else await streams.dismiss(find(request.name)))

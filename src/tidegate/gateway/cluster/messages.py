@@ -48,11 +48,13 @@ class Disconnect(msgspec.Struct, tag="disconnect"):
 
 
 class Revoke(msgspec.Struct, tag="revoke"):
-    """Apply a revocation. ``until`` is ``None`` if it is permanent."""
+    """Merge a `Revocation`, which may be lifted. ``until`` is ``None`` if it is permanent."""
 
     kind: str
     name: str
     until: float | None
+    revoked_at: int = 0
+    lifted_before: int = 0
 
 
 class RecountUsers(msgspec.Struct, tag="recount"):

@@ -70,18 +70,19 @@ async def open_nats_stores(url: NatsUrl, seconds: float) -> AsyncIterator[Cluste
         await connection.close()
 
 
-async def _put_unless(bucket: Stream, message: Outgoing, keep: Callable[[bytes], bool]) -> bytes:
-    """Write a key unless ``keep`` accepts its current value. Return the resulting value."""
+async def _update(bucket: Stream, initial: Outgoing, merge: Callable[[bytes], Outgoing]) -> bytes:
+    """Create a key, or replace its value with ``merge(value)``. Return the resulting value."""
     for attempt in range(_ATTEMPTS):
-        found = await bucket.get(last_by_subj=message.subject)
-        if found and keep(found.data):
+        found = await bucket.get(last_by_subj=initial.subject)
+        message = merge(found.data) if found else initial
+        if found and found.data == message.data:
             return found.data
         headers = {**(message.headers or {}), EXPECTED: str(found.seq if found else 0)}
         with suppress(Conflict):
             await bucket.write(message._replace(headers=headers))
             return message.data
         await asyncio.sleep(0.01 * attempt)
-    raise Conflict(f"{message.subject} has too many concurrent writers")
+    raise Conflict(f"{initial.subject} has too many concurrent writers")
 
 
 class NatsController:
@@ -129,7 +130,7 @@ class NatsController:
     async def share_secret(self, proposal: bytes) -> bytes:
         """See `Controller.share_secret`."""
         message = Outgoing(f"{self._bucket.root}.secret", proposal)
-        return await _put_unless(self._bucket, message, bool)
+        return await _update(self._bucket, message, lambda old: message._replace(data=old))
 
     async def _on_part(self, part: Incoming) -> None:
         if self._bytes > _INBOX_BYTES:
@@ -151,12 +152,19 @@ class NatsRevocations:
         self._seen: Stored | None = None
         self._polled = False
 
-    async def add_revocation(self, kind: str, name: str, until: float) -> None:
+    async def add_revocation(self, revocation: Revocation) -> None:
         """See `RevocationStore.add_revocation`."""
-        subject = self._pattern.replace("*", digest(f"{kind}:{name}"))
-        data = msgspec.msgpack.encode((kind, name, until))
-        message = Outgoing(subject, data, expire_after(until - time.time()))
-        await _put_unless(self._bucket, message, lambda old: _decode_revocation(old)[2] >= until)
+        subject = self._pattern.replace("*", digest(f"{revocation.kind}:{revocation.name}"))
+
+        def encode(entry: Revocation) -> Outgoing:
+            ttl = expire_after(entry.until - time.time())
+            return Outgoing(subject, msgspec.msgpack.encode(entry), ttl)
+
+        await _update(
+            self._bucket,
+            encode(revocation),
+            lambda old: encode(revocation.merge(_decode_revocation(old))),
+        )
 
     async def load_revocations(self) -> list[Revocation]:
         """See `RevocationStore.load_revocations`."""

@@ -6,7 +6,9 @@ The ``v1`` in each key is the format version. Expiry uses the Redis clock.
 - ``{cluster}:v1:inbox:NODE``: a list of messages.
 - ``{cluster}:v1:secret``: the generated ticket key.
 - ``{cluster}:v1:revocations``: a sorted set of ``KIND:ID``, scored by expiry.
-- ``{cluster}:v1:revocation-log``: the latest additions as ``NONCE EXPIRY KIND:ID``, newest first.
+- ``{cluster}:v1:revocation-times``: a hash of ``KIND:ID`` to ``REVOKED_AT LIFTED_BEFORE``.
+- ``{cluster}:v1:revocation-log``: the latest additions, newest first, as
+  ``NONCE EXPIRY REVOKED_AT LIFTED_BEFORE KIND:ID``.
 - ``{presence-N}:v1``: one shard of presence; see `RedisPresence`.
 """
 
@@ -23,13 +25,19 @@ import msgspec
 
 from tidegate.backends.redis import REDIS_ERRORS, create_client
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.cluster.base import ClusterStores, Member, Membership, NodeInfo, PresencePage
+from tidegate.gateway.cluster.base import (
+    ClusterStores,
+    Member,
+    Membership,
+    NodeInfo,
+    PresencePage,
+    Revocation,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 
     from tidegate.backends.redis import RedisUrl
-    from tidegate.gateway.cluster.base import Revocation
 
 __all__ = ["RedisController", "RedisPresence", "RedisRevocations", "open_redis_stores"]
 
@@ -64,20 +72,42 @@ _SHARE_SECRET: Final = f"""{_ALLOW_OOM}
 return redis.call('SET', KEYS[1], ARGV[1], 'NX', 'GET') or ARGV[1]
 """
 
-# The empty member keeps the set alive. If either key was lost, a new log forces a full load.
+# Empty members keep the keys alive. If any key was lost, a new log forces a full load.
 _OPEN_LOG: Final = f"""{_ALLOW_OOM}
-if redis.call('EXISTS', KEYS[1], KEYS[2]) < 2 then
+if redis.call('EXISTS', KEYS[1], KEYS[2], KEYS[3]) < 3 then
+  redis.call('HSET', KEYS[3], '', '')
   redis.call('ZADD', KEYS[1], 'inf', '')
   redis.call('DEL', KEYS[2])
   redis.call('LPUSH', KEYS[2], ARGV[1])
 end
 """
 
+# Implements Revocation.merge.
 _REVOKE: Final = f"""{_OPEN_LOG}
-redis.call('ZADD', KEYS[1], 'GT', ARGV[2], ARGV[3])
-redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', redis.call('TIME')[1])
+local now, subject = redis.call('TIME')[1], ARGV[5]
+for _, lapsed in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now)) do
+  redis.call('ZREM', KEYS[1], lapsed)
+  redis.call('HDEL', KEYS[3], lapsed)
+end
+local times = redis.call('ZSCORE', KEYS[1], subject) and redis.call('HGET', KEYS[3], subject)
+local old_revoked, old_lifted = string.match(times or '0 0', '(%d+) (%d+)')
+local revoked, lifted = math.max(old_revoked, ARGV[3]), math.max(old_lifted, ARGV[4])
+local old_applies, new_applies = tonumber(old_revoked) >= lifted, tonumber(ARGV[3]) >= lifted
+if old_applies == new_applies then redis.call('ZADD', KEYS[1], 'GT', ARGV[2], subject)
+elseif new_applies then redis.call('ZADD', KEYS[1], ARGV[2], subject) end
+redis.call('HSET', KEYS[3], subject, string.format('%d %d', revoked, lifted))
 redis.call('LPUSH', KEYS[2], table.concat(ARGV, ' '))
 redis.call('LTRIM', KEYS[2], 0, 999)
+"""
+
+_LOAD: Final = f"""{_ALLOW_OOM}
+local page, rows = redis.call('ZSCAN', KEYS[1], ARGV[2], 'COUNT', {_PAGE}), {{}}
+for i = 1, #page[2], 2 do
+  local subject, expiry = page[2][i], page[2][i + 1]
+  local times = redis.call('HGET', KEYS[3], subject) or '0 0'
+  if subject ~= '' then rows[#rows + 1] = expiry .. ' ' .. times .. ' ' .. subject end
+end
+return {{page[1], rows}}
 """
 
 _POLL: Final = f"""{_OPEN_LOG}
@@ -188,21 +218,22 @@ class RedisRevocations:
 
     def __init__(self, client: Any, prefix: str) -> None:
         self._client = client
-        self._keys = f"{prefix}revocations", f"{prefix}revocation-log"
+        self._keys = f"{prefix}revocations", f"{prefix}revocation-log", f"{prefix}revocation-times"
         self._seen = b""
 
-    async def add_revocation(self, kind: str, name: str, until: float) -> None:
+    async def add_revocation(self, revocation: Revocation) -> None:
         """See `RevocationStore.add_revocation`."""
-        await self._run(_REVOKE, until, f"{kind}:{name}")
+        kind, name, *times = revocation
+        await self._run(_REVOKE, *times, f"{kind}:{name}")
 
     async def load_revocations(self) -> list[Revocation]:
         """See `RevocationStore.load_revocations`."""
         found: list[Revocation] = []
-        cursor = 0
+        cursor = b"0"
         while True:
-            cursor, rows = await _call(self._client.zscan(self._keys[0], cursor, count=_PAGE))
-            found += [_parse_revocation(until, subject) for subject, until in rows if subject]
-            if not cursor:
+            cursor, rows = await self._run(_LOAD, cursor)
+            found += map(_parse_revocation, rows)
+            if cursor == b"0":
                 return found
 
     async def poll_revocations(self) -> list[Revocation] | None:
@@ -211,15 +242,16 @@ class RedisRevocations:
         seen, self._seen = self._seen, rows[0]
         if rows[-1] != seen:
             return None
-        return [_parse_revocation(*row.split(b" ", 2)[1:]) for row in rows[:-1]]
+        return [_parse_revocation(row.partition(b" ")[2]) for row in rows[:-1]]
 
     async def _run(self, script: str, *args: object) -> Any:
-        return await _call(self._client.eval(script, 2, *self._keys, secrets.token_hex(8), *args))
+        return await _call(self._client.eval(script, 3, *self._keys, secrets.token_hex(8), *args))
 
 
-def _parse_revocation(until: bytes | float, subject: bytes) -> Revocation:
-    kind, _, name = subject.decode().partition(":")
-    return kind, name, float(until)
+def _parse_revocation(row: bytes) -> Revocation:
+    until, revoked_at, lifted_before, subject = row.decode().split(" ", 3)
+    kind, _, name = subject.partition(":")
+    return Revocation(kind, name, float(until), int(revoked_at), int(lifted_before))
 
 
 class RedisPresence:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING
 
 from tidegate.gateway.cluster.base import SharedRevocationStore
@@ -30,7 +29,7 @@ class RevocationSync:
     async def save(self, revocation: Revocation) -> None:
         """Store a revocation. If that fails, `sync` retries it."""
         try:
-            await self._store.add_revocation(*revocation)
+            await self._store.add_revocation(revocation)
         except BaseException:
             self._stale = True
             raise
@@ -44,7 +43,7 @@ class RevocationSync:
         try:
             added = [] if self._poll is None else await self._poll()
             if stale or added is None or not expected.issubset(added):
-                await self._reload()
+                await self.reload()
             elif added:
                 self._unconfirmed.difference_update(added)
                 await self._apply(added)
@@ -52,13 +51,15 @@ class RevocationSync:
             self._stale = True
             raise
 
-    async def _reload(self) -> None:
+    async def reload(self) -> None:
+        """Load all revocations, and store those that the store lacks."""
         stored = await self._store.load_revocations()
         await self._apply(stored)
-        ends = {(kind, name): until for kind, name, until in stored}
-        for kind, name, until in self._local.entries():
-            if ends.get((kind, name), -math.inf) < until:
-                await self.save((kind, name, until))
+        copies = {entry[:2]: entry for entry in stored}
+        for entry in self._local.entries():
+            copy = copies.get(entry[:2])
+            if copy is None or copy.merge(entry) != copy:
+                await self.save(entry)
 
     async def _apply(self, revocations: list[Revocation]) -> None:
         if self._local.merge(revocations):

@@ -20,11 +20,14 @@ __all__ = [
     "EventGroupState",
     "EventStreamList",
     "EventStreamState",
+    "LiftedAnswer",
     "NodeList",
     "RevokeBody",
+    "UnrevokeBody",
     "describe_event_streams",
     "parse_revocation",
     "parse_streams_query",
+    "parse_unrevoke",
 ]
 
 
@@ -74,7 +77,21 @@ class RevokeBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
     until: float | None = None
 
 
+class UnrevokeBody(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
+    """The body of ``POST /v1/tokens/unrevoke``: a token or a user."""
+
+    token_id: str | None = None
+    user: str | None = None
+
+
+class LiftedAnswer(msgspec.Struct):
+    """Whether there was a revocation to lift."""
+
+    lifted: bool
+
+
 _revoke = msgspec.json.Decoder(RevokeBody)
+_unrevoke = msgspec.json.Decoder(UnrevokeBody)
 
 
 def parse_streams_query(query: QueryParams) -> tuple[str, int]:
@@ -85,11 +102,22 @@ def parse_streams_query(query: QueryParams) -> tuple[str, int]:
 def parse_revocation(body: bytes) -> RevokeBody:
     """Parse a revocation, or raise `BadInput`."""
     requested = decoded(_revoke, body)
+    _check_subject(requested)
+    return requested
+
+
+def parse_unrevoke(body: bytes) -> UnrevokeBody:
+    """Parse a request to lift a revocation, or raise `BadInput`."""
+    requested = decoded(_unrevoke, body)
+    _check_subject(requested)
+    return requested
+
+
+def _check_subject(requested: RevokeBody | UnrevokeBody) -> None:
     if (requested.token_id is None) == (requested.user is None):
         raise BadInput("invalid_body", "give either tokenId or user")
     if not (requested.token_id or requested.user):
         raise BadInput("invalid_body", "tokenId or user must not be empty")
-    return requested
 
 
 async def describe_event_streams(inspector: StreamInspector | None) -> EventStreamList:

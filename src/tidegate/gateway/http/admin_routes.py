@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate.gateway.http.admin_payloads import (
     DisconnectedAnswer,
+    LiftedAnswer,
     NodeList,
     describe_event_streams,
     parse_revocation,
     parse_streams_query,
+    parse_unrevoke,
 )
 from tidegate.stream.requests import shown
 from tidegate.stream.responses import error_response, json_response, retry_after
@@ -62,6 +64,7 @@ class AdminRoutes:
             # A user id may contain slashes, for example an account URL.
             "/v1/users/{user:path}/disconnect": {"POST": self._disconnect_user},
             "/v1/tokens/revoke": {"POST": self._revoke},
+            "/v1/tokens/unrevoke": {"POST": self._unrevoke},
             "/v1/events/streams": {"GET": self._event_streams},
         }
 
@@ -93,6 +96,12 @@ class AdminRoutes:
             token_id=requested.token_id, user=requested.user, until=requested.until
         )
         return json_response(DisconnectedAnswer(count))
+
+    async def _unrevoke(self, request: Request) -> Response:
+        await self._check(request)
+        requested = parse_unrevoke(await self._body(request))
+        lifted = await self._gateway.unrevoke(token_id=requested.token_id, user=requested.user)
+        return json_response(LiftedAnswer(lifted))
 
     async def _event_streams(self, request: Request) -> Response:
         await self._check(request)

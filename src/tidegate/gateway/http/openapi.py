@@ -14,8 +14,10 @@ from tidegate.gateway.cluster.base import PresencePage
 from tidegate.gateway.http.admin_payloads import (
     DisconnectedAnswer,
     EventStreamList,
+    LiftedAnswer,
     NodeList,
     RevokeBody,
+    UnrevokeBody,
 )
 from tidegate.gateway.http.payloads import (
     MAX_TICKET_SECONDS,
@@ -45,6 +47,7 @@ _SHAPES: Final = (
     ErrorAnswer,
     EventStreamList,
     HistoryAnswer,
+    LiftedAnswer,
     NodeList,
     PresencePage,
     PublishAnswer,
@@ -59,6 +62,7 @@ _SHAPES: Final = (
     StreamList,
     TicketAnswer,
     TicketBody,
+    UnrevokeBody,
 )
 
 _NAME_PATTERN: Final = "^[A-Za-z0-9._~:@|+=-]{1,200}$"
@@ -92,6 +96,7 @@ _CONSTRAINTS: Final[dict[str, dict[str, dict[str, Any]]]] = {
         "version": {"type": "integer", "minimum": 0, "maximum": 2**53 - 1},
     },
     "RevokeBody": {"tokenId": _TEXT, "user": _TEXT},
+    "UnrevokeBody": {"tokenId": _TEXT, "user": _TEXT},
     "SnapshotBody": {"position": {"type": "string", "pattern": _POSITION_PATTERN}},
     "StreamBody": {
         "channel": {"anyOf": [_NAME, _NAMES]},
@@ -166,7 +171,8 @@ def _components() -> dict[str, Any]:
         for name, schema in properties.items():
             known[name] = _constrained(known[name], schema)
     components["PublishBody"]["oneOf"] = [_require("channel"), _require("channels")]
-    components["RevokeBody"]["oneOf"] = [_require("tokenId"), _require("user")]
+    for body in ("RevokeBody", "UnrevokeBody"):
+        components[body]["oneOf"] = [_require("tokenId"), _require("user")]
     components["StreamBody"]["oneOf"] = [_require("channel"), _require("channels")]
     components["StreamBody"]["not"] = _require("tail", "from")
     return components
@@ -395,6 +401,15 @@ def _admin_paths() -> dict[str, Any]:
                 "Revoke a token or a user, and close their streams.",
                 ended,
                 body=_ref("RevokeBody"),
+                errors=(400, 403, 408, 413),
+            )
+        },
+        "/v1/tokens/unrevoke": {
+            "post": _operation(
+                "unrevoke",
+                "Lift the revocation of a token or a user.",
+                _json_response("Whether there was one.", "LiftedAnswer"),
+                body=_ref("UnrevokeBody"),
                 errors=(400, 403, 408, 413),
             )
         },

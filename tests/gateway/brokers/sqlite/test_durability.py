@@ -20,6 +20,7 @@ from tests.servers import eventually
 from tidegate import Gateway, Namespace
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.sqlite import SqliteBroker
+from tidegate.gateway.cluster.base import Revocation
 
 MIB = 1024 * 1024
 
@@ -103,11 +104,11 @@ def count_from_another_process(path):
 
 async def test_revocations_survive_a_restart_until_they_expire(path):
     async with opened(path, clock=lambda: NOW) as broker:
-        await broker.add_revocation("user", "7", math.inf)
-        await broker.add_revocation("user", "7", NOW + 1)
-        await broker.add_revocation("token", "7", NOW + 1)
+        await broker.add_revocation(Revocation("user", "7", math.inf))
+        await broker.add_revocation(Revocation("user", "7", NOW + 1))
+        await broker.add_revocation(Revocation("token", "7", NOW + 1))
     async with opened(path, clock=lambda: NOW + 2) as broker:
-        assert await broker.load_revocations() == [("user", "7", math.inf)]
+        assert await broker.load_revocations() == [Revocation("user", "7", math.inf)]
 
 
 async def test_the_file_is_compact_and_shrinks_after_expiry(path):

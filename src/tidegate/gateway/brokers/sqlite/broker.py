@@ -36,6 +36,7 @@ from tidegate.gateway.brokers.sqlite.rows import (
 from tidegate.gateway.brokers.sqlite.schema import checked_synchronous
 from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
 from tidegate.gateway.brokers.sqlite.workers import Reader, Writer
+from tidegate.gateway.cluster.base import Revocation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -315,18 +316,18 @@ class SqliteBroker:
         )
         return snapshot
 
-    async def add_revocation(self, kind: str, name: str, until: float) -> None:
-        """Store a revocation until a Unix time, which may be infinite. The later expiry wins."""
-        await self._write(lambda store, now: store.add_revocation(kind, name, until, now))
+    async def add_revocation(self, revocation: Revocation) -> None:
+        """See `RevocationStore.add_revocation`."""
+        await self._write(lambda store, now: store.add_revocation(revocation, now))
 
-    async def load_revocations(self) -> list[tuple[str, str, float]]:
-        """Return `(kind, name, until)` for each unexpired revocation."""
-        rows: list[tuple[str, str, float]] = await self._read(
+    async def load_revocations(self) -> list[Revocation]:
+        """See `RevocationStore.load_revocations`."""
+        rows = await self._read(
             lambda connection, now: connection.execute(
-                "SELECT kind, name, until FROM revocations WHERE until > ?", (now,)
+                "SELECT * FROM revocations WHERE until > ?", (now,)
             ).fetchall()
         )
-        return rows
+        return [Revocation(*row) for row in rows]
 
     async def _write_heads(
         self, names: list[str], finish: Callable[[Any], Any] | None = None

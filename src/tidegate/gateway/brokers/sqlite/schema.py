@@ -64,6 +64,8 @@ CREATE TABLE revocations (
     kind TEXT NOT NULL,
     name TEXT NOT NULL,
     until REAL NOT NULL,
+    revoked_at INTEGER NOT NULL,
+    lifted_before INTEGER NOT NULL,
     PRIMARY KEY (kind, name)
 ) WITHOUT ROWID;
 CREATE INDEX revocations_until ON revocations (until);

@@ -33,6 +33,7 @@ from tidegate.gateway.brokers.sqlite.rows import (
     read_page,
 )
 from tidegate.gateway.brokers.sqlite.schema import read_pragma
+from tidegate.gateway.cluster.base import Revocation
 from tidegate.gateway.position import NONE, is_position, make_position, next_number
 
 if TYPE_CHECKING:
@@ -219,14 +220,14 @@ class SqliteStore:
             self._changed[found] = None
         return Snapshot(state=state, position=position, epoch=found.epoch)
 
-    def add_revocation(self, kind: str, name: str, until: float, now: float) -> None:
-        """Store a revocation, keeping the later expiry, and delete expired ones."""
-        self._connection.execute(
-            "INSERT INTO revocations (kind, name, until) VALUES (?, ?, ?)"
-            " ON CONFLICT (kind, name) DO UPDATE SET until = max(until, excluded.until)",
-            (kind, name, until),
-        )
-        self._connection.execute("DELETE FROM revocations WHERE until <= ?", (now,))
+    def add_revocation(self, revocation: Revocation, now: float) -> None:
+        """Merge a revocation with the stored one, and delete expired ones."""
+        execute = self._connection.execute
+        execute("DELETE FROM revocations WHERE until <= ?", (now,))
+        found = execute("SELECT * FROM revocations WHERE kind = ? AND name = ?", revocation[:2])
+        if row := found.fetchone():
+            revocation = revocation.merge(Revocation(*row))
+        execute("INSERT OR REPLACE INTO revocations VALUES (?, ?, ?, ?, ?)", revocation)
 
     def sweep(
         self,
