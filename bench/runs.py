@@ -141,21 +141,23 @@ async def _measure(server: ServedProcess, case: str, streams: int, count: int) -
 def run(options: Options) -> Report:
     """Measure all cases in alternating order, against a private Redis."""
     streams = options.size(200, 10)
-    counts = {"tidegate": 150, "baseline": 150, "raw": 50, "envelope": 50}
-    samples: dict[str, list[list[float]]] = {case: [] for case in counts}
+    order = ["tidegate", "baseline", "raw", "envelope"]
+    samples: dict[str, list[list[float]]] = {case: [] for case in order}
     command = [sys.executable, "-m", "uvicorn", "--factory", "bench.runs:create_app", "--port=0"]
     command += ["--no-access-log", "--http=tidegate.stream:DetachProtocol"]
     with (
         redis_server() as broker,
         serve_command(*command, alive="/cpu", env={"BENCH_REDIS": broker.url}) as server,
     ):
-        order = list(counts)
         for case in order:
             uvloop.run(_measure(server, case, streams, 3))  # Fills the connection pools.
-        for _ in range(min(options.passes, 3)):
+        for number in range(options.passes):
+            if number == 3:
+                # Only the formats are close enough to need more passes.
+                order = ["envelope", "raw"]
             for case in order:
                 samples[case].append(
-                    uvloop.run(_measure(server, case, streams, options.size(counts[case], 5)))
+                    uvloop.run(_measure(server, case, streams, options.size(RATE, 5)))
                 )
             order.reverse()
     total = {case: [one[0] + one[1] for one in taken] for case, taken in samples.items()}

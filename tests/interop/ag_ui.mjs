@@ -2,9 +2,14 @@
 import { HttpAgent } from "@ag-ui/client";
 
 const [first, second] = process.argv.slice(2);
-const agent = new HttpAgent({ url: `${first}/agent`, initialMessages: [{ id: "1", role: "user", content: "hi" }] });
+const agent = new HttpAgent({
+  url: `${first}/agent`,
+  initialMessages: [{ id: "1", role: "user", content: "hi" }],
+});
 
-await agent.runAgent({ runId: "resume" }, { onTextMessageContentEvent: () => agent.abortRun() }).catch(() => {});
+await agent
+  .runAgent({ runId: "resume" }, { onTextMessageContentEvent: () => agent.abortRun() })
+  .catch(() => {});
 agent.url = `${second}/agent`;
 await fetch(`${first}/release`);
 await agent.runAgent({ runId: "resume" });

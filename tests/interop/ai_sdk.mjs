@@ -21,7 +21,8 @@ const chat = new (class extends AbstractChat {})({
   },
   transport: new DefaultChatTransport({
     async fetch(path, init) {
-      if (init.method === "POST") return fetch(first + path, { ...init, signal: connection.signal });
+      if (init.method === "POST")
+        return fetch(first + path, { ...init, signal: connection.signal });
       const response = await fetch(second + path, init);
       resumed = true;
       return response;
@@ -29,7 +30,8 @@ const chat = new (class extends AbstractChat {})({
   }),
 });
 
-const answers = () => chat.messages.slice(1).map(({ parts }) => parts.map((part) => part.text).join(""));
+const answers = () =>
+  chat.messages.slice(1).map(({ parts }) => parts.map((part) => part.text).join(""));
 async function until(condition) {
   while (!condition()) await new Promise((resolve) => setTimeout(resolve, 5));
 }
@@ -42,8 +44,18 @@ await sending;
 const resuming = chat.resumeStream();
 await until(() => resumed);
 if (scenario === "long") await fetch(`${first}/release`);
-if (scenario === "stop") await fetch(`${second}/api/chat/${id}/stop?message_id=${chat.lastMessage.id}`, { method: "POST" });
+if (scenario === "stop")
+  await fetch(`${second}/api/chat/${id}/stop?message_id=${chat.lastMessage.id}`, {
+    method: "POST",
+  });
 if (scenario === "kill") process.kill(Number(pid), "SIGKILL");
 await resuming;
 const afterwards = (await fetch(`${second}/api/chat/${id}/stream`)).status;
-console.log(JSON.stringify({ answers: answers(), status: chat.status, error: chat.error?.message, afterwards }));
+console.log(
+  JSON.stringify({
+    answers: answers(),
+    status: chat.status,
+    error: chat.error?.message,
+    afterwards,
+  }),
+);

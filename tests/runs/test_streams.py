@@ -82,6 +82,11 @@ def test_a_raw_stream_resumes_and_ends(site):
     assert [one.type for one in site.get(f"/?lastEventId={events[0].id}")] == ["run_failed"]
 
 
+def test_pooled_clients_can_send_requests_back_to_back(site):
+    for _ in range(30):
+        assert site.http.post("/chat", json=["a"]).text.endswith("[DONE]\n\n")
+
+
 def test_a_slow_client_receives_everything(site):
     items = [f"{number:1000}" for number in range(1500)]
     run = site.start(0.2, *items)
@@ -129,6 +134,7 @@ def test_ai_sdk_chunks_pass_through_between_text_parts(site):
 
 
 def test_a_session_closes_on_completion_and_stays_readable(site):
+    site.http.headers["connection"] = "close"
     path = "/session/s/events?format=raw&from=beginning"
     for step, reason in ("b", "completed"), (asyncio.CancelledError(), "failed"):
         site.url.call(

@@ -22,6 +22,7 @@ from tidegate.runs.reader import Reader, interruption
 from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource
 from tidegate.sessions.periodic import PeriodicTask
 from tidegate.stream import Drain, EventStream
+from tidegate.stream.detach import detach_of
 from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.signals import chain_of_loop
 
@@ -290,6 +291,9 @@ class Run:
             options["refusal"] = "status"
         elif raw_cursor_of(request) == END_CURSOR:
             return Response(status_code=204)
+        if detach_of(request.scope) is not None:
+            # A detached socket closes with its stream, so the client must not pool it.
+            options["headers"] = {**(options.get("headers") or {}), "connection": "close"}
         open_reader = partial(self._runs._open_reader, self._channel)
         return EventStream(
             RunSource(open_reader, protocol, self._runs._streams), request, **options
