@@ -14,8 +14,8 @@ from tidegate.errors import DatabaseUnavailable, SchemaMismatch
 from tidegate.events.inbox.lease import LeaseInbox
 from tidegate.events.inbox.store import Store
 from tidegate.events.inbox.transactional import TransactionalInbox
+from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.migrations import check_schema
-from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,7 +40,7 @@ class Inbox:
         threads: DaemonThreads,
     ) -> None:
         self._config = config.inbox
-        self._database = OutboxDatabase(url, config.database.schema, max_overflow=-1)
+        self._database = BackgroundDatabase(url, config.database.schema, max_overflow=-1)
         # The concurrency of the handlers bounds the number of connections.
         self._handler_database = Database(
             url, config.database.schema, pool_size=16, max_overflow=-1

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from tidegate.events.inbox.store import Claim, Store
     from tidegate.events.middleware.base import Delivery, Handle
+    from tidegate.events.sql.database import BackgroundDatabase
     from tidegate.events.transports.base import Frame, Receipt
-    from tidegate.events.transports.outbox.database import OutboxDatabase
 
 __all__ = ["LeaseInbox"]
 
@@ -41,7 +41,7 @@ class LeaseInbox(Middleware):
 
     order = 100
 
-    def __init__(self, database: OutboxDatabase, store: Store, group: str) -> None:
+    def __init__(self, database: BackgroundDatabase, store: Store, group: str) -> None:
         self.group = storable(group)
         self.lock = store.create_lock()
         self._database = database

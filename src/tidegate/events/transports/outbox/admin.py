@@ -9,7 +9,7 @@ import msgspec
 import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
-from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
+from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.transports.outbox.store import CHUNK
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class OutboxRecord(msgspec.Struct, frozen=True, kw_only=True):
 class OutboxAdmin:
     """Available as ``OutboxTransport.admin``. Bulk changes run in chunks of 1,000 rows."""
 
-    def __init__(self, database: OutboxDatabase, tables: Tables, writer: Writer) -> None:
+    def __init__(self, database: BackgroundDatabase, tables: Tables, writer: Writer) -> None:
         self._database = database
         self._tables = tables
         self._writer = writer

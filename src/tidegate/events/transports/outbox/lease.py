@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from tidegate.backends.sql import TIMEOUT
-from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
+from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.transports.outbox.writer import SLOTS
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class Lease:
         slots: the slots that this relay may send.
     """
 
-    def __init__(self, database: OutboxDatabase, tables: Tables, seconds: float) -> None:
+    def __init__(self, database: BackgroundDatabase, tables: Tables, seconds: float) -> None:
         self.id = ""
         self.slots: list[int] = []
         self.seconds = seconds

@@ -14,7 +14,7 @@ import msgspec
 import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
-from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
+from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class Store:
 
     def __init__(
         self,
-        database: OutboxDatabase,
+        database: BackgroundDatabase,
         tables: Tables,
         writer: Writer,
         lease: Lease,

@@ -19,11 +19,11 @@ from tidegate.errors import (
     SchemaMismatch,
     SubscribeUnsupported,
 )
+from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.migrations import check_schema
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.base import Capabilities
 from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxStatus
-from tidegate.events.transports.outbox.database import OutboxDatabase, unit_of_work
 from tidegate.events.transports.outbox.dead_letters import OutboxDeadLetters
 from tidegate.events.transports.outbox.lease import Lease
 from tidegate.events.transports.outbox.postgres import Listener, PostgresStore
@@ -83,7 +83,7 @@ class OutboxTransport:
         self.sink = config.sink
         self.runs_relay = config.relay
         self._config = config
-        self._database = database = OutboxDatabase(url, schema)
+        self._database = database = BackgroundDatabase(url, schema)
         self._tables = tables = Tables(sa.MetaData(schema=schema))
         self._writer = Writer(database, tables.outbox, notify=config.notify == "on")
         self.admin = OutboxAdmin(database, tables, self._writer)

@@ -1,4 +1,4 @@
-"""The outbox's database, which keeps SQLite work off the application's event loop.
+"""A database that keeps Tidegate's own SQLite work off the application's event loop.
 
 A synchronous write in a coroutine blocks the loop until SQLite's lock is free. If the relay held
 the lock and needed that loop to commit, the write would fail with "database is locked".
@@ -14,13 +14,13 @@ from typing import Any, TypeVar, cast
 
 from tidegate.backends.sql import TIMEOUT, Database
 
-__all__ = ["OutboxDatabase", "unit_of_work"]
+__all__ = ["BackgroundDatabase", "unit_of_work"]
 
 _T = TypeVar("_T")
 _Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 
-class OutboxDatabase(Database):
+class BackgroundDatabase(Database):
     """Use its connections only inside `run`."""
 
     _loop: asyncio.AbstractEventLoop | None = None
@@ -31,7 +31,7 @@ class OutboxDatabase(Database):
             return await work
         if self._loop is None:
             self._loop = asyncio.new_event_loop()
-            name = "tidegate outbox"
+            name = "tidegate sqlite"
             threading.Thread(target=_run_loop, args=[self._loop], name=name, daemon=True).start()
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 
@@ -55,7 +55,7 @@ class OutboxDatabase(Database):
 
 
 def unit_of_work(method: _Method) -> _Method:
-    """Run a method through `OutboxDatabase.run` of its object's ``_database``."""
+    """Run a method through `BackgroundDatabase.run` of its object's ``_database``."""
 
     @functools.wraps(method)
     async def run(self: Any, *args: Any, **options: Any) -> Any:
