@@ -14,7 +14,7 @@ from bench.streams.competitors import Competitor, competitors
 from bench.streams.measure import MeasureFailed, measure
 from bench.streams.place import raise_open_files
 from bench.streams.plan import Load, steady
-from bench.streams.programs import BUILD, HERE, build
+from bench.streams.programs import HERE, build
 
 if TYPE_CHECKING:
     from bench.streams.place import Cores
@@ -36,12 +36,14 @@ def select_cores() -> Cores:
 
 def at_commit(server: Competitor, commit: str) -> Competitor:
     """Return `server` running the source of `commit`, with the installed dependencies."""
-    run = partial(subprocess.check_output, cwd=HERE.parents[1], timeout=120)
-    folder = BUILD / run(["git", "rev-parse", "--verify", commit]).decode().strip()
+    root = HERE.parents[1]
+    run = partial(subprocess.check_output, cwd=root, text=True, timeout=600)
+    folder = root / "build" / "baselines" / run(["git", "rev-parse", "--verify", commit]).strip()
     if not (folder / "built").exists():
-        folder.mkdir(exist_ok=True)
-        run(["tar", "-x", "-C", str(folder)], input=run(["git", "archive", commit]))
-        install = ["pip", "install", "--no-deps", "--target", str(folder / "built"), str(folder)]
+        folder.mkdir(parents=True, exist_ok=True)
+        source = str(folder / "source.tar")
+        run(["git", "archive", "--output", source, commit])
+        install = ["pip", "install", "--no-deps", "--target", str(folder / "built"), source]
         run([sys.executable, "-m", *install])
     return replace(server, name=commit, environment={"PYTHONPATH": str(folder / "built")})
 

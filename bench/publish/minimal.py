@@ -63,7 +63,7 @@ class Http(asyncio.Protocol):
     def on_message_complete(self) -> None:
         items, self.body, self.headers = decode(self.body or b"[]"), b"", {}
         body = encode(
-            {"results": [publish(i) for i in (items if type(items) is list else [items])]}
+            {"results": [publish(i) for i in (items if isinstance(items, list) else [items])]}
         )
         self.transport.write(RESPONSE % (len(body), body))
 
