@@ -38,6 +38,7 @@ SCENARIOS = [  # channels, callers, nodes, idempotency keys
 
 
 async def _rate(publish: Callable[[int], Awaitable[object]], callers: int, seconds: float) -> float:
+    await asyncio.gather(*map(publish, range(min(callers, 50))))  # warm up
     start, count = time.perf_counter(), 0
 
     async def call(caller: int) -> None:

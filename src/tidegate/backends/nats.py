@@ -123,7 +123,7 @@ class NotExecuted(BrokerUnavailable):
 
 
 class Outgoing(NamedTuple):
-    """A message to send."""
+    """A message to send. The subject and headers must be escaped to visible ASCII."""
 
     subject: str
     data: bytes = b""
@@ -165,6 +165,19 @@ class _Client(Client):
         """Buffer a protocol line until the next publish or ping."""
         if self.is_connected:
             await self._send_command(f"{line}\r\n".encode())
+
+    async def send_message(self, message: Outgoing, reply: str) -> None:
+        """Like `publish`, without its costly header validation."""
+        subject, data, headers = message
+        if headers:
+            lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+            block = f"NATS/1.0\r\n{lines}\r\n"
+            head = f"HPUB {subject} {reply} {len(block)} {len(block) + len(data)}\r\n{block}"
+        else:
+            head = f"PUB {subject} {reply} {len(data)}\r\n"
+        await self._send_command(b"%b%b\r\n" % (head.encode(), data))
+        if self._flush_queue is not None and self._flush_queue.empty():
+            await self._flush_pending()
 
     async def abort(self) -> None:
         """Close without waiting for an unresponsive server."""
@@ -269,7 +282,7 @@ class Connection:
             raise NotExecuted(f"NATS at {self.url} is not connected")
         if len(message.data) > self.max_data:
             raise BrokerUnavailable(self.describe_oversize(len(message.data)))
-        await self._client.publish(message.subject, message.data, reply, message.headers)
+        await self._client.send_message(message, reply)
 
     async def request(self, messages: Sequence[Outgoing], deadline: float) -> Incoming:
         """Send messages, and return the response to the last one or the rejection of the first."""
@@ -319,7 +332,6 @@ class Connection:
                 reconnect_time_wait=0,
                 connect_timeout=max(1, round(self.timeout)),
                 pending_size=0,
-                skip_subject_validation=True,
                 error_cb=self._on_error,
                 closed_cb=on_closed,
                 **options,

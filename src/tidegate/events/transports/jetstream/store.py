@@ -79,7 +79,8 @@ class Store:
         """Encode an event. The server drops a repeated id within its duplicate window."""
         subject = self.build_subject(frame.envelope.type, frame.envelope.key)
         data = encode(frame.envelope, frame.body)
-        return Outgoing(subject, data, {MESSAGE_ID: escape(message_id)})
+        text = escape(message_id)
+        return Outgoing(subject, data, {MESSAGE_ID: text if len(text) <= 256 else digest(text)})
 
     def parse_type(self, subject: str) -> str:
         """Return the event type in a subject."""

@@ -40,6 +40,7 @@ _MAX_BACKOFF: Final = 0.1
 
 _T = TypeVar("_T")
 _escape: Final = lru_cache(maxsize=1024)(escape)
+_expire_after: Final = lru_cache(maxsize=64)(expire_after)
 
 
 class ChannelStore:
@@ -165,8 +166,7 @@ class ChannelStore:
                 extra = [*extra, self._attach_snapshot(channel, state, snapshot)]
             else:
                 state.snapshot = None
-        headers = expire_after(lifetime)
-        headers[EXPECTED] = str(state.previous)
+        headers = {**_expire_after(lifetime), EXPECTED: str(state.previous)}
         is_new = state.count == len(events) and state.snapshot is None and not state.reset
         replaces_log = state.kept <= len(events) and not is_new
         if replaces_log:
