@@ -91,7 +91,9 @@ class Client(Follower):
 
     def saw_event(self, channel, envelope):
         super().saw_event(channel, envelope)
-        self.steps.append((envelope["epoch"], self._last[channel], envelope["id"]))
+        self.steps.append(
+            (envelope["epoch"], self._last[channel], envelope["id"], envelope["data"])
+        )
         self._last[channel] = envelope["id"]
         place = (envelope["epoch"], envelope["id"])
         if envelope["data"] in self._received:
@@ -281,16 +283,24 @@ class Chaos:
         ]
 
     def _count(self, gaps):
-        positions = defaultdict(list)
+        positions, numbers = defaultdict(list), defaultdict(list)
         for number, (epoch, position) in sorted(self.acknowledged.items(), key=lambda i: i[1]):
             if number not in self.discarded:
                 positions[epoch].append(position)
+                numbers[epoch].append(number)
+
+        def skips(epoch, start, end, received):
+            low, high = bisect_right(positions[epoch], start), bisect_left(positions[epoch], end)
+            # A restored NATS store reuses numbers, so later events can sort among discarded ones.
+            lost = received in self.discarded
+            return any(number < received or not lost for number in numbers[epoch][low:high])
+
         totals = Counter(published=len(self.acknowledged))
         for client in self.clients:
             gaps += client.problems or [
                 f"an acknowledged event between {start} and {end} was skipped"
-                for epoch, start, end in client.steps
-                if bisect_right(positions[epoch], start) < bisect_left(positions[epoch], end)
+                for epoch, start, end, received in client.steps
+                if skips(epoch, start, end, received)
             ]
             totals.update(client.reasons, delivered=len(client.data))
             totals.update(client.repeats)
