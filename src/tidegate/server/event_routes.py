@@ -52,11 +52,11 @@ class _Selection(msgspec.Struct, forbid_unknown_fields=True):
 
 def build_event_routes(bus: EventBus | None, access: Access, namespaces: Namespaces) -> list[Route]:
     """Return the routes. Without a bus they report ``enabled: false``."""
-    door = AccessPolicy(access, namespaces)
+    policy = AccessPolicy(access, namespaces)
 
     async def respond(endpoint: Endpoint, request: Request) -> Response:
         try:
-            door.check_admin(await door.grant(request, ()))
+            policy.check_admin(await policy.grant(request, ()))
             async with asyncio.timeout(_TIMEOUT):
                 return await endpoint(bus, request)
         except AccessDenied as denied:
