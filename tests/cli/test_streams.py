@@ -10,8 +10,8 @@ from tests.cli.commands import environment
 
 REPORT = """
 import os, sys
-from tidegate.cli.streams import mend_streams
-mend_streams()
+from tidegate.cli.streams import prepare_standard_streams
+prepare_standard_streams()
 next_one = os.open("/", os.O_RDONLY)
 print("lost")
 print("lost", file=sys.stderr)
@@ -54,8 +54,8 @@ def test_json_means_the_same_in_an_encoding_that_lacks_characters(encoding):
     text = "\xe9 \u20ac \U0001f30a"
     source = (
         "import json\n"
-        "from tidegate.cli.streams import mend_streams\n"
-        "mend_streams()\n"
+        "from tidegate.cli.streams import prepare_standard_streams\n"
+        "prepare_standard_streams()\n"
         f"print(json.dumps({text!a}, ensure_ascii=False))"
     )
     done = subprocess.run(

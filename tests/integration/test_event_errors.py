@@ -13,7 +13,8 @@ from tidegate.events.transports import Capabilities, MemoryTransport
 PAID = RawEvent("order.paid", {"total": 3})
 
 DURABLE = {"InboxInProgress", "InboxLockLost", "InboxRetentionTooShort"}
-"""What only an inbox raises."""
+DURABLE |= {"DatabaseUnavailable", "SchemaMismatch", "TransportUnavailable"}
+"""Errors that need a database or a server; tests/events covers them."""
 
 
 class Other(MemoryTransport):

@@ -451,7 +451,7 @@ async def test_a_bad_item_does_not_touch_others_of_its_transaction(path):
         assert sink.positions("a") == [good.position, also_good.position]
         with pytest.raises(UnicodeEncodeError):
             await bad_name
-        with pytest.raises(ValueError, match="does not fit"):
+        with pytest.raises(ValueError, match="out of range"):
             await snapshot
         with pytest.raises(UnicodeEncodeError):
             await broker.history("\ud800")
