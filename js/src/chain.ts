@@ -19,16 +19,16 @@ export class Chain {
 
   /** Returns what to deliver for a frame: nothing for a duplicate, a resync first after a gap. */
   accept(frame: StreamEvent): StreamEvent[] {
-    const { type, data, id, channel = "", epoch, prev } = frame;
+    const { type, data, id, channel = "", epoch, prev = "", cursor } = frame;
     const head = this.#heads.get(channel);
     if (type === RESYNC || type === SNAPSHOT) {
       if (head) Object.assign(head, { epoch: data.epoch, position: data.position });
       return [frame];
     }
     if (id === undefined) {
-      if (type === "stream_open") this.#open(data.channels, data.denied);
+      const gaps = type === "stream_open" ? this.#open(data.channels, data.denied, cursor) : [];
       this.listeners.onControl?.(frame);
-      return [];
+      return gaps;
     }
     if (!head) return [frame];
     const expected = head.epoch === epoch ? head.position : "";
@@ -36,11 +36,7 @@ export class Chain {
     if (id === expected || (head.linked && prev !== expected && id < expected)) return [];
     Object.assign(head, { epoch, position: id });
     if (prev === expected || !head.linked) return [frame];
-    const reason = "chain_broken";
-    const message = `Events of ${channel} are missing between "${expected}" and "${id}".`;
-    this.listeners.onError?.(new TidegateError(reason, message));
-    const gap = { channel, reason, epoch, position: prev };
-    return [{ type: RESYNC, channel, cursor: frame.cursor, data: gap }, frame];
+    return [this.#reportGap(channel, expected, { epoch, position: prev }, cursor), frame];
   }
 
   /** Forgets every channel except these. */
@@ -50,16 +46,45 @@ export class Chain {
     }
   }
 
-  #open(channels: Record<string, Head>, denied: Record<string, string>): void {
+  #open(
+    channels: Record<string, Head>,
+    denied: Record<string, string>,
+    cursor: string,
+  ): StreamEvent[] {
+    const gaps: StreamEvent[] = [];
     // A denied channel keeps its head, so that the gap is detected if it is allowed again.
     this.retain(Object.keys({ ...channels, ...denied }));
     for (const [name, start] of Object.entries(channels)) {
       const head = this.#heads.get(name);
-      const kept = head && head.epoch === start.epoch ? head : start;
+      let kept = head && head.epoch === start.epoch ? head : start;
+      // A new leading tab can start ahead of this one, and no event may follow to reveal that.
+      if (head && start.linked && startsAfter(start, head)) {
+        gaps.push(this.#reportGap(name, head.position, start, cursor));
+        kept = start;
+      }
       this.#heads.set(name, { ...start, position: kept.position });
     }
     for (const [name, code] of Object.entries(denied)) {
       this.listeners.onError?.(new TidegateError(code, `Channel ${name} was denied: ${code}.`));
     }
+    return gaps;
   }
+
+  #reportGap(
+    channel: string,
+    last: string,
+    { epoch, position }: Head,
+    cursor: string,
+  ): StreamEvent {
+    const reason = "chain_broken";
+    const message = `Events of ${channel} are missing after "${last}", up to "${position}".`;
+    this.listeners.onError?.(new TidegateError(reason, message));
+    return { type: RESYNC, channel, cursor, data: { channel, reason, epoch, position } };
+  }
+}
+
+function startsAfter(start: Head, head: Head): boolean {
+  // Given a cursor of another epoch, the server repeats its position and sends its own resync.
+  if (start.epoch !== head.epoch) return start.position !== head.position;
+  return start.position > head.position;
 }

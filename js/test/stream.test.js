@@ -98,6 +98,15 @@ test("reports a gap between connections", async (t) => {
   assert.deepEqual(errors, ["chain_broken"]);
 });
 
+for (const [name, responses, expected] of [
+  ["within a connection", [open("0") + tick(2)], [RESYNC, "2"]],
+  ["that no event follows", [open("0") + tick(1), open("2")], ["1", RESYNC]],
+  ["into another epoch", [open("5"), open("2").replace('"e"', '"f"')], [RESYNC]],
+]) {
+  test(`reports a gap ${name}`, async (t) =>
+    assert.deepEqual((await consume(t, responses)).seen, expected));
+}
+
 test("allows gaps in unlinked channels and reports denied ones", async (t) => {
   const { seen, errors } = await consume(t, [open("0", false, { b: "access_denied" }) + tick(3)]);
   assert.deepEqual([seen, errors], [["3"], ["access_denied"]]);

@@ -183,3 +183,13 @@ async def test_ten_tabs_share_one_connection_and_survive_their_leaders(page, nod
         await publish(api, f"tab{n}", f"only {n}")
         await assert_seen(tab, [*sent, f"only {n}"])
     assert (await api.get("/v1/channels/all")).json()["subscribers"] == 1
+
+
+async def test_a_frozen_tab_resyncs_when_a_new_leader_starts_after_its_cursor(page, node, api):
+    await subscribe(page, node, name="frozen", channels=["quiet"])
+    await page.evaluate("document.dispatchEvent(new Event('freeze'))")
+    await publish(api, "quiet", "missed")
+    await subscribe(await page.context.new_page(), node, name="frozen", channels=["quiet"])
+    await assert_seen(page, ["state_resync_required"])
+    await publish(api, "quiet", "next")
+    await assert_seen(page, ["state_resync_required", "next"])
