@@ -24,6 +24,13 @@ async def test_a_repeated_id_is_stored_once(nats):
     assert count_messages(nats) == 2
 
 
+async def test_events_of_different_types_can_share_an_id(nats):
+    async with make_bus(nats) as bus:
+        for event_type in ("order.created", "order.paid"):
+            await bus.publish(RawEvent(event_type, 7), id="order-7")
+    assert count_messages(nats) == 2
+
+
 async def test_an_event_above_max_payload_holds_back_its_key():
     with nats_server() as server:
         nats = NatsBackend(server)

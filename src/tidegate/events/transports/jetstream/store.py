@@ -76,10 +76,10 @@ class Store:
         return f"{self.events.root}.*.{tokens}"
 
     def build_message(self, frame: Frame, message_id: str) -> Outgoing:
-        """Encode an event. The server drops a repeated id within its duplicate window."""
+        """Encode an event. The server drops a repeated type and id within its duplicate window."""
         subject = self.build_subject(frame.envelope.type, frame.envelope.key)
         data = encode(frame.envelope, frame.body)
-        text = escape(message_id)
+        text = escape(f"{frame.envelope.type} {message_id}")
         return Outgoing(subject, data, {MESSAGE_ID: text if len(text) <= 256 else digest(text)})
 
     def parse_type(self, subject: str) -> str:
