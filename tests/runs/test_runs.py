@@ -133,10 +133,11 @@ async def test_a_silent_run_outlives_its_retention_and_then_expires(broker, key)
         (object(), {}, "internal"),
         (("run_finished", {}), {}, "internal"),
         (RunFailed("quota", "no credit"), {}, "quota"),
+        (RunFailed("interrupted", "from reading another run"), {}, "internal"),
         ("x" * 900, {"max_bytes": 1000}, "too_large"),
         (600.0, {"timeout": 0.01}, "timeout"),
     ],
-    ids=range(7),
+    ids=range(8),
 )
 async def test_failures_reach_readers(step, options, code):
     async with node(**options) as runs:
@@ -203,3 +204,27 @@ async def test_limits_and_isolation_from_channels():
             await runs.start("other", script(), user=1)
         with pytest.raises(TypeError, match="must be an id"):
             await runs.get("k", user=object())
+
+
+async def test_a_refused_start_can_be_retried_with_the_same_key(tmp_path):
+    async with (
+        Gateway(f"sqlite:///{tmp_path}/runs.db") as gateway,
+        Runs(gateway, max_runs=1, shutdown_timeout=0) as full,
+        Runs(gateway) as other,
+    ):
+        starts = [full.start(key, script(600.0), user=1, replace=False) for key in "ab"]
+        results = await asyncio.gather(*starts, return_exceptions=True)
+        refused = "ab"[list(map(type, results)).index(RunRefused)]
+        assert await read(await other.start(refused, script(1), user=1, replace=False)) == (
+            [1],
+            None,
+        )
+
+
+async def test_a_run_that_ends_before_its_first_step_closes_its_source():
+    async with node() as runs:
+        closed = asyncio.Event()
+        source = script("read by the caller", 600.0, closed=closed)
+        await anext(source)
+        await (await runs.start("k", source, user=1)).stop()
+        await asyncio.wait_for(closed.wait(), 15)

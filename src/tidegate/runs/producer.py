@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidegate.errors import BrokerUnavailable, InvalidEvent, RunFailed
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.runs.log import END, FINAL_TYPES, HEARTBEAT, final_event
+from tidegate.runs.reader import INTERRUPTED
 from tidegate.sessions.run import event_of
 
 if TYPE_CHECKING:
@@ -96,9 +97,7 @@ class Producer:
         self._has_pending.set()
 
     async def _run(self, source: AsyncIterator[Any]) -> None:
-        generator = self._generator = self._loop.create_task(self._generate(source))
-        if self._ended:
-            generator.cancel()
+        generator = self._loop.create_task(self._generate(source))
         try:
             while True:
                 await self._has_pending.wait()
@@ -140,15 +139,22 @@ class Producer:
         return batch[-1].version == END
 
     async def _generate(self, source: AsyncIterator[Any]) -> None:
+        # Set only now: a task cancelled before its first step would not close the source.
+        self._generator = asyncio.current_task()
         failure: RunFailed | None = _internal_failure()
         try:
             try:
-                await self._queue_all(source)
+                if not self._ended:
+                    await self._queue_all(source)
             finally:
                 await close_source(source)
             failure = None
         except RunFailed as error:
-            failure = error
+            if error.code == INTERRUPTED:
+                # Clients reconnect on this code, so it cannot be an outcome.
+                _log.exception("the generator of %s was interrupted", self._channel)
+            else:
+                failure = error
         except Exception:  # noqa: BLE001 - the generator is application code
             _log.exception("the generator of %s failed", self._channel)
         finally:

@@ -16,7 +16,15 @@ from starlette.responses import Response
 from tidegate.channel.options import checked_integer
 from tidegate.errors import RunFailed, RunRefused
 from tidegate.gateway.events import GatewayEvent
-from tidegate.runs.log import END, HEARTBEAT, Pointer, RunLog, broker_timeout, pointer_channel
+from tidegate.runs.log import (
+    END,
+    HEARTBEAT,
+    Pointer,
+    RunLog,
+    broker_timeout,
+    decode_data,
+    pointer_channel,
+)
 from tidegate.runs.producer import CLEANUP_SECONDS, Producer, close_source
 from tidegate.runs.reader import Reader, interruption
 from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource
@@ -178,6 +186,10 @@ class Runs:
         if last is None:
             return None, revision
         if last.version == END:
+            outcome = decode_data(last)
+            if outcome.get("code") == "refused" and "last" not in outcome:
+                # No producer started, and the caller was told to retry.
+                return None, revision
             run.status = last.type.removeprefix("run_")
         return run, revision
 
