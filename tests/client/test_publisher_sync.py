@@ -92,6 +92,19 @@ publish("after")
 """
 
 
+AT_EXIT = """
+import atexit, sys
+atexit.register(lambda: publisher.close())
+from tidegate.client import SyncPublisher
+publisher = SyncPublisher(sys.argv[1], deadline=600)
+publisher.publish("a", "n")
+"""
+
+
+def test_close_returns_in_an_atexit_handler(node):
+    subprocess.run([sys.executable, "-c", AT_EXIT, str(node)], check=True, timeout=120)
+
+
 def test_fork_while_another_thread_publishes(node, url):
     subprocess.run([sys.executable, "-c", FORK, url], check=True, timeout=120)
     for name in ("before", "during", "closes", "exits", "drops", "after"):

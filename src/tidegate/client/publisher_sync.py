@@ -7,7 +7,8 @@ import os
 import selectors
 import threading
 import weakref
-from concurrent.futures import Future
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -137,8 +138,12 @@ class _IoThread(threading.Thread):
         self._connecting: asyncio.Task[Publisher] | None = None
         self._calls: set[asyncio.Task[Any]] = set()
         self._stopping: Future[None] = Future()
-        self.stop = weakref.finalize(owner, self._stopping.set_result, None)
-        self.stop.atexit = False
+        weakref.finalize(owner, self.stop).atexit = False
+
+    def stop(self) -> None:
+        # Not the finalizer itself, which can be disabled by the time an atexit handler runs.
+        with suppress(InvalidStateError):
+            self._stopping.set_result(None)
 
     def run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
