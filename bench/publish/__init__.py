@@ -10,6 +10,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import httpx
+
 from bench.baseline import at_commit, measure_streams, select_cores
 from bench.harness import Benchmark, Goal, Options, Report, Sample, Summary, Table, interleave
 from bench.streams.competitors import Competitor, competitors
@@ -65,6 +67,14 @@ def _publish(server: Competitor, port: int, pid: int, batch: int, channels: int)
     return Sample(cpu=(_cpu_seconds(pid) - before) / events, wall=seconds / events)
 
 
+def _create_channels(port: int, count: int) -> None:
+    """Publish once to each channel, which the warm-up pass is too short to do."""
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as client:
+        for first in range(1, count, 1000):
+            names = [f"load:{number}" for number in range(first, first + 1000)]
+            client.post("/v1/publish", json={"channels": names, "type": "tick"}).raise_for_status()
+
+
 def _saturate(
     cases: list[tuple[Competitor, str]], options: Options
 ) -> tuple[Table, dict[str, list[float]]]:
@@ -73,6 +83,8 @@ def _saturate(
         runs = {}
         for server, load in cases:
             port, pid = stack.enter_context(run_server(server, select_cores()[0]))
+            if load == _WIDE:
+                _create_channels(port, _LOADS[load][1])
             runs[f"{server.name}: {load}"] = partial(_publish, server, port, pid, *_LOADS[load])
         samples = interleave(runs, passes=options.passes, warm_up=not options.quick)
     cpu = {name: [one.cpu * 1e6 for one in passes] for name, passes in samples.items()}
