@@ -29,10 +29,11 @@ export class Connection {
     this.#token = options.token;
     this.cursor = options.lastEventId ?? "";
     const inUrl = this.#url.searchParams.getAll("channel");
-    if (options.channels || inUrl.length) this.setChannels([...inUrl, ...(options.channels ?? [])]);
+    const given = checkChannels(options.channels ?? []);
+    if (options.channels || inUrl.length) this.setChannels([...inUrl, ...given]);
   }
 
-  setChannels(channels: readonly string[]): void {
+  setChannels(channels: string | readonly string[]): void {
     this.channels = checkChannels(channels);
     this.#interrupt.abort();
     if (this.status === "open") this.#setStatus("connecting");
@@ -166,12 +167,13 @@ export class Connection {
 }
 
 /** Returns the names sorted and without duplicates. */
-export function checkChannels(channels: readonly string[]): string[] {
-  const invalid = channels.find((name) => !/^(?!\.\.?$)[\w.~:@+=|-]{1,200}$/.test(name));
+export function checkChannels(channels: string | readonly string[]): string[] {
+  const names = typeof channels === "string" ? [channels] : [...channels];
+  const invalid = names.find((name) => !/^(?!\.\.?$)[\w.~:@+=|-]{1,200}$/.test(name));
   if (invalid !== undefined) {
     throw new TypeError(`Invalid channel "${invalid}". Use 1 to 200 of A-Z a-z 0-9 ._~:@-+=|`);
   }
-  return [...new Set(channels)].sort();
+  return [...new Set(names)].sort();
 }
 
 function buildUrl(base: string | URL, { channels, tail, from, tags = {} }: Options): URL {

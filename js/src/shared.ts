@@ -10,7 +10,7 @@ export interface SharedOptions
   extends Omit<Options, "lastEventId" | "tail" | "from" | "tags" | "load" | "signal"> {
   /** Tabs with the same URL and name share a connection and its credentials. Use the user's id. */
   name: string;
-  channels: readonly string[];
+  channels: string | readonly string[];
   /** Not awaited: one tab must not delay the others. */
   onEvent: (event: StreamEvent) => void;
 }

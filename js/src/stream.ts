@@ -10,7 +10,7 @@ export interface Stream extends AsyncIterable<StreamEvent> {
   readonly cursor: string;
   readonly channels: readonly string[];
   /** Reconnects at the cursor, so the channels that remain lose no event. */
-  setChannels(channels: readonly string[]): void;
+  setChannels(channels: string | readonly string[]): void;
   close(): void;
 }
 
@@ -93,7 +93,7 @@ export function connect(url: string | URL, options: Options = {}): Stream {
     },
     setChannels(channels) {
       connection.setChannels(channels);
-      chain.retain(channels);
+      chain.retain(connection.channels ?? []);
     },
     close,
     [Symbol.asyncIterator]() {

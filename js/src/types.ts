@@ -27,7 +27,7 @@ export interface Snapshot {
 
 export interface Options {
   /** Omit it for a session, or for a route that chooses the channels itself. */
-  channels?: readonly string[];
+  channels?: string | readonly string[];
   token?: string;
   /** Called when there is no token, when it expires, and once after a 401. */
   getToken?: () => string | Promise<string>;

@@ -143,3 +143,12 @@ test("aborting ends a long delay", async (t) => {
   const { sent } = await consume(t, ["retry: 99999999999\n\n"], options);
   assert.equal(sent("accept").length, 1);
 });
+
+test("a string is one channel", async (t) => {
+  const { url } = await serve(t, []);
+  const stream = connect(url, { channels: "news" });
+  t.after(() => stream.close());
+  assert.deepEqual(stream.channels, ["news"]);
+  stream.setChannels("sport");
+  assert.deepEqual(stream.channels, ["sport"]);
+});

@@ -193,3 +193,9 @@ async def test_a_frozen_tab_resyncs_when_a_new_leader_starts_after_its_cursor(pa
     await assert_seen(page, ["state_resync_required"])
     await publish(api, "quiet", "next")
     await assert_seen(page, ["state_resync_required", "next"])
+
+
+async def test_a_string_is_one_shared_channel(page, node):
+    await subscribe(page, node, channels="news", name="shared")
+    assert await page.evaluate("stream.channels") == ["news"]
+    assert await page.evaluate("stream.setChannels('sport'), stream.channels") == ["sport"]
