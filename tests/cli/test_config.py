@@ -62,3 +62,23 @@ def test_check_rejects_what_serve_rejects(file, capfd, text, message):
     file.write_text(text)
     assert run(["config", "check", str(file)]) == 2
     assert message in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "text",
+    ['default_transport = "NAME"', 'routing = [{ pattern = "a.*", transports = ["NAME"] }]'],
+)
+def test_check_rejects_a_disabled_built_in_transport(file, capfd, text):
+    for name, status in ("custom", 0), ("memory", 0), ("outbox", 2):
+        file.write_text(f"events.{text.replace('NAME', name)}")
+        assert run(["config", "check", str(file)]) == status
+    assert "events.transports.outbox.enabled = true" in capfd.readouterr().err
+
+
+def test_the_broker_can_name_an_environment_variable(file, capfd, monkeypatch):
+    file.write_text('gateway.broker = "env:APP_BROKER"')
+    assert run(["config", "check", str(file)]) == 2
+    assert "APP_BROKER is not set" in capfd.readouterr().err
+    monkeypatch.setenv("APP_BROKER", "memory:")
+    assert run(["config", "check", str(file)]) == 0
+    assert load_config(file).gateway.broker == "memory:"

@@ -79,3 +79,8 @@ def test_an_idle_timeout_below_the_heartbeat_is_flagged(doctor, tmp_path):
         run_proxy("nginx/tidegate.conf", tmp_path, node.address, changes=changes) as proxy,
     ):
         assert "proxy_read_timeout" in doctor(proxy.plain, "--idle", "30")["idle"]
+
+
+@pytest.mark.parametrize("path", ["/v1/stream", "/v1/stream?channel=news"])
+def test_a_stream_url_is_reduced_to_the_base_url(node, doctor, path):
+    assert doctor(f"{node}{path}") == doctor(node)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from tidegate.config import Config
+    from tidegate.config.events import EventsConfig
 
 __all__ = ["check", "config", "show"]
 
@@ -45,6 +46,7 @@ def check(file: _File = None, option: _FileOption = None) -> None:
     try:
         settings = ServerSettings.from_config(_load(path))
         tls.tls_options(settings)
+        _check_transports_enabled(settings.events)
         create_app(settings)
     except (ConfigError, ServeError) as error:
         raise CommandFailed(str(error), 2) from None
@@ -63,6 +65,20 @@ def show(
     tables["namespaces"] = {one.name: _redact(one, NamespaceOptions) for one in loaded.namespaces}
     text = json.dumps(tables, indent=2) if as_json else "\n".join(_format_tables(tables))
     write_line(text.strip())
+
+
+def _check_transports_enabled(events: EventsConfig) -> None:
+    """Check the built-in transports. Other names may be the application's own."""
+    uses = [("events.default_transport", events.default_transport)]
+    uses += [
+        (f'The route "{one.pattern}"', name) for one in events.routing for name in one.transports
+    ]
+    for where, name in uses:
+        if not getattr(getattr(events.transports, name, None), "enabled", True):
+            raise ConfigError(
+                f'{where} uses the transport "{name}", which is not enabled. '
+                f"Set events.transports.{name}.enabled = true."
+            )
 
 
 def _load(path: Path | None) -> Config:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from collections import Counter
 from pathlib import Path  # noqa: TC003 - typer reads the hints
@@ -57,7 +58,7 @@ def doctor(
             raise CommandFailed(f"{option} must be printable ASCII without spaces.", 2)
     tls = ssl.create_default_context(cafile=cacert) if cacert else httpx.create_ssl_context()
     http = httpx.AsyncClient(
-        base_url=base_url(url),
+        base_url=base_url(re.sub(r"/v1/stream/?(\?.*)?$", "", url)),
         headers={"Authorization": f"Bearer {token}"} if token else {},
         verify=tls,
         timeout=timeout,

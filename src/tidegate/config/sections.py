@@ -88,9 +88,10 @@ class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     broker: Annotated[
         str | None,
         string(
-            'the URL of a broker, such as "memory:" or "sqlite:///PATH"',
+            'the URL of a broker, such as "memory:" or "sqlite:///PATH", or "env:NAME"',
             r"[a-z][a-z0-9+.-]*:.{0,4096}",
             secret=True,
+            from_environ=True,
         ),
     ] = None
     """The broker's URL; it may hold a password."""
