@@ -215,3 +215,11 @@ async def test_the_login_and_gateway_views_are_accessible(page):
         await activate(page, "link", "Clients")
         await wait_for_text(page, "#client-list", "/dashboard")
         await audit(page)
+
+
+async def test_a_trailing_slash_redirects_and_a_wrong_token_is_reported(page):
+    with serve_secured() as node:
+        await page.goto(f"{node}/dashboard/")
+        assert page.url == f"{node}/dashboard"
+        await log_in(page, "wrong")
+        await wait_for_text(page, "#login-error", "the token is invalid")

@@ -6,7 +6,7 @@ import hashlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from starlette.responses import Response
+from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ _POLICY: Final = (
     "base-uri 'none'; require-trusted-types-for 'script'"
 )
 
-PUBLIC_PATHS: Final = frozenset([*_CLIENT, *_PAGE, "/dashboard/login-hint"])
+PUBLIC_PATHS: Final = frozenset([*_CLIENT, *_PAGE, "/dashboard/", "/dashboard/login-hint"])
 """The paths that the server serves without authentication."""
 
 
@@ -43,7 +43,14 @@ def build_client_routes() -> list[Route]:
 def build_page_routes() -> list[Route]:
     """Return the routes of the dashboard page and its assets."""
     headers = {"content-security-policy": _POLICY}
-    return [_build_route(path, _ROOT / name, headers) for path, name in _PAGE.items()]
+    routes = [_build_route(path, _ROOT / name, headers) for path, name in _PAGE.items()]
+    return [*routes, Route("/dashboard/", _redirect_to_page, methods=["GET"])]
+
+
+async def _redirect_to_page(request: Request) -> Response:
+    # Relative, so that it keeps a proxy's scheme, host and path prefix.
+    query = request.scope["query_string"].decode("latin-1")
+    return RedirectResponse(f"../dashboard?{query}" if query else "../dashboard")
 
 
 def _build_route(path: str, file: Path, headers: dict[str, str]) -> Route:

@@ -124,11 +124,9 @@ function setAuthorized(value) {
 }
 
 function showLogin(error) {
+  const reason = error.status === 401 ? `the token is invalid (${error.message})` : error.message;
   // A first visit without credentials is not an error.
-  setText(
-    byId("login-error"),
-    getToken() || error.status !== 401 ? `Login failed: ${error.message}` : "",
-  );
+  setText(byId("login-error"), getToken() || error.status !== 401 ? `Login failed: ${reason}` : "");
   setToken("");
   setAuthorized(false);
   setText(byId("status"), "Logged out");
