@@ -9,10 +9,10 @@ import pytest
 from tests.multinode.support import SHARED_BROKERS
 from tests.redis_servers import redis_server
 from tidegate import Gateway, Namespace
-from tidegate.errors import InvalidChannelName, RunFailed, RunRefused
+from tidegate.errors import InvalidChannelName, RunRefused
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.brokers.memory import MemoryBroker
-from tidegate.runs import Runs
+from tidegate.runs import RunFailed, Runs
 
 
 @pytest.fixture(scope="module", params=["memory", "sqlite", *SHARED_BROKERS])
@@ -154,7 +154,7 @@ async def test_large_events_do_not_evict_a_reader():
         assert await read(await runs.start("k", script(0.1, *large), user=1)) == (large, None)
 
 
-@pytest.mark.parametrize("lost", [None, 1, 3])
+@pytest.mark.parametrize("lost", [None, 1, 2, 3])
 async def test_unconfirmed_writes_cause_no_duplicate_or_silent_gap(lost):
     class Unreliable(MemoryBroker):
         failed = False
@@ -168,7 +168,13 @@ async def test_unconfirmed_writes_cause_no_duplicate_or_silent_gap(lost):
 
     async with node(Unreliable()) as runs:
         result = await read(await runs.start("k", script(1, 2, 3), user=1))
-    assert result == ((list(range(1, lost)), "history_lost") if lost else ([1, 2, 3], None))
+        while (status := (await runs.get("k", user=1)).status) == "running":  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    # A retry can restore the end of a batch, but not a record before a stored one.
+    if lost in {1, 2}:
+        assert (result, status) == ((list(range(1, lost)), "history_lost"), "failed")
+    else:
+        assert (result, status) == (([1, 2, 3], None), "finished")
 
 
 async def test_a_broker_outage_fails_readers_and_cancels_the_generator():

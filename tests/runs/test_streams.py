@@ -7,13 +7,14 @@ from contextlib import asynccontextmanager, suppress
 import httpx
 import pytest
 from starlette.applications import Starlette
+from starlette.requests import Request
 from starlette.routing import Route
 
-from tests.runs.test_runs import read, script
+from tests.runs.test_runs import node, read, script
 from tests.servers import open_stream, read_to_end, read_until, serve_app, unchunked, wait_until
 from tidegate import Gateway, Sessions
 from tidegate.gateway import Grant
-from tidegate.integrations import ai_sdk
+from tidegate.integrations import ag_ui, ai_sdk, openai
 from tidegate.runs import Runs
 from tidegate.sse import Decoder
 from tidegate.stream import DetachProtocol
@@ -148,3 +149,16 @@ def test_a_session_closes_on_completion_and_stays_readable(site):
                 {"reason": reason},
             )
         assert site.get(f"{path}&lastEventId={last.id}") == 204
+
+
+async def test_adapters_skip_none():
+    request = Request({"type": "http", "method": "POST", "headers": [], "query_string": b""})
+    body = {"threadId": "t", "runId": "r", "messages": []}
+    steps = "a", None, "b", None
+    async with node() as runs:
+        await ai_sdk.stream(runs, request, "ai", script(*steps), user=1)
+        await openai.stream(runs, request, script(*steps), user=1, model="m", key="openai")
+        await ag_ui.stream(runs, request, body, script(*steps), user=1)
+        for key, count in ("ai", 6), ("openai", 3), ('["ag-ui", "t", "r"]', 7):
+            chunks, failure = await read(await runs.get(key, user=1))
+            assert (len(chunks), failure) == (count, None)

@@ -87,7 +87,7 @@ async def _convert(source: AsyncIterator[Any], body: Chunk) -> AsyncGenerator[Ch
     message_id = None
     finish: Chunk = {"type": "RUN_FINISHED"}
     async for item in source:
-        if item == "":
+        if item is None or item == "":
             continue  # The protocol forbids empty deltas.
         if isinstance(item, str):
             if message_id is None:

@@ -95,6 +95,8 @@ async def _convert(source: AsyncIterator[Any], message_id: str) -> AsyncGenerato
     text_id = None
     finish: Chunk = {"type": "finish"}
     async for item in source:
+        if item is None:
+            continue
         if isinstance(item, str):
             if text_id is None:
                 text_id = secrets.token_hex(4)

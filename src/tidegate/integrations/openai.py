@@ -71,6 +71,8 @@ async def _convert(source: AsyncIterator[Any], base: Chunk) -> AsyncGenerator[Ch
     role = {"role": "assistant"}
     finished = False
     async for item in source:
+        if item is None:
+            continue
         if isinstance(item, str):
             yield base | {
                 "choices": [{"index": 0, "delta": role | {"content": item}, "finish_reason": None}]

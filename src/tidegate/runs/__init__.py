@@ -1,7 +1,8 @@
 """Runs: background generators that any node can read and stop. Requires the ``server`` extra."""
 
 import tidegate.stream  # noqa: F401 - raises MissingExtra without Starlette
+from tidegate.errors import RunFailed
 from tidegate.runs.runs import Run, Runs, User
 from tidegate.runs.streams import RunProtocol
 
-__all__ = ["Run", "RunProtocol", "Runs", "User"]
+__all__ = ["Run", "RunFailed", "RunProtocol", "Runs", "User"]

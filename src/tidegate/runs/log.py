@@ -94,6 +94,19 @@ class RunLog:
         page = await self.gateway.node.broker.history(channel, limit=1, newest_first=True)
         return page.publications[0] if page.publications else None
 
+    async def ends_with(self, channel: str, batch: list[PublishRequest]) -> bool:
+        """Return whether a run's newest records are exactly this batch."""
+        versions, after = [one.version for one in batch], None
+        while versions:
+            page = await self.gateway.node.broker.history(
+                channel, after=after, limit=len(versions), newest_first=True
+            )
+            records = page.publications
+            if not records or any(one.version != versions.pop() for one in records):
+                return False
+            after = records[-1].position
+        return True
+
     async def read_pointer(self, channel: str) -> tuple[Pointer | None, str]:
         """Return the pointer, if any, and its revision."""
         page = await self.gateway.node.broker.history(channel, limit=1, newest_first=True)

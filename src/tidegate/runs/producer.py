@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.errors import BrokerUnavailable, InvalidEvent, RunFailed
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.runs.log import END, FINAL_TYPES, HEARTBEAT, final_event
-from tidegate.runs.reader import INTERRUPTED
+from tidegate.runs.reader import INTERRUPTED, history_lost
 from tidegate.sessions.run import event_of
 
 if TYPE_CHECKING:
@@ -115,6 +114,8 @@ class Producer:
     async def _write_batch(self) -> bool:
         """Try to store the pending records. Return whether the run's final record is stored."""
         batch = self._pending[:]
+        if len(batch) > 1 and batch[-1].type == "run_finished":
+            batch.pop()  # Report success only after every event is confirmed.
         suppressed = False
         for result in await self._log.gateway.publish_encoded(batch):
             if not isinstance(result, PublishError):
@@ -126,16 +127,19 @@ class Producer:
             else:
                 await asyncio.sleep(_RETRY_SECONDS)
                 return False
+        try:
+            if suppressed and not await self._log.ends_with(self._channel, batch):
+                # A retry could not fill a gap. If another node ended the run, its outcome stays.
+                await self._log.end(self._channel, history_lost())
+                return True
+        except BrokerUnavailable:
+            await asyncio.sleep(_RETRY_SECONDS)
+            return False
         self._written_at = self._loop.time()
         del self._pending[: len(batch)]
         self._has_room.set()
         if not self._pending:
             self._has_pending.clear()
-        if suppressed:
-            # Either this was a retry or another node ended the run.
-            with suppress(BrokerUnavailable):
-                last = await self._log.last(self._channel)
-                return last is None or last.version == END
         return batch[-1].version == END
 
     async def _generate(self, source: AsyncIterator[Any]) -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from tidegate.runs.log import RunLog
 
-__all__ = ["INTERRUPTED", "Reader", "interruption"]
+__all__ = ["INTERRUPTED", "Reader", "history_lost", "interruption"]
 
 INTERRUPTED: Final = "interrupted"
 
@@ -30,7 +30,8 @@ def interruption() -> RunFailed:
     return RunFailed(INTERRUPTED, "the stream was interrupted before the run ended; reconnect")
 
 
-def _history_lost() -> RunFailed:
+def history_lost() -> RunFailed:
+    """Build the error for a run with missing records."""
     return RunFailed("history_lost", "part of the run is no longer stored; start a new run")
 
 
@@ -82,7 +83,7 @@ class Reader:
             frame = entry.frame
             if not isinstance(frame, EventFrame):
                 if frame is not None and frame.type == STATE_RESYNC_REQUIRED:
-                    self.end(_history_lost())
+                    self.end(history_lost())
                 continue
             record = frame.publication
             if record.version == self._version + 1:
@@ -90,11 +91,11 @@ class Reader:
                 if record.type != HEARTBEAT:
                     return frame
             elif record.version != END:
-                self.end(_history_lost())
+                self.end(history_lost())
             elif "code" in (data := decode_data(record)):
                 self.end(RunFailed(data["code"], data["error"]))
             else:
-                self.end(None if data["last"] == self._version else _history_lost())
+                self.end(None if data["last"] == self._version else history_lost())
         if self.subscription.ended:
             self.end(interruption())
         return None
@@ -121,7 +122,7 @@ class Reader:
             async with broker_timeout(_PROBE_SECONDS):
                 last = await self._log.last(self._channel)
                 if last is None or (last.version or 0) < version:
-                    self.end(_history_lost())
+                    self.end(history_lost())
                 elif last.version == version:
                     error = "the process that produced this run stopped responding; start a new run"
                     await self._log.end(self._channel, RunFailed("producer_lost", error))
