@@ -16,7 +16,6 @@ from tidegate.errors import (
     HandlerCrashed,
     InboxInProgress,
     Permanent,
-    SchemaMismatch,
     TransportUnavailable,
 )
 from tidegate.events.dispatch import Dispatcher, finish
@@ -31,10 +30,15 @@ if TYPE_CHECKING:
     from tidegate.events.envelope import Envelope
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
 
-__all__ = ["Consumer", "ConsumerTransport", "Message", "MessageSource"]
+__all__ = ["Consumer", "ConsumerTransport", "InboxUnavailable", "Message", "MessageSource"]
+
+
+class InboxUnavailable(DatabaseUnavailable):
+    """The inbox could not claim an event, so the handler was not called."""
+
 
 _LOG: Final = logging.getLogger("tidegate.events")
-_NOT_AN_ATTEMPT: Final = (InboxInProgress, DatabaseUnavailable, SchemaMismatch)
+_NOT_AN_ATTEMPT: Final = (InboxInProgress, InboxUnavailable)
 _MAX_MESSAGES: Final = 1024
 _MAX_BYTES: Final = 16 * 1024 * 1024
 _MIN_PREFETCH: Final = 8

@@ -20,7 +20,14 @@ from tests.events.consumers.support import (
 )
 from tests.events.outbox.support import ASYNC_DRIVERS, sql, sync_engine, with_driver
 from tidegate import EventBus
-from tidegate.events import InboxRetentionTooShort, InvalidConfig, RawEvent, Retry, SchemaMismatch
+from tidegate.events import (
+    DatabaseUnavailable,
+    InboxRetentionTooShort,
+    InvalidConfig,
+    RawEvent,
+    Retry,
+    SchemaMismatch,
+)
 from tidegate.events.sql import upgrade
 from tidegate.events.transports import Capabilities, MemoryTransport
 
@@ -240,3 +247,19 @@ async def test_a_custom_transport_uses_the_inbox_if_it_is_set_up(sqlite_url, has
             await bus.publish(item(number), id="same")
     assert seen == ([0] if has_tables else [0, 1])
     assert ("without an inbox" in caplog.text) != has_tables
+
+
+@pytest.mark.parametrize("error", [DatabaseUnavailable, SchemaMismatch])
+async def test_a_handlers_own_database_error_counts_as_an_attempt(redis, url, error):
+    bus, seen = make_bus(redis, inbox(url)), []
+
+    async def handle(value):
+        seen.append(value)
+        raise error("raised by the handler")
+
+    bus.subscribe("item", handle, group="g", retry=ONCE)
+    async with bus:
+        for value in "ab":
+            await bus.publish(item(value), key="k")
+        await drained(bus)
+    assert seen == ["a", "b"]

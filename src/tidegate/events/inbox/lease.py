@@ -8,8 +8,8 @@ import logging
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from tidegate.errors import DatabaseUnavailable, InboxInProgress, InboxLockLost
-from tidegate.events.consumer import Message
+from tidegate.errors import InboxInProgress, InboxLockLost
+from tidegate.events.consumer import InboxUnavailable, Message
 from tidegate.events.dlq import deduplication_id
 from tidegate.events.inbox.store import storable
 from tidegate.events.middleware.base import Middleware
@@ -151,7 +151,7 @@ class LeaseInbox(Middleware):
         except Exception as error:  # noqa: BLE001 - completions are written again
             for future in wanted.values():
                 if not future.done():
-                    future.set_exception(DatabaseUnavailable(str(error)))
+                    future.set_exception(InboxUnavailable(str(error)))
             return False
         self._claims.update((event_id, (claim, deadline)) for event_id, claim in claims.items())
         for future in (*wanted.values(), *map(self._completing.pop, completed)):

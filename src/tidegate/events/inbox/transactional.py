@@ -17,7 +17,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
 from tidegate.backends.sql import DIALECTS, TIMEOUT
-from tidegate.errors import DatabaseUnavailable, EventBusError, InboxInProgress, InvalidConfig
+from tidegate.errors import EventBusError, InboxInProgress, InvalidConfig
+from tidegate.events.consumer import InboxUnavailable
 from tidegate.events.dlq import deduplication_id, describe_error
 from tidegate.events.handlers import bind_arguments, is_async
 from tidegate.events.inbox.store import Store, storable
@@ -168,7 +169,7 @@ class TransactionalInbox:
             if state == "55P03" or cause.args[:1] in ((1205,), ("database is locked",)):
                 raise InboxInProgress(envelope.id, group) from error
             problem = f"Cannot use the inbox in {self._database}: {describe_error(cause)}"
-            raise DatabaseUnavailable(problem) from error
+            raise InboxUnavailable(problem) from error
 
     def _choose_factory(self, kind: type) -> Callable[[], Any]:
         if self._session_factory is not None:
