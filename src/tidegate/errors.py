@@ -375,7 +375,7 @@ class RunRefused(GatewayError):
 
 
 class RunFailed(GatewayError):
-    """A run ended without finishing. A generator can raise it to choose what readers are told.
+    """A run ended without finishing. A generator can raise it to choose the error for readers.
 
     Attributes:
         code: machine-readable ``snake_case`` code.

@@ -121,7 +121,7 @@ panes.story.on("tell", () => {
 panes.story.on("leave", (button) => {
   const away = button.getAttribute("aria-pressed") === "true";
   button.setAttribute("aria-pressed", String(!away));
-  button.textContent = away ? "Leave" : "Come back";
+  button.textContent = away ? "Leave" : "Reconnect";
   if (away) {
     panes.story.note(`reconnecting at ${story.cursor}`);
     story.open(story.cursor);
