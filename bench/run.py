@@ -21,8 +21,8 @@ from bench import (
     gateway_latency,
     gateway_publish,
     nats_broker,
-    runs,
     publish,
+    runs,
 )
 from bench.harness import Benchmark, Options, environment, render
 

@@ -298,7 +298,7 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
 async def _ask_sentinel(url: RedisUrl, address: Address, options: dict[str, Any]) -> Address:
     try:
         async with _direct_client(address, options) as sentinel:
-            services = await sentinel.sentinel_masters()
+            services: Any = await sentinel.sentinel_masters()
     except exceptions.AuthenticationError:
         raise ConfigError(
             f"Sentinel at {url} rejected the credentials. "
