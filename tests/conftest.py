@@ -1,5 +1,6 @@
 """Settings and fixtures shared by all tests. Servers start on first use."""
 
+import gc
 import os
 import signal
 import sys
@@ -15,6 +16,7 @@ settings.register_profile(
     "shared",
     max_examples=25,
     deadline=None,
+    derandomize=False,  # CI=true would turn it on and override --hypothesis-seed
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
 settings.register_profile("long", settings.get_profile("shared"), max_examples=250)
@@ -29,6 +31,12 @@ sys.dont_write_bytecode = False
 
 # Debian installs nginx here, which is not on an ordinary user's PATH.
 os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])
+
+
+def pytest_collection_finish():
+    """Keep the collected tests out of garbage collections, which many tests trigger."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

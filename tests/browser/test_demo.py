@@ -134,10 +134,11 @@ async def test_a_cut_connection_comes_back_and_resumes(demo):
             await page.press("build", "cut")
             await page.more("build", "resumes", turn)
             await page.more("build", "events", await page.number("build", "events"))
-        await page.logged("build", "the connection is gone")
+        await page.logged("build", "connection lost")
         await page.no_gap_and_no_duplicate()
 
 
+@pytest.mark.long
 async def test_a_story_is_left_and_entered_again_in_the_middle(demo):
     async with visit(demo) as page:
         await page.live("story")
@@ -165,6 +166,7 @@ async def test_a_story_is_left_and_entered_again_in_the_middle(demo):
     assert text.split() == TEXT.split()
 
 
+@pytest.mark.long
 async def test_a_slow_reader_is_warned_then_evicted_then_told_what_it_missed(demo):
     async with visit(demo) as page:
         await page.live("flood", "diagnostics")
@@ -180,6 +182,7 @@ async def test_a_slow_reader_is_warned_then_evicted_then_told_what_it_missed(dem
         await page.no_gap_and_no_duplicate()
 
 
+@pytest.mark.long
 async def test_a_restart_of_the_server_is_seen_as_a_new_epoch(demo):
     async with visit(demo) as page:
         await page.live("build", "story", "flood", "diagnostics")

@@ -551,6 +551,7 @@ def test_a_channel_that_may_not_be_used_means_no_command(cli, tmp_path):
 @pytest.mark.parametrize(
     "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
 )
+@pytest.mark.long
 def test_with_data_each_line_is_there_once_though_the_server_dies(tmp_path, number):
     with socket.create_server(("127.0.0.1", 0)) as place:
         port = place.getsockname()[1]

@@ -129,6 +129,15 @@ async def test_a_delayed_event_joins_its_key_when_it_is_due(url):
     assert sink.data == ["now", "soon"]
 
 
+@pytest.mark.parametrize(
+    "database_url",
+    [
+        "postgresql",
+        pytest.param("mariadb", marks=pytest.mark.backends),
+        pytest.param("sqlite", marks=pytest.mark.long),
+    ],
+    indirect=True,
+)
 async def test_four_relays_keep_each_key_in_order_through_failures(url):
     failing = set(random.Random(1).sample(range(1000), 8))
 

@@ -169,7 +169,8 @@ def descriptors():
 def objects(*kinds):
     """Count the objects of some kinds that there are."""
     gc.collect()
-    return sum(isinstance(one, kinds) for one in gc.get_objects())
+    # isinstance() would evaluate lazy proxies such as Django's settings.
+    return sum(issubclass(type(one), kinds) for one in gc.get_objects())
 
 
 @pytest.mark.parametrize("shared", [True, False], ids=["one channel for all", "one for each"])
