@@ -161,6 +161,8 @@ async def _lose(
                 return isinstance(result, PublishResult)
 
             await harness.eventually(published, "the store accepts events again")
+    # Until the node notices the loss, it would replay the lost events to this client too.
+    await node.until(lambda: ahead.resyncs, "the client that saw lost events gets a resync")
     node.open(behind, (channel, other))
     await _assert_resynced(node, ahead, behind, channel)
 
