@@ -1,0 +1,93 @@
+"""Checkpoints: how a writer detects that a store has lost writes that it acknowledged.
+
+A store keeps one value per writer (the ``source``) and partition beside its events, so a failover
+or restore rewinds both together. Each append names the value that it expects and the next one.
+"""
+
+from __future__ import annotations
+
+import secrets
+import zlib
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+__all__ = [
+    "MAX_CHECKPOINT",
+    "Append",
+    "Checkpoint",
+    "CheckpointStore",
+    "partition_of",
+]
+
+MAX_CHECKPOINT: Final = 16_384
+"""The most characters in a checkpoint's value."""
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """A writer's progress in one partition.
+
+    Attributes:
+        store: a random id that the partition gets when any process first opens or reads it. It
+            survives restarts, failovers and restores, and changes when the partition is emptied.
+        value: the writer's last value, in visible ASCII; empty before its first append.
+    """
+
+    store: str
+    value: str = ""
+
+    @property
+    def completed(self) -> str:
+        """The value of the last append that was stored whole."""
+        return self.value.partition("~")[0]
+
+    def intermediate(self) -> Checkpoint:
+        """Return a unique checkpoint that links the chunks of an append that has to be split."""
+        return Checkpoint(self.store, f"{self.completed}~{secrets.token_hex(8)}")
+
+
+class Append(msgspec.Struct, Generic[_Item], frozen=True):
+    """Items for one partition. Without ``expected``, no checkpoint is compared or written."""
+
+    items: Sequence[_Item]
+    partition: int = 0
+    expected: Checkpoint | None = None
+    value: str = ""
+
+
+class CheckpointStore(ABC, Generic[_Item, _Result]):
+    """A broker or transport that keeps checkpoints. Inheriting from this class opts in."""
+
+    @abstractmethod
+    async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
+        """Read each partition's checkpoint from its primary.
+
+        An unreachable partition gives ``None`` within two seconds; if all are unreachable, this
+        raises. An empty list means that the store keeps no checkpoints. ``source`` is 1 to 64
+        characters of ``a-z``, ``0-9`` and ``-``.
+        """
+
+    @abstractmethod
+    async def append(self, source: str, appends: Sequence[Append[_Item]]) -> list[list[_Result]]:
+        """Store items in order, and return a result for each item of each append.
+
+        - Appends are for different partitions, run concurrently and fail independently. Each has
+          at least one item.
+        - No item is stored unless the partition's checkpoint is ``expected``. A mismatch fails the
+          items as an outage does, and the writer reads the checkpoints again.
+        - After an item fails, later items of its channel (in event streams: its key) fail too.
+        - The checkpoint becomes ``value`` only if all items are stored. If all results are
+          successes, it has, and every copy of the store with that checkpoint has the items.
+        """
+
+
+def partition_of(channel: str, count: int) -> int:
+    """Return a channel's partition. Event streams have only one."""
+    return zlib.crc32(channel.encode()) % count

@@ -1,0 +1,44 @@
+"""What the outbox relay needs from a transport to keep order and to repair its losses."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from tidegate.checkpoints import CheckpointStore
+from tidegate.events.transports.base import Frame  # noqa: TC001 - msgspec reads the annotations
+
+__all__ = ["Entry", "RelayTarget"]
+
+
+class Entry(msgspec.Struct, frozen=True, gc=False):
+    """An event for one channel or for its event stream, or a gap in a channel.
+
+    Attributes:
+        frame: ``None`` for a gap, which makes the channel's clients resync.
+        gap_id: the gap's idempotency key.
+    """
+
+    frame: Frame | None
+    channel: str = ""
+    gap_id: str = ""
+
+
+class RelayTarget(CheckpointStore[Entry, BaseException | None]):
+    """A transport that one relay at a time appends to. Errors mean what they do in ``publish``."""
+
+    has_channels: ClassVar[bool] = False
+    """Whether it takes one entry per channel, and gaps."""
+
+    @property
+    def cursor_lifetime(self) -> float:
+        """The age in seconds beyond which a restored backup accepts no client's cursor."""
+        return 0.0
+
+    async def identify(self) -> str:
+        """Return an id that all processes with the same destination get; empty if unknown."""
+        return ""
+
+    def stand_by(self, reason: str | None) -> None:
+        """Refuse clients because the outbox is relayed to another destination; ``None`` ends it."""
