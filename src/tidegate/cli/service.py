@@ -72,6 +72,7 @@ def _serve_probes(
     from http.server import ThreadingHTTPServer  # noqa: PLC0415
     from prometheus_client import REGISTRY, MetricsHandler  # noqa: PLC0415
     from tidegate.events.standalone import collect_readings  # noqa: PLC0415
+    from tidegate.events.transports.hooks import is_healthy  # noqa: PLC0415
 
     class Handler(MetricsHandler):
         timeout = 10
@@ -81,7 +82,7 @@ def _serve_probes(
             if path in ("/", "/metrics"):
                 super().do_GET()
                 return
-            healthy = all(getattr(one, "healthy", True) for one in bus.transports.values())
+            healthy = all(map(is_healthy, bus.transports.values()))
             ready = 200 if is_running() and healthy else 503
             self.send_response({"/healthz": 200, "/readyz": ready}.get(path, 404))
             self.end_headers()

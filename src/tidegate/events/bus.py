@@ -47,6 +47,7 @@ from tidegate.events.shutdown import check_caller, combine_errors, stop_all, sto
 from tidegate.events.subscriptions import Attachments, HandlerSubscription, Pipelines, wanted
 from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.transports.base import BusContext
+from tidegate.events.transports.hooks import find_bind, find_channel_resolver
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -150,10 +151,10 @@ class EventBus:
         )
         self._channel_resolvers = {}
         for name, transport in self._transports.items():
-            if hasattr(transport, "bind"):
-                transport.bind(self._context)
-            if hasattr(transport, "resolve_channels"):
-                self._channel_resolvers[name] = transport.resolve_channels
+            if bind := find_bind(transport):
+                bind(self._context)
+            if resolve := find_channel_resolver(transport):
+                self._channel_resolvers[name] = resolve
         self._pipelines = Pipelines(
             config, self._transports, self._middlewares, DaemonThreads(), session_factory
         )

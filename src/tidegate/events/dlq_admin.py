@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import msgspec
 from msgspec.structs import asdict, replace
 
+from tidegate.events.transports.hooks import find_dead_letters
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping, Sequence
 
@@ -60,9 +62,9 @@ class DeadLetterQueue:
 
     def __init__(self, transports: Mapping[str, Transport]) -> None:
         self._stores: dict[str, DeadLetterStore] = {
-            name: transport.dead_letters
+            name: store
             for name, transport in sorted(transports.items())
-            if hasattr(transport, "dead_letters") and hasattr(transport.dead_letters, "scan")
+            if (store := find_dead_letters(transport)) is not None
         }
 
     @property

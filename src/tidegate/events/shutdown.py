@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 from tidegate.errors import EventBusError, ShutdownTimeout
 from tidegate.events.consumer import ConsumerTransport
 from tidegate.events.dispatch import finish
+from tidegate.events.transports.hooks import find_bind
 from tidegate.events.transports.memory import MemoryTransport
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ async def stop_in_order(
             last.append(one)
         elif one.capabilities.publish_only:
             # Without bind() it may forward events by itself, so it stops before its targets.
-            (last if hasattr(one, "bind") else relays).append(one)
+            (last if find_bind(one) else relays).append(one)
         elif isinstance(one, MemoryTransport):
             queues.append(one)
         elif isinstance(one, ConsumerTransport):

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from tidegate.errors import InvalidConfig
 from tidegate.events.bus import EventBus
+from tidegate.events.transports.hooks import find_readings
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,11 +32,7 @@ def build_admin_bus(config: EventsConfig, *, outbox: bool = True) -> EventBus:
 
 def collect_readings(bus: EventBus) -> list[Callable[[], Any]]:
     """Return the metrics of the transports. An outbox has them only where its relay runs."""
-    return [
-        transport.readings
-        for transport in bus.transports.values()
-        if hasattr(transport, "readings") and getattr(transport, "runs_relay", True)
-    ]
+    return [found for one in bus.transports.values() if (found := find_readings(one))]
 
 
 def check_standalone_relay(bus: EventBus) -> None:

@@ -146,7 +146,7 @@ class Node:
         A broker that can only read, for example on a full disk, sets its optional `writable`
         attribute to false.
         """
-        return self._available and getattr(self.broker, "writable", True)
+        return self._available and getattr(self.broker, "writable", True) is not False
 
     def history_policy(self, channel: str) -> HistoryPolicy | None:
         """Return a channel's retention policy, or `None` if its namespace is not configured."""

@@ -82,7 +82,7 @@ class ServerEvents:
                 await after_gateway.enter_async_context(self.bus)
                 self._started.set()
                 for transport in self.bus.transports.values():
-                    if hasattr(transport, "stop_relay"):
+                    if transport.capabilities.relays and hasattr(transport, "stop_relay"):
                         before_gateway.push_async_callback(transport.stop_relay, _STOP_TIMEOUT)
             yield
 

@@ -99,6 +99,8 @@ OnFailure = Callable[[BaseException, Frame], None]
 class BusContext(msgspec.Struct, kw_only=True):
     """What a bus passes to the optional ``bind(context)`` method of its transports.
 
+    Annotate the parameter with this class, or name it ``context``. Another ``bind`` is not called.
+
     Attributes:
         config: the settings. Sections other than ``events`` are filled in by `from_config`.
         router: resolves event types to routes.

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import inspect
 import itertools
 import logging
 import math
 import secrets
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -35,7 +36,6 @@ from tidegate.gateway.listings import ChannelList, ChannelState, StreamList, des
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
-    from contextlib import AbstractAsyncContextManager
 
     from tidegate.gateway.access.access import Access
     from tidegate.gateway.brokers.base import Broker
@@ -57,9 +57,15 @@ _MAX_TASKS: Final = 256
 
 def open_stores(broker: Broker) -> AbstractAsyncContextManager[ClusterStores]:
     """Open a started broker's cluster state, or the in-memory default if it has none."""
-    if (open_own := getattr(broker, "open_cluster_stores", None)) is not None:
-        stores: AbstractAsyncContextManager[ClusterStores] = open_own()
-        return stores
+    open_own = getattr(broker, "open_cluster_stores", None)
+    if callable(open_own) and not inspect.iscoroutinefunction(open_own):
+        try:
+            inspect.signature(open_own).bind()
+        except TypeError:
+            pass  # an unrelated method of a custom broker
+        else:
+            if isinstance(stores := open_own(), AbstractAsyncContextManager):
+                return stores
     revocations = broker if isinstance(broker, RevocationStore) else None
     return nullcontext(ClusterStores(MemoryController(), MemoryPresence(), revocations))
 
