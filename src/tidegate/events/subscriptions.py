@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec import json
 from msgspec.structs import replace
 
+from tidegate.config.events import InboxConfig
 from tidegate.errors import (
     BusNotStarted,
     BusStopped,
@@ -236,6 +237,9 @@ class Pipelines:
                 "session_factory is for the transactional inbox, which needs a database. "
                 "Set url in [events.database]."
             )
+        self._lacks_database = enabled and config.database.url is None
+        if self._lacks_database and config.inbox != InboxConfig():
+            self._warn_of_duplicates()
         self._url = config.database.url if enabled else None
         self._config = config
         self._transports = transports
@@ -267,6 +271,8 @@ class Pipelines:
                     raise
                 # Custom transports predate the inbox, so their database may not be set up for it.
                 _LOG.warning("Handler %s runs without an inbox: %s", subscription.name, error)
+        elif self._lacks_database and isinstance(transport, ConsumerTransport):
+            self._warn_of_duplicates()
         return deliver_to(subscription, name, middlewares, self._threads, call)
 
     async def close(self) -> None:
@@ -274,6 +280,13 @@ class Pipelines:
         inbox, self._inbox = self._inbox, None
         if inbox is not None:
             await inbox.stop()
+
+    def _warn_of_duplicates(self) -> None:
+        self._lacks_database = False  # warn once
+        _LOG.warning(
+            "The inbox is off because there is no database, so handlers can receive duplicates. "
+            'Set url in [events.database], or mode = "off" in [events.inbox].'
+        )
 
     def _is_transactional(self, subscription: HandlerSubscription) -> bool:
         possible = self._url and subscription.group and self._config.inbox.mode == "transactional"
@@ -495,8 +508,11 @@ class Attachments:
 
         async def deliver_own(frame: Frame, attempt: int = 1) -> None:
             await self._started.wait()
-            if not several or self._router.way(frame.envelope.type).subscribe == transport:
-                await deliver(frame, attempt)
-            # Otherwise another transport delivers this event.
+            if several:
+                # A publisher with other routes may have used a transport that this route lacks.
+                way = self._router.way(frame.envelope.type)
+                if way.subscribe != transport and transport in (way.relayed or way.publish):
+                    return  # a copy: the route's most durable transport delivers this event
+            await deliver(frame, attempt)
 
         return deliver_own

@@ -255,3 +255,21 @@ async def test_one_trace_spans_request_outbox_relay_and_handler(backend, sqlite_
     assert len({span.context.trace_id for span in spans}) == 1
     steps = {span.attributes.get("tidegate.transport", span.name) for span in spans}
     assert steps == {"request", "create item", "outbox", backend.name, "process item"}
+
+
+async def test_a_pattern_receives_types_that_only_the_publisher_routes(backend):
+    routing = [{"pattern": "order.paid", "transports": [backend.name]}]
+    worker = make_bus(backend, {"default_transport": "memory", "routing": routing})
+    seen = record(worker, pattern="order.*")
+    async with worker, make_bus(backend) as publisher:
+        await publisher.publish(RawEvent("order.refunded", 1))
+        await until(lambda: seen == [1])
+
+
+@pytest.mark.parametrize(("mode", "warnings"), [("lease", 1), ("transactional", 1), ("off", 0)])
+async def test_an_inbox_without_a_database_is_reported_once(redis, caplog, mode, warnings):
+    bus = make_bus(redis, {"inbox": {"mode": mode}})
+    record(bus, "a")
+    record(bus, "b")
+    async with bus:
+        assert caplog.text.count("The inbox is off") == warnings
