@@ -123,8 +123,8 @@ async def test_publishing_deletes_expired_keys_as_fast_as_it_adds_new_ones(path)
     now = NOW
     async with opened(path, clock=lambda: now) as broker:
         for batch in range(5):
+            now += 3601  # not after the last batch, or the periodic sweep could delete its keys
             await broker.publish([request(idempotency_key=f"{batch}-{n}") for n in range(1000)])
-            now += 3601
     assert scalar(path, "SELECT count(*) FROM keys") == 1000
 
 

@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
+import secrets
 from contextlib import contextmanager
 from functools import cache
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
-from redis.exceptions import NoScriptError
+from redis.exceptions import NoScriptError, OutOfMemoryError
 
 from tidegate.backends.redis import REDIS_ERRORS, check_server, create_client
+from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable, BusStopped, InvalidConfig, TransportUnavailable
 
 if TYPE_CHECKING:
@@ -38,6 +40,7 @@ class Store:
     Attributes:
         registry: the key of the set of all stream keys.
         dead_letters: the key of the stream of dead letters and quarantined entries.
+        checkpoints: the key of a hash with the store id in ``:store``, and each source's value.
     """
 
     def __init__(self, url: RedisUrl, config: RedisStreamTransportConfig) -> None:
@@ -49,6 +52,7 @@ class Store:
         # Event types contain no colon, so these cannot collide with a stream.
         self.registry = f"{self._prefix}:streams"
         self.dead_letters = f"{self._prefix}:dead"
+        self.checkpoints = f"{self._prefix}:checkpoints"
         self._client: Redis | None = None
 
     async def open(self) -> None:
@@ -69,6 +73,7 @@ class Store:
                 f"The event streams in {self.url} have format {found!r}, but this release supports "
                 f"{_FORMAT!r}. Upgrade Tidegate, or use another stream_prefix."
             )
+        await self.read_checkpoint("start")  # a backup without a store id would look empty
 
     async def close(self) -> None:
         """Close all connections."""
@@ -85,6 +90,7 @@ class Store:
             yield self._client
         except REDIS_ERRORS as error:
             reason = str(error).partition(" script: ")[0] or type(error).__name__
+            reason = "OOM " * isinstance(error, OutOfMemoryError) + reason
             raise TransportUnavailable(f"Cannot use Redis at {self.url}: {reason}") from error
 
     async def run(self, script: str, keys: Sequence[str], *args: str | bytes | int) -> Any:
@@ -96,6 +102,13 @@ class Store:
                     return await client.evalsha(digest, len(keys), *keys, *args)
                 except NoScriptError:
                     return await client.eval(source, len(keys), *keys, *args)
+
+    async def read_checkpoint(self, source: str) -> Checkpoint:
+        """Return a writer's checkpoint, creating the store id if it is missing."""
+        store, value = await self.run(
+            "checkpoint", [self.checkpoints], source, secrets.token_hex(8)
+        )
+        return Checkpoint(store.decode(), value.decode())
 
     async def list_streams(self) -> list[str]:
         """Return the keys of all streams that were published or subscribed to."""
@@ -120,5 +133,7 @@ class Store:
 @cache
 def _load_script(name: str) -> tuple[bytes, str]:
     folder = files(__package__) / "lua"
-    source = (folder / "common.lua").read_bytes() + (folder / f"{name}.lua").read_bytes()
+    # Either header makes a replica refuse the script. Consumers must be able to drain a full Redis.
+    source = b"#!lua\n" if name == "append" else b"#!lua flags=allow-oom\n"
+    source += (folder / "common.lua").read_bytes() + (folder / f"{name}.lua").read_bytes()
     return source, hashlib.sha1(source, usedforsecurity=False).hexdigest()

@@ -6,11 +6,12 @@ import asyncio
 import logging
 from collections import Counter, deque
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from msgspec.structs import asdict
 
 from tidegate.backends.redis import RedisUrl
+from tidegate.checkpoints import Append, Checkpoint
 from tidegate.config import load_config
 from tidegate.errors import (
     BusStopped,
@@ -26,6 +27,7 @@ from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
 from tidegate.events.transports.redis_stream.store import Store
 from tidegate.events.transports.redis_stream.subscription import Subscription
+from tidegate.events.transports.relay_target import Entry, RelayTarget
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,7 +46,7 @@ _LEAVE_TIMEOUT: Final = 2.0
 _WARNING_INTERVAL: Final = 60.0
 
 
-class RedisStreamTransport:
+class RedisStreamTransport(RelayTarget):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
@@ -126,6 +128,29 @@ class RedisStreamTransport:
 
     async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
         """Append events to their streams, in batches."""
+        return await self._send(frames)
+
+    async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
+        """Read the checkpoint, which covers all streams."""
+        return [await self._store.read_checkpoint(source)]
+
+    async def append(
+        self, source: str, appends: Sequence[Append[Entry]]
+    ) -> list[list[BaseException | None]]:
+        """Append events together with their checkpoint; see `CheckpointStore.append`."""
+        results = []
+        for one in appends:
+            frames = cast("list[Frame]", [entry.frame for entry in one.items])
+            results.append(await self._send(frames, source, one.expected, one.value))
+        return results
+
+    async def _send(
+        self,
+        frames: Sequence[Frame],
+        source: str = "",
+        expected: Checkpoint | None = None,
+        value: str = "",
+    ) -> list[BaseException | None]:
         results: list[BaseException | None] = [None] * len(frames)
         rejected: dict[str | None, BaseException] = {}
         queue = deque(range(len(frames)))
@@ -138,12 +163,23 @@ class RedisStreamTransport:
                 if results[index] is None:
                     batch.append(index)
                     size += len(frames[index].body)
-            count, error = await self._append([frames[index] for index in batch])
+            if not batch:
+                break
+            fence, following = ("", "", "", ""), None
+            if expected is not None:
+                partial = queue or any(results)
+                following = (
+                    expected.intermediate() if partial else Checkpoint(expected.store, value)
+                )
+                fence = source, expected.store, expected.value, following.value
+            count, error = await self._append([frames[index] for index in batch], fence)
             if isinstance(error, TransportUnavailable):
                 for index in (*batch[count:], *queue):
                     results[index] = error
                 break
-            if error is not None:
+            if error is None:
+                expected = following
+            else:
                 results[batch[count]] = error
                 if key := frames[batch[count]].envelope.key:
                     rejected[key] = error
@@ -196,41 +232,41 @@ class RedisStreamTransport:
             self.healthy = False
             await self._store.close()
 
-    async def _append(self, frames: Sequence[Frame]) -> tuple[int, EventBusError | None]:
+    async def _append(
+        self, frames: Sequence[Frame], fence: Sequence[str]
+    ) -> tuple[int, EventBusError | None]:
         """Return how many frames were appended, and why the next one was not."""
         streams: dict[str, int] = {}
-        args: list[int | str | bytes] = []
+        args: list[int | str | bytes] = [self._config.max_len_approx, *fence]
         for frame in frames:
             envelope = frame.envelope
-            position = streams.setdefault(self._store.stream_for(envelope), len(streams) + 2)
+            position = streams.setdefault(self._store.stream_for(envelope), len(streams) + 3)
             args += position, envelope.key or "", encode(envelope, frame.body)
+        keys = [self._store.registry, self._store.checkpoints, *streams]
         try:
-            count, failure = await self._append_and_trim(list(streams), *args)
+            count, failure, trimmed = await self._store.run("append", keys, *args)
         except TransportUnavailable as error:
             return 0, error
+        for stream, group in zip(streams, trimmed, strict=False):
+            self._report_trim(stream, group)
         if failure is None:
             return count, None
         stream = self._store.stream_for(frames[count].envelope)
         kind = EventBusError if failure.startswith(b"WRONGTYPE") else TransportUnavailable
         return count, kind(f"Redis rejected an event for {stream}: {failure.decode()}")
 
-    async def _append_and_trim(
-        self, streams: list[str], *args: int | str | bytes
-    ) -> tuple[int, bytes | None]:
-        keys, limit = [self._store.registry, *streams], self._config.max_len_approx
-        count, failure, trimmed = await self._store.run("append", keys, limit, *args)
-        for stream, group in zip(streams, trimmed, strict=True):
-            (self._over_limit.add if group else self._over_limit.discard)(stream)
-            if group is not None and monotonic() >= self._warn_at:
-                self._warn_at = monotonic() + _WARNING_INTERVAL
-                effect = (
-                    f"It cannot be trimmed until the group {group.decode(errors='replace')!a} "
-                    "catches up. Run its workers, or remove it with XGROUP DESTROY."
-                    if group
-                    else "It has no consumer group, so its oldest entries were trimmed unread."
-                )
-                _LOG.warning("%s exceeds max_len_approx (%d). %s", stream, limit, effect)
-        return count, failure
+    def _report_trim(self, stream: str, group: bytes | None) -> None:
+        (self._over_limit.add if group else self._over_limit.discard)(stream)
+        if group is not None and monotonic() >= self._warn_at:
+            self._warn_at = monotonic() + _WARNING_INTERVAL
+            effect = (
+                f"It cannot be trimmed until the group {group.decode(errors='replace')!a} "
+                "catches up. Run its workers, or remove it with XGROUP DESTROY."
+                if group
+                else "It has no consumer group, so its oldest entries were trimmed unread."
+            )
+            limit = self._config.max_len_approx
+            _LOG.warning("%s exceeds max_len_approx (%d). %s", stream, limit, effect)
 
     async def _inspect(self, stream: str) -> StreamInfo | None:
         try:
@@ -265,8 +301,9 @@ class RedisStreamTransport:
                 if monotonic() >= trim_at:
                     trim_at = monotonic() + config.claim_interval
                     to_trim.update(*(one.readers for one in self._subscriptions.values()))
-                if to_trim:
-                    await self._append_and_trim(list(to_trim))
+                for stream in to_trim:
+                    group = await self._store.run("trim", [stream], config.max_len_approx)
+                    self._report_trim(stream, group)
                 if config.idle_group_retention and monotonic() >= sweep_at:
                     sweep_at = monotonic() + config.idle_group_sweep_interval
                     await self._sweep(streams)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate.backends.redis import RedisUrl, check_server, is_permission_error
+from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError, SnapshotAhead
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
@@ -15,6 +17,9 @@ from tidegate.gateway.brokers.base import (
     Head,
     HistoryPage,
     HistoryPolicy,
+    PublishError,
+    PublishRequest,
+    PublishResult,
     Snapshot,
     lookup_policy,
 )
@@ -34,12 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from tidegate.gateway.brokers.base import (
-        BrokerSink,
-        PublishError,
-        PublishRequest,
-        PublishResult,
-    )
+    from tidegate.gateway.brokers.base import BrokerSink
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.cluster.base import ClusterStores
 
@@ -48,6 +48,7 @@ __all__ = ["RedisBroker"]
 _log = logging.getLogger("tidegate.gateway")
 
 _NOT_RUNNING: Final = "the broker is not running"
+_CHECKPOINT_TIMEOUT: Final = 1.8
 _CONCURRENT_PAGES: Final = 64
 """Bounds the replies that Redis buffers for one node when many clients resume at once."""
 
@@ -60,7 +61,7 @@ class _Running(NamedTuple):
     pages: asyncio.Semaphore
 
 
-class RedisBroker:
+class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
     """A broker that any number of nodes share. Needs Redis 7.0 or later, or Valkey.
 
     Args:
@@ -104,6 +105,9 @@ class RedisBroker:
             info = await check_server(self.url, connect_timeout=self._timeout)
             await router.start()
             await self._set_up(router)
+            # A backup without store ids would look like an empty broker.
+            with suppress(BrokerUnavailable):
+                await self.read_checkpoints("start")
         except BaseException:
             await self.stop()
             await router.close()  # A concurrent stop() may have preceded router.start().
@@ -153,6 +157,38 @@ class RedisBroker:
             return [await submit(batch[0])]
         results = [submit(request) for request in batch]
         return [await result for result in results]
+
+    async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
+        """Read each partition's checkpoint; see `CheckpointStore.read_checkpoints`."""
+        router = self._running.router
+        partitions = router.layout.partitions
+        failure = BrokerUnavailable(f"Redis did not respond within {_CHECKPOINT_TIMEOUT:g} s")
+
+        async def read(partition: Partition) -> Checkpoint | None:
+            nonlocal failure
+            try:
+                async with asyncio.timeout(_CHECKPOINT_TIMEOUT if len(partitions) > 1 else None):
+                    keys = [partition.checkpoints]
+                    store, value = await router.run_script(partition, "checkpoint", keys, source)
+            except TimeoutError:
+                return None
+            except BrokerUnavailable as error:
+                failure = error
+                return None
+            return Checkpoint(store.decode(), value.decode())
+
+        checkpoints = await asyncio.gather(*map(read, partitions))
+        if not any(checkpoints):
+            raise failure
+        return checkpoints
+
+    async def append(
+        self, source: str, appends: Sequence[Append[PublishRequest]]
+    ) -> list[list[PublishResult | PublishError]]:
+        """Store events together with their checkpoints; see `CheckpointStore.append`."""
+        if self._state is None:
+            return [[unavailable(item, _NOT_RUNNING) for item in one.items] for one in appends]
+        return await asyncio.gather(*(self._state.publisher.append(source, one) for one in appends))
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
         """Subscribe first and read the heads second, so that no event falls in between."""

@@ -7,6 +7,7 @@ Every name starts with ``<prefix>{<tag>}:``, where the hash tag identifies the p
   Its fields are ``prev``, ``attributes`` (type, tags, version) and ``payload``, a JSON object
   whose ``data`` member holds the event's data byte for byte.
 - ``idempotency:<channel>/<key>``: the result of the first publish with that key.
+- ``checkpoints``: a hash with the store id in ``:store``, and each source's value.
 - ``events:<db>:<channel>``: the pub/sub channel, called topic here. A message has one value per
   line: format, epoch and prev, then ID, attributes and payload of each event. A message without
   events announces a new epoch.
@@ -59,6 +60,11 @@ class Partition(NamedTuple):
     slot: int
     prefix: str
     topic_prefix: str
+
+    @property
+    def checkpoints(self) -> str:
+        """The key of the store id and all checkpoints, which an eviction removes together."""
+        return f"{self.prefix}checkpoints"
 
     def channel_keys(self, channel: str) -> tuple[str, str]:
         """Return the keys of a channel's metadata and stream."""

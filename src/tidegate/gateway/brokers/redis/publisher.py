@@ -17,6 +17,7 @@ from tidegate.gateway.brokers.redis.router import was_not_executed
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from tidegate.checkpoints import Append
     from tidegate.gateway.brokers.base import PublishRequest
     from tidegate.gateway.brokers.redis.connection import Argument
     from tidegate.gateway.brokers.redis.layout import Partition
@@ -29,6 +30,7 @@ _BATCH_BYTES: Final = 512 * 1024
 _MAX_QUEUED_BYTES: Final = 128 * 1024 * 1024
 _EVENT_OVERHEAD: Final = 512
 _MAX_VERSION: Final = 2**53  # Lua compares versions as doubles.
+_HELD_BACK: Final = "an earlier event of the channel failed"
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -70,6 +72,41 @@ class BatchPublisher:
         self._queued_bytes += event.size
         return result
 
+    async def append(
+        self, source: str, append: Append[PublishRequest]
+    ) -> list[PublishResult | PublishError]:
+        """Store events and their checkpoint in one script call, without queueing."""
+        partition = self._router.layout.partitions[append.partition]
+        results = [self._loop.create_future() for _ in append.items]
+        events: list[_Event] = []
+        failed: set[str] = set()
+        for request, result in zip(append.items, results, strict=True):
+            try:
+                if request.channel in failed:
+                    result.set_result(unavailable(request, _HELD_BACK))
+                else:
+                    events.append(_prepare(partition, request, result))
+            except ValueError as error:
+                result.set_result(_rejected(request, error, certain=True))
+                failed.add(request.channel)
+        checkpoint = []
+        if old := append.expected:
+            checkpoint = [source, old.store, old.value, old.value if failed else append.value]
+        runs = _group_runs(events)
+        keys, args = _build_arguments(partition, runs)
+        keys.append(partition.checkpoints)
+        args.append(_encode(checkpoint))
+        try:
+            replies = await self._router.run_script(partition, "publish", keys, *args, write=True)
+        except BrokerUnavailable as error:
+            _fail(events, str(error), certain=was_not_executed(error))
+        else:
+            if replies is None:
+                _fail(events, "the checkpoint has changed", certain=True)
+            else:
+                _resolve([event for run in runs for event in run], replies)
+        return [result.result() for result in results]
+
     def close(self) -> None:
         """Fail the events that have not been sent."""
         for queue in self._queues.values():
@@ -80,7 +117,7 @@ class BatchPublisher:
         try:
             await asyncio.sleep(0)  # An eager task starts before the first event is queued.
             while queue:
-                runs = self._take_runs(queue)
+                runs = _group_runs(self._take_batch(queue))
                 batch = [event for run in runs for event in run]
                 keys, args = _build_arguments(partition, runs)
                 replies = await self._router.run_script(
@@ -97,23 +134,14 @@ class BatchPublisher:
             _fail(batch, "the publish was interrupted", certain=False)
             self._fail_queued(self._queues.pop(partition), "the publish was interrupted")
 
-    def _take_runs(self, queue: deque[_Event]) -> list[list[_Event]]:
-        """Take the next batch, grouped into runs with the same channel and policy."""
-        runs: list[list[_Event]] = []
-        latest: dict[str, list[_Event]] = {}
+    def _take_batch(self, queue: deque[_Event]) -> list[_Event]:
+        batch: list[_Event] = []
         size = 0
-        for _ in range(min(len(queue), _BATCH_EVENTS)):
-            event = queue.popleft()
-            run = latest.get(event.request.channel)
-            if run is None or run[0].request.policy != event.request.policy:
-                run = latest[event.request.channel] = []
-                runs.append(run)
-            run.append(event)
-            size += event.size
-            if size >= _BATCH_BYTES:
-                break
+        while queue and len(batch) < _BATCH_EVENTS and size < _BATCH_BYTES:
+            batch.append(queue.popleft())
+            size += batch[-1].size
         self._queued_bytes -= size
-        return runs
+        return batch
 
     def _fail_queued(self, queue: deque[_Event], problem: str) -> None:
         _fail(queue, problem, certain=True)
@@ -138,6 +166,19 @@ def _prepare(
     return _Event(request, attributes, key, len(request.payload) + _EVENT_OVERHEAD, result)
 
 
+def _group_runs(events: Iterable[_Event]) -> list[list[_Event]]:
+    """Group events into runs with the same channel and policy."""
+    runs: list[list[_Event]] = []
+    latest: dict[str, list[_Event]] = {}
+    for event in events:
+        run = latest.get(event.request.channel)
+        if run is None or run[0].request.policy != event.request.policy:
+            run = latest[event.request.channel] = []
+            runs.append(run)
+        run.append(event)
+    return runs
+
+
 def _build_arguments(
     partition: Partition, runs: Sequence[Sequence[_Event]]
 ) -> tuple[list[Argument], list[bytes]]:
@@ -160,7 +201,7 @@ def _build_arguments(
     return keys, [_encode(plan), *bodies]
 
 
-def _resolve(batch: Sequence[_Event], replies: Sequence[bytes | Exception]) -> None:
+def _resolve(batch: Sequence[_Event], replies: Sequence[bytes | Exception | None]) -> None:
     for event, reply in zip(batch, replies, strict=True):
         if not event.result.done():
             try:
@@ -170,8 +211,10 @@ def _resolve(batch: Sequence[_Event], replies: Sequence[bytes | Exception]) -> N
 
 
 def _parse_result(
-    request: PublishRequest, reply: bytes | Exception
+    request: PublishRequest, reply: bytes | Exception | None
 ) -> PublishResult | PublishError:
+    if reply is None:
+        return unavailable(request, _HELD_BACK)
     if isinstance(reply, Exception):
         return _rejected(request, reply, certain=False)
     outcome, epoch, stream_id, prev, *duplicate = reply.split(b" ")

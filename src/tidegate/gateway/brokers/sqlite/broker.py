@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.checkpoints import CheckpointStore
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
@@ -41,6 +42,7 @@ from tidegate.gateway.cluster.base import Revocation
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from tidegate.checkpoints import Append, Checkpoint
     from tidegate.gateway.brokers.base import BrokerSink
     from tidegate.gateway.brokers.sqlite.schema import Synchronous
     from tidegate.gateway.brokers.sqlite.store import SqliteStore
@@ -54,7 +56,7 @@ _MIGRATION_BYTES_PER_SECOND: Final = 1_000_000
 """A pessimistic rate, used to extend the startup timeout for large files."""
 
 
-class SqliteBroker:
+class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
     """A single-node broker whose history survives restarts.
 
     After a crash, each channel continues in the same epoch with every acknowledged event. Use the
@@ -165,24 +167,28 @@ class SqliteBroker:
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Append events and deliver them; see `Broker.publish`."""
         batch = tuple(batch)
+        return await self._publish(
+            batch, lambda store, now: [store.append(request, now) for request in batch]
+        )
 
+    async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
+        """Read the only partition's checkpoint, after the appends that are queued."""
+        return [await self._write(lambda store, _: store.read_checkpoint(source))]
+
+    async def append(
+        self, source: str, appends: Sequence[Append[PublishRequest]]
+    ) -> list[list[PublishResult | PublishError]]:
+        """Commit events together with their checkpoint; see `CheckpointStore.append`."""
+        return [await self._publish(one.items, partial(_append, source, one)) for one in appends]
+
+    async def _publish(
+        self, batch: Sequence[PublishRequest], work: Callable[[SqliteStore, float], list[_Outcome]]
+    ) -> list[PublishResult | PublishError]:
         def fail(problem: str, certain: bool) -> list[PublishError]:
-            return [
-                PublishError(
-                    channel=request.channel,
-                    code="broker_unavailable",
-                    error=problem,
-                    certain=certain,
-                )
-                for request in batch
-            ]
+            return [_unavailable(request, problem, certain=certain) for request in batch]
 
         if self._state != "runs":
             return [*fail(f"the broker {self._state}", True)]
-
-        def work(store: SqliteStore, now: float) -> list[_Outcome]:
-            append = store.append
-            return [append(request, now) for request in batch]
 
         def deliver(outcomes: list[_Outcome], number: int) -> None:
             publication = outcomes[number][1]
@@ -376,3 +382,28 @@ class SqliteBroker:
                 self._sink.on_disconnected()
 
         self._writer.call(notify)
+
+
+def _append(
+    source: str, append: Append[PublishRequest], store: SqliteStore, now: float
+) -> list[_Outcome]:
+    if append.expected is not None and store.read_checkpoint(source) != append.expected:
+        return [(_unavailable(one, "the checkpoint has changed"), None) for one in append.items]
+    outcomes: list[_Outcome] = []
+    failed: set[str] = set()
+    for request in append.items:
+        if request.channel in failed:
+            outcomes.append((_unavailable(request, "an earlier event of the channel failed"), None))
+            continue
+        outcomes.append(store.append(request, now))
+        if isinstance(outcomes[-1][0], PublishError):
+            failed.add(request.channel)
+    if append.expected is not None and not failed:
+        store.write_checkpoint(source, append.value)
+    return outcomes
+
+
+def _unavailable(request: PublishRequest, problem: str, *, certain: bool = True) -> PublishError:
+    return PublishError(
+        channel=request.channel, code="broker_unavailable", error=problem, certain=certain
+    )

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "APPLICATION_ID",
+    "CHECKPOINTS",
     "SCHEMA_VERSION",
     "FileLock",
     "Synchronous",
@@ -70,6 +71,11 @@ CREATE TABLE revocations (
 ) WITHOUT ROWID;
 CREATE INDEX revocations_until ON revocations (until);
 """
+
+CHECKPOINTS: Final = (
+    "CREATE TABLE IF NOT EXISTS checkpoints_v1 (source TEXT PRIMARY KEY, value TEXT NOT NULL)"
+)
+"""Versioned by name, so earlier releases still open the file. The empty source has the store id."""
 
 # Columns of `channels`:
 #   last          position of the newest event in any epoch

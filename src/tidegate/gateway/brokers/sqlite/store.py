@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 import sqlite3
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
+from tidegate.checkpoints import Checkpoint
 from tidegate.errors import SnapshotAhead
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
@@ -32,7 +34,7 @@ from tidegate.gateway.brokers.sqlite.rows import (
     ChannelRow,
     read_page,
 )
-from tidegate.gateway.brokers.sqlite.schema import read_pragma
+from tidegate.gateway.brokers.sqlite.schema import CHECKPOINTS, read_pragma
 from tidegate.gateway.cluster.base import Revocation
 from tidegate.gateway.position import NONE, is_position, make_position, next_number
 
@@ -153,6 +155,20 @@ class SqliteStore:
                 error=f"the event cannot be stored: {error}",
                 certain=True,
             ), None
+
+    def read_checkpoint(self, source: str) -> Checkpoint:
+        """Return a writer's checkpoint, creating the store id if it is missing."""
+        self._connection.execute(CHECKPOINTS)
+        query = "SELECT source, value FROM checkpoints_v1 WHERE source IN ('', ?)"
+        values = dict(self._connection.execute(query, (source,)))
+        if "" not in values:
+            values[""] = secrets.token_hex(8)
+            self.write_checkpoint("", values[""])
+        return Checkpoint(values[""], values.get(source, ""))
+
+    def write_checkpoint(self, source: str, value: str) -> None:
+        """Store a writer's checkpoint. Call `read_checkpoint` first."""
+        self._connection.execute("REPLACE INTO checkpoints_v1 VALUES (?, ?)", (source, value))
 
     def head(self, channel: str, now: float) -> Head:
         """Return a channel's head, creating the channel if needed."""

@@ -28,6 +28,26 @@ local function read_fields(stream, id)
   return entry and entry[2]
 end
 
+local function last_id(stream)
+  return to_map(redis.call('XINFO', 'STREAM', stream))['last-generated-id']
+end
+
+-- Appends an entry. With XADD's own ids, a promoted replica could reuse the id of a lost entry, and
+-- the late acknowledgement of that entry would drop the new one. So sequence numbers are random.
+local next_ids = {}
+local function add(stream, ...)
+  if next_ids[stream] then return redis.call('XADD', stream, next_ids[stream], ...) end
+  local time = redis.call('TIME')
+  local ms, step = time[1] * 1000 + math.floor(time[2] / 1000), time[2] % 1000 * 1e6 + math.random(1e6)
+  local id = redis.pcall('XADD', stream, string.format('%d-%d', ms, step), ...)
+  if type(id) == 'table' then
+    if not string.find(id.err, 'smaller') then error(id) end
+    local last_ms, sequence = string.match(last_id(stream), '(%d+)-(%d+)')
+    id = redis.call('XADD', stream, #sequence > 15 and '*' or string.format('%s-%d', last_ms, sequence + step), ...)
+  end
+  next_ids[stream] = string.match(id, '%d+%-') .. '*'
+end
+
 -- Lists of ids are passed as one argument, separated by spaces.
 local function ack(stream, group, ids)
   for id in string.gmatch(ids, '%S+') do redis.call('XACK', stream, group, id) end

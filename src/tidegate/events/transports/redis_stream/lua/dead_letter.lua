@@ -9,7 +9,7 @@ if KEYS[4] then
   -- Scripts do not roll back, so raise any WRONGTYPE before the first write.
   redis.call('XLEN', KEYS[2])
   redis.call('SADD', KEYS[3], KEYS[4])
-  redis.call('XADD', KEYS[4], '*', 'frame', ARGV[5], 'key', ARGV[4])
+  add(KEYS[4], 'frame', ARGV[5], 'key', ARGV[4])
   trim(KEYS[4], tonumber(ARGV[6]))
 end
 redis.call('XADD', KEYS[2], '*', 'letter', ARGV[3], unpack(fields))

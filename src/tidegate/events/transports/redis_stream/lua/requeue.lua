@@ -5,5 +5,5 @@ if to_map(fields).only_group ~= ARGV[2] then
   table.insert(fields, 'only_group')
   table.insert(fields, ARGV[2])
 end
-redis.call('XADD', KEYS[2], '*', unpack(fields, 3))
+add(KEYS[2], unpack(fields, 3))
 return redis.call('XDEL', KEYS[1], ARGV[1])

@@ -3,6 +3,19 @@
 -- KEYS: for each run its metadata, its stream, and the idempotency keys of its events.
 -- ARGV: seed, runs as JSON, then attributes and payload of each event.
 -- Returns for each event "<outcome> <epoch> <id> <prev>[ duplicate]" or an error.
+--
+-- An ordered batch has one more key, the checkpoints, and one more argument, the JSON array
+-- [source, store id, expected value, new value], or [] to compare nothing. It returns nil if the
+-- checkpoint differs, and nil for each event that follows a failed one of its channel.
+
+local ordered = #ARGV % 2 == 1 and cjson.decode(ARGV[#ARGV])
+local source, store, expected, value = unpack(ordered or {})
+if source then
+  local row = redis.call('HMGET', KEYS[#KEYS], ':store', source)
+  if row[1] ~= store or (row[2] or '') ~= expected then
+    return false
+  end
+end
 
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -61,7 +74,7 @@ local function commit(meta, meta_key, stream_key, policy, topic)
   redis.call('SPUBLISH', topic, table.concat(meta.message, '\n'))
 end
 
-local policies = {}
+local policies, failed = {}, {}
 for _, run in ipairs(cjson.decode(ARGV[2])) do
   local topic, policy, events = run[1], policies[run[2]] or cjson.decode(run[2]), run[3]
   policies[run[2]] = policy
@@ -74,13 +87,21 @@ for _, run in ipairs(cjson.decode(ARGV[2])) do
       next_key = next_key + 1
     end
     local ok, result = opened, meta
-    if opened then
+    if ordered and failed[topic] then
+      ok, result = true, false
+    elseif opened then
       ok, result = pcall(append, meta, stream_key, policy, event[1], event[2], idempotency_key)
     end
-    results[#results + 1] = ok and result or as_error(result)
+    if not ok then
+      failed[topic], result = true, as_error(result)
+    end
+    results[#results + 1] = result
   end
   if opened then
     commit(meta, meta_key, stream_key, policy, topic)
   end
+end
+if source and not next(failed) then
+  redis.call('HSET', KEYS[#KEYS], source, value)
 end
 return results
