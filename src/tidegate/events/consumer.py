@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import random
+from contextlib import suppress
 from datetime import UTC, datetime
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, cast, runtime_checkable
@@ -30,7 +31,14 @@ if TYPE_CHECKING:
     from tidegate.events.envelope import Envelope
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
 
-__all__ = ["Consumer", "ConsumerTransport", "InboxUnavailable", "Message", "MessageSource"]
+__all__ = [
+    "Consumer",
+    "ConsumerTransport",
+    "InboxUnavailable",
+    "Message",
+    "MessageSource",
+    "RetryStore",
+]
 
 
 class InboxUnavailable(DatabaseUnavailable):
@@ -48,6 +56,7 @@ _MIN_CRASHES: Final = 3
 _YIELD_INTERVAL: Final = 0.01
 _MAX_PAUSE: Final = 2.0
 _RECORD_TIMEOUT: Final = 30.0
+_UNDO_TIMEOUT: Final = 0.5
 _WARNING_INTERVAL: Final = 30.0
 
 
@@ -84,6 +93,17 @@ class MessageSource(Protocol):
         """Store a dead letter, publish its notification and acknowledge. Must be idempotent."""
 
 
+@runtime_checkable
+class RetryStore(Protocol):
+    """A `MessageSource` whose retry delays survive a restart."""
+
+    async def record_retry(self, message_id: bytes, attempts: int, delay: float) -> None:
+        """Store that an attempt failed and the next is due in ``delay`` seconds.
+
+        The next `MessageSource.record_attempt` clears the due time.
+        """
+
+
 class Message(Receipt):
     """The delivery state of one broker message.
 
@@ -93,19 +113,29 @@ class Message(Receipt):
         size: its size in bytes.
         attempts: the attempts that earlier consumers recorded.
         reclaimed: its last consumer died, possibly because of this message.
+        retry_in: the seconds left of a delay in the `RetryStore`, even if that is 0 or less.
     """
 
-    __slots__ = ("attempts", "failure", "id", "reclaimed", "size", "source", "suspect")
+    __slots__ = ("attempts", "due", "failure", "id", "reclaimed", "size", "source", "suspect")
 
     def __init__(
-        self, source: MessageSource, message_id: bytes, size: int, attempts: int, *, reclaimed: bool
+        self,
+        source: MessageSource,
+        message_id: bytes,
+        size: int,
+        attempts: int,
+        *,
+        reclaimed: bool,
+        retry_in: float | None = None,
     ) -> None:
         self.source = source
         self.id = message_id
         self.size = size
         self.attempts = attempts
         self.reclaimed = reclaimed
-        self.suspect = reclaimed and attempts > 0  # until an attempt ends without a crash
+        self.due = monotonic() + retry_in if retry_in else 0.0
+        # True until an attempt ends without a crash.
+        self.suspect = reclaimed and attempts > 0 and retry_in is None
         self.failure: BaseException | None = None
         self.recorded = None
 
@@ -209,6 +239,8 @@ class Consumer:
 
     async def _process(self, frame: Frame, _call: int) -> None:
         message = cast("Message", frame.receipt)
+        if message.due and (delay := message.due - monotonic()) > 0:
+            raise _RetryLater(delay)
         try:
             if message.suspect:
                 await self._attempt_after_crash(frame, message)
@@ -250,7 +282,11 @@ class Consumer:
         except BaseException as error:
             task = asyncio.current_task()
             if self.dispatcher.closed and task is not None and task.cancelling():
-                raise  # interrupted by shutdown
+                if counted:  # an attempt that shutdown interrupts has not failed
+                    with suppress(TransportUnavailable, BusStopped, TimeoutError):
+                        async with asyncio.timeout(_UNDO_TIMEOUT):
+                            await message.source.record_attempt(message.id, message.attempts)
+                raise
             cause = error.__cause__ if isinstance(error, HandlerCrashed) else error
             if isinstance(cause, _NOT_AN_ATTEMPT):
                 if counted:
@@ -260,6 +296,9 @@ class Consumer:
             self.outcomes["failed"] += 1
             delay = self._retry.delay(error, attempt, random.random())  # noqa: S311
             if delay is not None:
+                message.due = monotonic() + delay
+                if isinstance(message.source, RetryStore):
+                    await message.source.record_retry(message.id, attempt, delay)
                 raise _RetryLater(delay) from None
             message.failure = error
             return
