@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import logging
 import math
+import re
 import secrets
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -23,8 +24,10 @@ if TYPE_CHECKING:
 
 __all__ = [
     "EXPECTED",
+    "MESSAGE_ID",
     "ROLLUP",
     "ApiError",
+    "BatchTooLarge",
     "Conflict",
     "Stored",
     "Stream",
@@ -38,6 +41,7 @@ __all__ = [
 _log = logging.getLogger("tidegate.nats")
 
 EXPECTED: Final = "Nats-Expected-Last-Subject-Sequence"
+MESSAGE_ID: Final = "Nats-Msg-Id"
 ROLLUP: Final = {"Nats-Rollup": "sub"}
 """Makes a message replace all earlier ones on its subject."""
 
@@ -45,6 +49,9 @@ _FORMAT: Final = "1"
 _MAX_TTL: Final = 50 * 365 * 86_400
 _CONCURRENCY: Final = 64
 _CONCURRENT_BATCHES: Final = 8  # a server allows 50 per stream, over all clients
+_MAX_BATCH: Final = 1000  # the server's default
+_UPDATE_ATTEMPTS: Final = 20
+_DISRUPTIONS: Final = {b"CREATED", b"DELETED", b"LEADER_ELECTED", b"RESTORE_COMPLETE"}
 _RETRY_PAUSE: Final = 0.05
 _REPLICA_TIMEOUT: Final = 1.0
 
@@ -53,6 +60,9 @@ _NO_MESSAGE: Final = 10037
 _NAME_IN_USE: Final = 10058
 _NO_STREAM: Final = 10059
 _OTHER_STREAM: Final = 10060
+_INVALID_ROLLUP: Final = 10111
+_NOT_ATOMIC: Final = 10174
+_LARGE_BATCH: Final = 10199
 _WRONG_SEQUENCE: Final = {10071, 10164}
 _DISABLED: Final = {10039, 10076}
 _TRANSIENT: Final = {10008, 10009, 10118, 10158, 10176, 10210}  # no leader, or a write in progress
@@ -69,6 +79,10 @@ class ApiError(BrokerUnavailable):
 
 class Conflict(NotExecuted):
     """A subject's last sequence is not the expected one, or can no longer be relied on."""
+
+
+class BatchTooLarge(Conflict):
+    """The server has a lower limit than `Stream.max_batch` had. Build a smaller batch."""
 
 
 class Stored(msgspec.Struct):
@@ -114,13 +128,17 @@ class Stream:
 
     Methods raise `BrokerUnavailable`. Within the connection's timeout they retry only requests
     that are known to have had no effect.
+
+    Attributes:
+        max_batch: the most messages in one write, leaving room for a checkpoint.
     """
 
     def __init__(self, connection: Connection, name: str, root: str, **config: Any) -> None:
         self.connection = connection
         self.name = name
         self.root = root
-        self._config = {
+        self.max_batch = _MAX_BATCH - 1
+        self._config: dict[str, Any] = {
             "name": name,
             "subjects": [f"{root}.>"],
             "num_replicas": connection.url.replicas,
@@ -132,14 +150,23 @@ class Stream:
         self._create_at = 0.0
         self._retry_until = math.inf
         self._batches = asyncio.Semaphore(_CONCURRENT_BATCHES)
+        self._disruptions = 0
+
+    @property
+    def generation(self) -> int:
+        """Changes on a reconnect, and when the stream is deleted, restored or gets a new leader."""
+        return self.connection.generation + self._disruptions
 
     async def open(self) -> None:
         """Create the stream or check the existing one. Raises `ConfigError` if it is unsuitable."""
         url = self.connection.url
+        advisories = f"$JS.EVENT.ADVISORY.STREAM.*.{self.name}"
+        await self.connection.subscribe(advisories, self._on_advisory)
         try:
             await self._check_enabled()
             config = (await self.api("STREAM.INFO"))["config"]
             self._check_config(config)
+            await self._upgrade(config)
             await self.probe()
         except ApiError as error:
             raise ConfigError(
@@ -169,6 +196,30 @@ class Stream:
                 return int((await self._call(messages))["seq"])
         except TimeoutError:
             raise BrokerUnavailable(f"NATS at {self.connection.url} did not respond") from None
+
+    async def update(self, initial: Outgoing, merge: Callable[[bytes], Outgoing]) -> bytes:
+        """Write a subject's first value, or ``merge(value)``. Return the resulting value."""
+        for attempt in range(_UPDATE_ATTEMPTS):
+            found = await self.get(last_by_subj=initial.subject)
+            message = merge(found.data) if found else initial
+            if found and found.data == message.data:
+                return found.data
+            headers = {**(message.headers or {}), EXPECTED: str(found.seq if found else 0)}
+            with suppress(Conflict):
+                await self.write(message._replace(headers=headers))
+                return message.data
+            await asyncio.sleep(0.01 * attempt)
+        raise Conflict(f"{initial.subject} has too many concurrent writers")
+
+    async def is_duplicate(self, message_id: str) -> bool:
+        """Return whether an id is in the duplicate window, without storing anything."""
+        headers = {MESSAGE_ID: message_id, "Nats-Rollup": "-"}  # the server checks the id first
+        try:
+            return "duplicate" in await self._call([Outgoing(f"{self.root}.probe", b"", headers)])
+        except ApiError as error:
+            if error.number != _INVALID_ROLLUP:
+                raise
+            return False
 
     async def probe(self) -> None:
         """Reach the leader without storing anything. It then knows all earlier subscriptions."""
@@ -237,6 +288,16 @@ class Stream:
         """Delete the matching messages, or those below a sequence. Return their number."""
         return int((await self.api("STREAM.PURGE", filter=pattern, seq=before))["purged"])
 
+    async def _on_advisory(self, message: Incoming) -> None:
+        self._disruptions += bytes(message.subject).split(b".")[4] in _DISRUPTIONS
+
+    async def _upgrade(self, config: dict[str, Any]) -> None:
+        """Add the subjects and features that a stream of an earlier release lacks."""
+        wanted = {name: True for name in self._config if name.startswith("allow_")}
+        subjects = list(dict.fromkeys(config["subjects"] + self._config["subjects"]))
+        if (upgraded := config | wanted | {"subjects": subjects}) != config:
+            await self.api("STREAM.UPDATE", **upgraded)
+
     async def _check_enabled(self) -> None:
         deadline = asyncio.get_running_loop().time() + self.connection.timeout
         response = await self.connection.request([Outgoing("$JS.API.INFO")], deadline)
@@ -295,9 +356,13 @@ class Stream:
         problem = f"Cannot use the stream {self.name} at {self.connection.url}: {description}"
         if number in _WRONG_SEQUENCE:
             raise Conflict(problem)
-        if number == _NO_STREAM:
+        if number == _LARGE_BATCH and len(messages) > 3:
+            limit = re.search(r"\d+", description)
+            self.max_batch = max(2, min(len(messages) - 2, int(limit[0]) - 1 if limit else 0))
+            raise BatchTooLarge(problem)
+        if number in (_NO_STREAM, _NOT_ATOMIC):
             await self._create(deadline)
-        if number == _NO_STREAM or number in _TRANSIENT:
+        if number in (_NO_STREAM, _NOT_ATOMIC) or number in _TRANSIENT:
             raise NotExecuted(problem)
         self._retry_until = math.inf
         error = ApiError(problem)
@@ -312,9 +377,12 @@ class Stream:
         request = Outgoing(f"$JS.API.STREAM.CREATE.{self.name}", msgspec.json.encode(self._config))
         try:
             await self._call_once([request], min(deadline, self._create_at))
-        except BrokerUnavailable as error:
-            if isinstance(error, ApiError) and error.number != _NAME_IN_USE:
+        except ApiError as error:
+            if error.number != _NAME_IN_USE:
                 raise
+            await self._upgrade((await self.api("STREAM.INFO"))["config"])
+        except BrokerUnavailable:
+            pass  # the caller retries
 
 
 async def open_bucket(connection: Connection, purpose: str) -> Stream:

@@ -14,7 +14,8 @@ pytestmark = pytest.mark.backends
 
 
 def count_messages(nats):
-    return nats.server.api("STREAM.INFO.tidegate_events")["state"]["messages"]
+    info = nats.server.api("STREAM.INFO.tidegate_events", subjects_filter="tidegate.events.>")
+    return sum(info["state"].get("subjects", {}).values())
 
 
 async def test_a_repeated_id_is_stored_once(nats):

@@ -17,6 +17,8 @@ from tidegate.testing.broker_harness import assert_linked, read_all, requests_fo
 
 pytestmark = pytest.mark.backends
 
+STORE_ID = 1  # the message that every stream has
+
 
 @pytest.fixture
 def nats():
@@ -51,7 +53,7 @@ async def test_trimming_frees_storage_and_keeps_the_predecessor(nats, broker):
     results = [await publish(broker, size=300) for _ in range(590)]
     assert find(await broker.history("a"), results[-301].position) == 0
     results += [await publish(broker, size=300) for _ in range(10)]
-    await eventually(lambda: read_state(nats)["messages"] == 300)
+    await eventually(lambda: read_state(nats)["messages"] == 300 + STORE_ID)
     for result, outcome in ((results[-301], 0), (results[-302], "ring_evicted")):
         page = await broker.history("a", after=result.position)
         assert (len(page.publications), find(page, result.position)) == (300, outcome)
@@ -76,7 +78,7 @@ async def test_expiry_counts_from_the_last_publish_and_frees_storage(nats, broke
 
 async def test_idempotency_keys_expire(nats, broker):
     await publish(broker, idempotency_key="k", idempotency_ttl=1)
-    await eventually(lambda: read_state(nats)["num_subjects"] == 1)
+    await eventually(lambda: read_state(nats)["num_subjects"] == 1 + STORE_ID)
     assert not (await publish(broker, idempotency_key="k")).duplicate
 
 

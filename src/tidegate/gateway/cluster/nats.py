@@ -16,15 +16,13 @@ import heapq
 import secrets
 import time
 from collections import defaultdict
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
 import msgspec
 
 from tidegate.backends.jetstream import (
-    EXPECTED,
-    Conflict,
     digest,
     escape,
     expire_after,
@@ -51,7 +49,6 @@ __all__ = ["NatsController", "NatsPresence", "NatsRevocations", "open_nats_store
 
 _INBOX_BYTES: Final = 64 * 1024 * 1024
 _MAX_TOKEN: Final = 1024  # a protocol line is limited to 4 KiB
-_ATTEMPTS: Final = 20
 
 _decode_revocation: Final[Callable[[bytes], Revocation]] = msgspec.msgpack.Decoder(
     Revocation
@@ -68,21 +65,6 @@ async def open_nats_stores(url: NatsUrl, seconds: float) -> AsyncIterator[Cluste
         yield ClusterStores(NatsController(bucket), NatsPresence(bucket), NatsRevocations(bucket))
     finally:
         await connection.close()
-
-
-async def _update(bucket: Stream, initial: Outgoing, merge: Callable[[bytes], Outgoing]) -> bytes:
-    """Create a key, or replace its value with ``merge(value)``. Return the resulting value."""
-    for attempt in range(_ATTEMPTS):
-        found = await bucket.get(last_by_subj=initial.subject)
-        message = merge(found.data) if found else initial
-        if found and found.data == message.data:
-            return found.data
-        headers = {**(message.headers or {}), EXPECTED: str(found.seq if found else 0)}
-        with suppress(Conflict):
-            await bucket.write(message._replace(headers=headers))
-            return message.data
-        await asyncio.sleep(0.01 * attempt)
-    raise Conflict(f"{initial.subject} has too many concurrent writers")
 
 
 class NatsController:
@@ -130,7 +112,7 @@ class NatsController:
     async def share_secret(self, proposal: bytes) -> bytes:
         """See `Controller.share_secret`."""
         message = Outgoing(f"{self._bucket.root}.secret", proposal)
-        return await _update(self._bucket, message, lambda old: message._replace(data=old))
+        return await self._bucket.update(message, lambda old: message._replace(data=old))
 
     async def _on_part(self, part: Incoming) -> None:
         if self._bytes > _INBOX_BYTES:
@@ -160,8 +142,7 @@ class NatsRevocations:
             ttl = expire_after(entry.until - time.time())
             return Outgoing(subject, msgspec.msgpack.encode(entry), ttl)
 
-        await _update(
-            self._bucket,
+        await self._bucket.update(
             encode(revocation),
             lambda old: encode(revocation.merge(_decode_revocation(old))),
         )

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from tidegate.backends.jetstream import digest
+from tidegate.backends.jetstream import MESSAGE_ID, digest
 from tidegate.backends.nats import Outgoing
 from tidegate.events.dlq_admin import DeadLetter
-from tidegate.events.transports.jetstream.store import MESSAGE_ID, ONLY_FOR, translate_errors
+from tidegate.events.transports.jetstream.store import ONLY_FOR, translate_errors
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

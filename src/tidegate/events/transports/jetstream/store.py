@@ -1,6 +1,7 @@
 """The transport's connection and streams, in storage format 1.
 
-- ``<prefix>_events``: CloudEvents JSON on ``<prefix>.events.<key hash or _>.<type>``.
+- ``<prefix>_events``: CloudEvents JSON on ``<prefix>.events.<key hash or _>.<type>``, and
+  checkpoints below ``<prefix>.checkpoint``.
 - ``<prefix>_dead``: dead letters.
 - The bucket ``<prefix>_attempts``: the attempt counts of retried and redelivered events.
 """
@@ -11,7 +12,8 @@ import re
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.backends.jetstream import Stream, digest, escape, open_bucket
+from tidegate.backends.jetstream import MESSAGE_ID, Stream, digest, escape, open_bucket
+from tidegate.backends.jetstream_checkpoints import Checkpoints
 from tidegate.backends.nats import Connection, Outgoing
 from tidegate.errors import BrokerUnavailable, ConfigError, InvalidConfig, TransportUnavailable
 from tidegate.events.codec import encode
@@ -22,9 +24,8 @@ if TYPE_CHECKING:
     from tidegate.backends.nats import NatsUrl
     from tidegate.events.transports.base import Frame
 
-__all__ = ["MESSAGE_ID", "ONLY_FOR", "Store", "read_floor", "translate_errors"]
+__all__ = ["ONLY_FOR", "Store", "read_floor", "translate_errors"]
 
-MESSAGE_ID: Final = "Nats-Msg-Id"
 ONLY_FOR: Final = "Tidegate-Group"
 """On a requeued event, the hash of the one group that handles it."""
 
@@ -53,16 +54,27 @@ class Store:
 
     def __init__(self, url: NatsUrl, timeout: float) -> None:
         self.connection = Connection(url, timeout)
-        self.events, self.dead = (
-            Stream(self.connection, f"{url.prefix}_{name}", f"{url.prefix}.{name}", discard="new")
-            for name in ("events", "dead")
+        prefix = url.prefix
+        self._markers = f"{prefix}.checkpoint.>"
+        self.all_events = f"{prefix}.events.>"
+        self.events = Stream(
+            self.connection,
+            f"{prefix}_events",
+            f"{prefix}.events",
+            subjects=[self.all_events, self._markers],
+            allow_atomic=True,
+            allow_rollup_hdrs=True,
+            discard="new",
         )
+        self.checkpoints = Checkpoints(self.events, f"{prefix}.checkpoint")
+        self.dead = Stream(self.connection, f"{prefix}_dead", f"{prefix}.dead", discard="new")
         self.unkeyed_prefix = f"{self.events.root}._."
 
     async def open(self) -> None:
         """Connect, and create or check the streams."""
         await self.connection.open()
         await self.events.open()
+        await self.checkpoints.open()
         await self.dead.open()
         self.attempts = await open_bucket(self.connection, "attempts")
 
@@ -85,6 +97,11 @@ class Store:
     def parse_type(self, subject: str) -> str:
         """Return the event type in a subject."""
         return subject.split(".", 3)[3].replace("%", "")
+
+    async def count_events(self) -> int:
+        """Return the stream's length without its checkpoints."""
+        state = (await self.events.api("STREAM.INFO", subjects_filter=self._markers))["state"]
+        return int(state["messages"] - sum(state.get("subjects", {}).values()))
 
     async def list_consumers(self) -> list[dict[str, Any]]:
         """Return the state of all durable consumers, including those of other programs."""

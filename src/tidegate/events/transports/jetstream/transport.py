@@ -4,47 +4,47 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, defaultdict
+from collections import Counter
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from msgspec.structs import asdict
 
-from tidegate.backends.jetstream import map_concurrently
 from tidegate.backends.nats import NatsUrl
 from tidegate.config import load_config
 from tidegate.errors import (
     BrokerUnavailable,
     BusStopped,
-    EventBusError,
     GroupRequired,
     InvalidConfig,
     TransportUnavailable,
 )
-from tidegate.events.dlq import deduplication_id
 from tidegate.events.shutdown import combine_errors
 from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
 from tidegate.events.transports.jetstream.dead_letters import JetStreamDeadLetters
+from tidegate.events.transports.jetstream.publisher import store_events
 from tidegate.events.transports.jetstream.store import Store, read_floor, translate_errors
 from tidegate.events.transports.jetstream.subscription import Subscription
+from tidegate.events.transports.relay_target import RelayTarget
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from tidegate.checkpoints import Append, Checkpoint
     from tidegate.config.events import EventsConfig
     from tidegate.events.dispatch import Dispatcher
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
+    from tidegate.events.transports.relay_target import Entry
 
 __all__ = ["JetStreamTransport"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
-_DEAD_LETTER_BYTES: Final = 16 * 1024  # room for the metadata that a failure adds
 _LEAVE_TIMEOUT: Final = 2.0
 _CHECK_INTERVAL: Final = 1.0
 _TRIM_INTERVAL: Final = 5.0
 
 
-class JetStreamTransport:
+class JetStreamTransport(RelayTarget):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
@@ -121,28 +121,23 @@ class JetStreamTransport:
             await self._disconnect()
 
     async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
-        """Store events. Different keys are pipelined; each key waits for its previous event."""
-        store, unavailable = self._get_store(), None
-        results: dict[int, BaseException | None] = {}
-        rejected: dict[str | None, BaseException] = {}
+        """Store events in order. After one is rejected, the later ones of its key are too."""
+        return await self._append("", frames)
 
-        async def write(index: int) -> None:
-            envelope = frames[index].envelope
-            message = store.build_message(frames[index], deduplication_id(envelope))
-            error = rejected.get(envelope.key) if envelope.key else None
-            if (size := len(message.data) + _DEAD_LETTER_BYTES) > store.connection.max_data:
-                error = EventBusError(store.connection.describe_oversize(size))
-                rejected[envelope.key] = error
-            if error is None:
-                await store.events.write(message)
-            results[index] = error
+    async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
+        """Read the checkpoint of the only partition."""
+        with translate_errors():
+            return [(await self._get_store().checkpoints.read(source)).checkpoint]
 
-        try:
-            for indexes in _split_into_rounds(frames):
-                await map_concurrently(write, indexes)
-        except BrokerUnavailable as error:
-            unavailable = TransportUnavailable(str(error))
-        return [results.get(index, unavailable) for index in range(len(frames))]
+    async def append(
+        self, source: str, appends: Sequence[Append[Entry]]
+    ) -> list[list[BaseException | None]]:
+        """Store events with a checkpoint; see `CheckpointStore.append`."""
+        results = []
+        for one in appends:
+            frames = [entry.frame for entry in one.items if entry.frame is not None]
+            results.append(await self._append(source, frames, one.expected, one.value))
+        return results
 
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> Subscription:
         """Join a consumer group, creating it at ``start_id`` if it is new."""
@@ -163,7 +158,7 @@ class JetStreamTransport:
         """Describe the event stream, with one entry for each group and pattern."""
         store = self._get_store()
         with translate_errors():
-            length = (await store.events.api("STREAM.INFO"))["state"]["messages"]
+            length = await store.count_events()
             consumers = await store.list_consumers()
         consumers.sort(key=lambda one: (one["config"].get("filter_subject", ""), one["name"]))
         groups = [
@@ -189,6 +184,20 @@ class JetStreamTransport:
         if self._store is None:
             raise BusStopped
         return self._store
+
+    async def _append(
+        self,
+        source: str,
+        frames: Sequence[Frame],
+        expected: Checkpoint | None = None,
+        value: str = "",
+    ) -> list[BaseException | None]:
+        store = self._get_store()
+        try:
+            fence = await store.checkpoints.begin(source, expected) if expected else None
+        except BrokerUnavailable as error:
+            return [TransportUnavailable(str(error))] * len(frames)
+        return await store_events(store, frames, fence, value)
 
     async def _disconnect(self) -> None:
         store, self._store = self._store, None
@@ -218,11 +227,12 @@ class JetStreamTransport:
                 self.healthy = False
 
     async def _trim(self, store: Store, limit: int) -> None:
-        state = (await store.events.api("STREAM.INFO"))["state"]
-        if state["messages"] <= limit:
+        oldest = await store.events.get(next_by_subj=store.all_events)
+        excess = await store.count_events() - limit
+        if oldest is None or excess <= 0:
             self._over_limit = False
             return
-        floors = [(state["last_seq"] - limit, "")]
+        floors = [(oldest.seq + excess - 1, "")]
         for one in await store.list_consumers():
             floor = read_floor(one)
             if floor < floors[0][0]:
@@ -231,8 +241,8 @@ class JetStreamTransport:
                 if first := await store.events.get(next_by_subj=subject, seq=floor + 1):
                     floors.append((first.seq - 1, one["name"]))
         floor, slowest = min(floors)
-        if floor >= state["first_seq"]:
-            await store.events.api("STREAM.PURGE", seq=floor + 1)
+        if floor >= oldest.seq:
+            await store.events.purge(store.all_events, floor + 1)
         if slowest and not self._over_limit:
             _LOG.warning(
                 "%s exceeds max_len_approx (%d). It cannot be trimmed until the consumer %s "
@@ -242,14 +252,3 @@ class JetStreamTransport:
                 slowest,
             )
         self._over_limit = bool(slowest)
-
-
-def _split_into_rounds(frames: Sequence[Frame]) -> list[list[int]]:
-    """Group the frames' indexes so that round N has the Nth event of each key."""
-    rounds: dict[int, list[int]] = defaultdict(list)
-    seen: Counter[str | None] = Counter()
-    for index, frame in enumerate(frames):
-        key = frame.envelope.key
-        rounds[seen[key] if key else 0].append(index)
-        seen[key] += 1
-    return list(rounds.values())

@@ -9,11 +9,15 @@ from urllib.parse import unquote
 
 from tidegate.backends.jetstream import escape, map_concurrently
 from tidegate.backends.nats import Connection, NatsUrl
+from tidegate.checkpoints import CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
     BrokerCapabilities,
     HistoryPolicy,
+    PublishError,
+    PublishRequest,
+    PublishResult,
     lookup_policy,
 )
 from tidegate.gateway.brokers.nats.history import read_page
@@ -28,13 +32,11 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
 
     from tidegate.backends.nats import Incoming
+    from tidegate.checkpoints import Append, Checkpoint
     from tidegate.gateway.brokers.base import (
         BrokerSink,
         Head,
         HistoryPage,
-        PublishError,
-        PublishRequest,
-        PublishResult,
         Snapshot,
     )
     from tidegate.gateway.cluster.base import ClusterStores
@@ -54,9 +56,10 @@ class _Running(NamedTuple):
     store: ChannelStore
     publisher: BatchPublisher
     pages: asyncio.Semaphore
+    appending: set[BatchPublisher]
 
 
-class NatsBroker:
+class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
     """A broker that any number of nodes share. Needs NATS 2.12 or later with JetStream.
 
     Args:
@@ -95,7 +98,7 @@ class NatsBroker:
             raise RuntimeError("the broker is already running")
         connection = Connection(self.url, self._timeout)
         store, pages = ChannelStore(connection), asyncio.Semaphore(_CONCURRENT_PAGES)
-        self._state = _Running(sink, store, BatchPublisher(store), pages)
+        self._state = _Running(sink, store, BatchPublisher(store), pages, set())
         try:
             await connection.open()
             await store.open()
@@ -109,7 +112,8 @@ class NatsBroker:
         """Close the connection and fail pending calls. Idempotent."""
         state, self._state = self._state, None
         if state is not None:
-            state.publisher.fail_waiting("the broker has stopped")
+            for publisher in (state.publisher, *state.appending):
+                publisher.fail_waiting("the broker has stopped")
             await state.store.connection.close()
 
     def open_cluster_stores(self) -> AbstractAsyncContextManager[ClusterStores]:
@@ -122,6 +126,16 @@ class NatsBroker:
             return [build_error(request, _NOT_RUNNING) for request in batch]
         results = list(map(self._state.publisher.submit, batch))
         return [await result for result in results]
+
+    async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
+        """Read the checkpoint of the only partition."""
+        return [(await self._running.store.checkpoints.read(source)).checkpoint]
+
+    async def append(
+        self, source: str, appends: Sequence[Append[PublishRequest]]
+    ) -> list[list[PublishResult | PublishError]]:
+        """Publish events, then advance the checkpoint; see `CheckpointStore.append`."""
+        return [await self._append(source, one) for one in appends]
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
         """Subscribe first and read the heads second, so that no event falls in between."""
@@ -175,6 +189,29 @@ class NatsBroker:
         async with self._running.pages:
             return await self._running.store.get_snapshot(channel)
 
+    async def _append(
+        self, source: str, append: Append[PublishRequest]
+    ) -> list[PublishResult | PublishError]:
+        try:
+            if append.expected is None:
+                return await self._running.publisher.publish_in_order(append.items)
+            fence = await self._running.store.checkpoints.begin(source, append.expected)
+            running = self._running
+        except BrokerUnavailable as error:
+            return [build_error(request, str(error)) for request in append.items]
+        publisher = BatchPublisher(running.store, fence)
+        running.appending.add(publisher)
+        try:
+            results = await publisher.publish_in_order(append.items)
+            if not any(isinstance(result, PublishError) for result in results):
+                await fence.write(value=append.value)
+        except BrokerUnavailable as error:
+            return [build_error(request, str(error), certain=False) for request in append.items]
+        finally:
+            fence.close()
+            running.appending.remove(publisher)
+        return results
+
     async def _deliver(self, message: Incoming) -> None:
         if self._state is None:
             return
@@ -197,10 +234,10 @@ class NatsBroker:
 
 async def _supervise(running: _Running) -> None:
     """Notify the sink when the leader is unreachable, and when events may have been missed."""
-    confirmed: int | None = running.store.generation
+    confirmed: int | None = running.store.stream.generation
     while True:
         await asyncio.sleep(_PROBE_INTERVAL)
-        generation = running.store.generation
+        generation = running.store.stream.generation
         try:
             await running.store.stream.probe()
         except BrokerUnavailable as error:

@@ -13,11 +13,13 @@ from tidegate.backends.jetstream import EXPECTED, Conflict, digest, expire_after
 from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult
+from tidegate.gateway.brokers.nats.group_commit import GroupCommit
 from tidegate.gateway.brokers.nats.records import encode_event
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
+    from tidegate.backends.jetstream_checkpoints import FencedWriter
     from tidegate.gateway.brokers.base import PublishRequest
     from tidegate.gateway.brokers.nats.store import ChannelStore
 
@@ -47,7 +49,8 @@ class _Batch(msgspec.Struct):
 class BatchPublisher:
     """Keeps one write per channel in flight."""
 
-    def __init__(self, store: ChannelStore) -> None:
+    def __init__(self, store: ChannelStore, fence: FencedWriter | None = None) -> None:
+        self._group = GroupCommit(store.stream, fence)
         self._store = store
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, deque[_Event]] = {}
@@ -75,6 +78,18 @@ class BatchPublisher:
             self._workers += 1
             self._store.connection.spawn(self._work())
         return result
+
+    async def publish_in_order(
+        self, requests: Sequence[PublishRequest]
+    ) -> list[PublishResult | PublishError]:
+        """Publish events. After one fails, the later ones of its channel fail too."""
+        rejected: dict[str, asyncio.Future[PublishResult | PublishError]] = {}
+        results = []
+        for request in requests:
+            results.append(rejected.get(request.channel) or self.submit(request))
+            if results[-1].done():
+                rejected[request.channel] = results[-1]
+        return [await result for result in results]
 
     def fail_waiting(self, problem: str) -> None:
         """Fail the events of all channels that have no write in flight."""
@@ -116,7 +131,7 @@ class BatchPublisher:
             if not isinstance(error, BrokerUnavailable):
                 raise
             return
-        self._queued_bytes -= size
+        self._queued_bytes -= sum(event.size for event in batch.events)
         for event, result in zip(batch.events, results, strict=True):
             if not event.result.done():
                 event.result.set_result(result)
@@ -127,6 +142,8 @@ class BatchPublisher:
 
     async def _append(self, channel: str, batch: _Batch, conflicts: int) -> list[PublishResult]:
         store = self._store
+        while len(batch.events) >= store.stream.max_batch:
+            self._queues[channel].appendleft(batch.events.pop())
         cached = None if conflicts else await store.begin_cached(channel)
         state = cached or await store.begin(channel)
         # Keys are assumed to be new. If the log has not moved, a key caused the conflict.
@@ -148,7 +165,8 @@ class BatchPublisher:
                 headers = expire_after(event.request.policy.idempotency_ttl) | {EXPECTED: "0"}
                 keys.append(Outgoing(event.key_subject, msgspec.msgpack.encode(result), headers))
         if events or keys:
-            await store.commit(channel, state, events, keys, merge=conflicts < 2)
+            write = partial(self._group.write, merge=conflicts < 2)
+            await store.commit(channel, state, events, keys, write=write)
         elif cached:  # no write has confirmed the version that suppressed these events
             return await self._append(channel, batch, 1)
         return results

@@ -6,6 +6,7 @@ Its subjects, below ``<prefix>.channels``, hold MessagePack:
   one compare-and-set write changes both. The server republishes it to ``<prefix>.live.<channel>``.
 - ``key.<channel>.<hash>``: the result of the first publish with an idempotency key.
 - ``snapshot.<channel>``: the stored snapshot.
+- ``checkpoint.>``: see `tidegate.backends.jetstream_checkpoints`.
 
 A position's number combines the previous record's stream sequence with the event's index in its
 batch. A read can therefore start at any position without an index.

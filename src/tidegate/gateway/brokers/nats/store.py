@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from tidegate.backends.jetstream import EXPECTED, ROLLUP, Conflict, Stream, escape, expire_after
+from tidegate.backends.jetstream_checkpoints import Checkpoints
 from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import Snapshot
-from tidegate.gateway.brokers.nats.group_commit import GroupCommit
 from tidegate.gateway.brokers.nats.records import State, decode_record
 from tidegate.gateway.position import is_position
 
@@ -60,25 +60,18 @@ class ChannelStore:
             discard="new",
             republish={"src": f"{prefix}.channels.log.*", "dest": f"{prefix}.live.$1"},
         )
-        self._group = GroupCommit(self.stream)
+        self.checkpoints = Checkpoints(self.stream, f"{self.stream.root}.checkpoint")
         self._cache: OrderedDict[str, tuple[int, int, State]] = OrderedDict()
         self._contention_subject = f"{prefix}.contended"
         self._contended: set[str] = set()
         self._write_seconds = 0.001
-        self._advisories = 0
         self._to_trim: dict[str, None] = {}
-
-    @property
-    def generation(self) -> int:
-        """Changes on a reconnect, and when the stream is deleted, restored or gets a new leader."""
-        return self.connection.generation + self._advisories
 
     async def open(self) -> None:
         """Open the stream and start deleting expired events."""
         await self.connection.subscribe(self._contention_subject, self._on_contention)
-        advisories = f"$JS.EVENT.ADVISORY.STREAM.*.{self.stream.name}"
-        await self.connection.subscribe(advisories, self._on_advisory)
         await self.stream.open()
+        await self.checkpoints.open()
         self.connection.spawn(self._sweep())
 
     def subject(self, kind: str, channel: str) -> str:
@@ -130,7 +123,7 @@ class ChannelStore:
         elif cached := self._cache.get(channel):
             # A restored stream reuses sequences, which compare-and-set alone would not notice.
             (generation, seq, state), now = cached, time.time()
-            if generation == self.generation and 0 <= now - state.written < _CACHE_SECONDS:
+            if generation == self.stream.generation and 0 <= now - state.written < _CACHE_SECONDS:
                 return state.follow(seq, now)
         return None
 
@@ -157,7 +150,7 @@ class ChannelStore:
         events: Sequence[tuple[str, str, msgspec.Raw]] = (),
         extra: Sequence[Outgoing] = (),
         *,
-        merge: bool = False,
+        write: Callable[..., Awaitable[int]] | None = None,
     ) -> int:
         """Write a record atomically with ``extra`` messages. May raise `Conflict`."""
         lifetime = state.keep + _RENEWAL
@@ -172,9 +165,9 @@ class ChannelStore:
         if replaces_log:
             headers |= ROLLUP
         data = msgspec.msgpack.encode((state, events))
-        generation, started = self.generation, time.time()
-        writer = self._group if merge and extra else self.stream
-        seq = await writer.write(*extra, Outgoing(self.subject("log", channel), data, headers))
+        generation, started = self.stream.generation, time.time()
+        record = Outgoing(self.subject("log", channel), data, headers)
+        seq = await (write or self.stream.write)(*extra, record)
         self._write_seconds = max(0.001, time.time() - started)
         self._cache.pop(channel, None)
         if state.expires:
@@ -239,9 +232,6 @@ class ChannelStore:
         state.snapshot_expires = state.written + lifetime
         data = msgspec.msgpack.encode(snapshot)
         return Outgoing(self.subject("snapshot", channel), data, expire_after(lifetime) | ROLLUP)
-
-    async def _on_advisory(self, _: Incoming) -> None:
-        self._advisories += 1
 
     async def _on_contention(self, message: Incoming) -> None:
         if (channel := message.data.decode()) in self._cache:

@@ -1,0 +1,101 @@
+"""Stores events in atomic batches, which keep their order without a round trip for each."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from tidegate.backends.jetstream import MESSAGE_ID, ApiError, BatchTooLarge, map_concurrently
+from tidegate.errors import BrokerUnavailable, EventBusError, TransportUnavailable
+from tidegate.events.dlq import deduplication_id
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.backends.jetstream import Stream
+    from tidegate.backends.jetstream_checkpoints import FencedWriter
+    from tidegate.backends.nats import Outgoing
+    from tidegate.events.transports.base import Frame
+    from tidegate.events.transports.jetstream.store import Store
+
+__all__ = ["store_events"]
+
+_DEAD_LETTER_BYTES: Final = 16 * 1024  # room for the metadata that a failure adds
+_BATCH_BYTES: Final = 512 * 1024
+_HAS_DUPLICATE: Final = 10201
+_UNSUPPORTED_HEADER: Final = 10177
+
+
+async def store_events(
+    store: Store, frames: Sequence[Frame], fence: FencedWriter | None = None, value: str = ""
+) -> list[BaseException | None]:
+    """Return a result per frame. If all are stored, the fence's checkpoint becomes ``value``."""
+    # The duplicate window outlasts a purge, and must not drop the replay that follows one.
+    scope = f" {fence.checkpoint.store}" if fence else ""
+    results: list[BaseException | None] = []
+    rejected: dict[str | None, BaseException] = {}
+    queue: deque[tuple[int, Outgoing]] = deque()
+    for index, frame in enumerate(frames):
+        key = frame.envelope.key
+        message = store.build_message(frame, deduplication_id(frame.envelope) + scope)
+        if (size := len(message.data) + _DEAD_LETTER_BYTES) > store.connection.max_data:
+            rejected[key] = EventBusError(store.connection.describe_oversize(size))
+            results.append(rejected[key])
+        elif key and key in rejected:
+            results.append(rejected[key])
+        else:
+            results.append(None)
+            queue.append((index, message))
+    try:
+        while queue:
+            batch = _peek_batch(queue, store.events.max_batch)
+            completes = len(batch) == len(queue) and not rejected
+            try:
+                await _write(store.events, batch, fence, value if completes else None)
+            except BatchTooLarge:
+                continue
+            for _ in batch:
+                queue.popleft()
+    except BrokerUnavailable as error:
+        unavailable = TransportUnavailable(str(error))
+        for index, _ in queue:
+            results[index] = unavailable
+    return results
+
+
+def _peek_batch(queue: deque[tuple[int, Outgoing]], limit: int) -> list[Outgoing]:
+    batch, size = [], 0
+    for _, message in queue:
+        batch.append(message)
+        size += len(message.data)
+        if len(batch) >= limit or size >= _BATCH_BYTES:
+            break
+    return batch
+
+
+async def _write(
+    stream: Stream, batch: list[Outgoing], fence: FencedWriter | None, value: str | None
+) -> None:
+    """Store the messages that are new. The server rejects a whole batch for one duplicate."""
+    while batch or fence:
+        try:
+            await (fence.write(*batch, value=value) if fence else stream.write(*batch))
+        except ApiError as error:
+            if error.number not in (_HAS_DUPLICATE, _UNSUPPORTED_HEADER):
+                raise
+            new = await _drop_duplicates(stream, batch)
+            if error.number == _UNSUPPORTED_HEADER:  # NATS 2.12.0 takes no ids in a batch
+                new = [message._replace(headers=None) for message in new]
+            if new == batch:
+                raise
+            batch = new
+        else:
+            return
+
+
+async def _drop_duplicates(stream: Stream, batch: list[Outgoing]) -> list[Outgoing]:
+    by_id: dict[str, Outgoing] = {}
+    for message in batch:
+        by_id.setdefault((message.headers or {})[MESSAGE_ID], message)
+    known = await map_concurrently(stream.is_duplicate, by_id)
+    return [message for message, old in zip(by_id.values(), known, strict=True) if not old]
