@@ -78,8 +78,8 @@ class CheckpointStore(ABC, Generic[_Item, _Result]):
     async def append(self, source: str, appends: Sequence[Append[_Item]]) -> list[list[_Result]]:
         """Store items in order, and return a result for each item of each append.
 
-        - Appends are for different partitions, run concurrently and fail independently. Each has
-          at least one item.
+        - Appends are for different partitions, run concurrently and fail independently. One
+          without items only compares and sets the checkpoint.
         - No item is stored unless the partition's checkpoint is ``expected``. A mismatch fails the
           items as an outage does, and the writer reads the checkpoints again.
         - After an item fails, later items of its channel (in event streams: its key) fail too.

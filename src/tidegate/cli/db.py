@@ -34,8 +34,11 @@ def sql(
         typer.Option(help="The SQL dialect."),
     ],
     schema: _Schema = None,
+    upgrade: Annotated[
+        bool, typer.Option("--upgrade", help="Only the tables that an earlier release lacks.")
+    ] = False,
 ) -> None:
     """Print the SQL that creates the tables, for your own migration tool."""
     from tidegate.events.sql import schema_sql  # noqa: PLC0415 - needs an extra
 
-    write_line(schema_sql(dialect, schema=schema))
+    write_line(schema_sql(dialect, schema=schema, upgrade=upgrade))

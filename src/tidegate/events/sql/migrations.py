@@ -9,12 +9,12 @@ import sqlalchemy as sa
 
 from tidegate.backends.sql import DIALECTS, Database
 from tidegate.errors import SchemaMismatch
-from tidegate.events.sql.tables import SCHEMA_VERSION, Tables
+from tidegate.events.sql.tables import RELAY_VERSION, SCHEMA_VERSION, Tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["check_schema", "schema_sql", "upgrade"]
+__all__ = ["check_schema", "is_upgraded", "schema_sql", "upgrade"]
 
 # Serializes concurrent upgrades. SQLite's write transaction does that by itself.
 _LOCKS: Final = {
@@ -43,26 +43,47 @@ async def check_schema(database: Database) -> None:
     if database.dialect == "sqlite" and not Path(database.name).exists():  # noqa: ASYNC240
         raise database.missing_tables()  # connecting would create an empty file
     async with database.connect() as connection:
-        await connection.run_sync(_read_version, database)
+        table = Tables(sa.MetaData(schema=database.schema)).version
+        await connection.run_sync(_read_version, database, table, SCHEMA_VERSION)
 
 
-def schema_sql(dialect: str, *, schema: str | None = None) -> str:
-    """Return the SQL that creates the tables in ``postgresql``, ``mysql`` or ``sqlite``."""
+async def is_upgraded(database: Database, tables: Tables) -> bool:
+    """Return whether `Tables.added` exist. Raises `SchemaMismatch` if they are too new."""
+
+    def check(connection: sa.Connection) -> bool:
+        inspector = sa.inspect(connection)
+        if not all(inspector.has_table(table.name, table.schema) for table in tables.added):
+            return False
+        _read_version(connection, database, tables.relay_version, RELAY_VERSION)
+        return True
+
+    async with database.connect() as connection:
+        return await connection.run_sync(check)
+
+
+def schema_sql(dialect: str, *, schema: str | None = None, upgrade: bool = False) -> str:
+    """Return the SQL that creates the tables in ``postgresql``, ``mysql`` or ``sqlite``.
+
+    With ``upgrade``, it creates only the tables that a database of an earlier release lacks.
+    """
     target = sa.make_url(f"{DIALECTS[dialect]}://").get_dialect()()
+    tables = Tables(sa.MetaData(schema=schema))
     compiled = (
         statement.compile(dialect=target, compile_kwargs={"literal_binds": True})
-        for statement in _statements(Tables(sa.MetaData(schema=schema)))
+        for statement in _statements(tables, target.name, upgrade=upgrade)
     )
     return "\n\n".join(f"{str(statement).strip()};" for statement in compiled)
 
 
-def _statements(tables: Tables) -> Iterator[sa.ClauseElement]:
+def _statements(tables: Tables, dialect: str, *, upgrade: bool) -> Iterator[sa.ClauseElement]:
     if tables.metadata.schema is not None:
         yield sa.schema.CreateSchema(tables.metadata.schema, if_not_exists=True)
-    for table in tables.metadata.sorted_tables:
-        yield sa.schema.CreateTable(table)
-        yield from map(sa.schema.CreateIndex, sorted(table.indexes, key=lambda i: str(i.name)))
-    yield tables.version.insert().values(version=SCHEMA_VERSION)
+    for table in tables.added if upgrade else tables.metadata.sorted_tables:
+        yield sa.schema.CreateTable(table, if_not_exists=upgrade)
+        for index in sorted(table.indexes, key=lambda i: str(i.name)):
+            yield sa.schema.CreateIndex(index, if_not_exists=upgrade and dialect != "mysql")
+    if not upgrade:
+        yield tables.version.insert().values(version=SCHEMA_VERSION)
 
 
 def _upgrade(connection: sa.Connection, database: Database) -> None:
@@ -71,23 +92,24 @@ def _upgrade(connection: sa.Connection, database: Database) -> None:
     if database.schema is not None and not sa.inspect(connection).has_schema(database.schema):
         connection.execute(sa.schema.CreateSchema(database.schema))
     tables = Tables(sa.MetaData(schema=database.schema))
-    tables.version.create(connection, checkfirst=True)
-    version = _read_version(connection, database)
+    for table, version in (tables.version, SCHEMA_VERSION), (tables.relay_version, RELAY_VERSION):
+        table.create(connection, checkfirst=True)
+        if _read_version(connection, database, table, version) is None:
+            connection.execute(table.insert().values(version=version))
     for table in tables.metadata.sorted_tables:
         table.create(connection, checkfirst=True)
         # MySQL commits each DDL statement, so an interrupted run can leave indexes missing.
         for index in table.indexes:
             index.create(connection, checkfirst=True)
-    if version is None:
-        connection.execute(tables.version.insert().values(version=SCHEMA_VERSION))
 
 
-def _read_version(connection: sa.Connection, database: Database) -> int | None:
-    table = Tables(sa.MetaData(schema=database.schema)).version
+def _read_version(
+    connection: sa.Connection, database: Database, table: sa.Table, supported: int
+) -> int | None:
     version: int | None = connection.scalar(sa.select(sa.func.max(table.c.version)))
-    if version is not None and version > SCHEMA_VERSION:
+    if version is not None and version > supported:
         raise SchemaMismatch(
             f"The tables in {database} have schema version {version}, but this release supports "
-            f"version {SCHEMA_VERSION}. Upgrade Tidegate."
+            f"version {supported}. Upgrade Tidegate."
         )
     return version

@@ -7,9 +7,11 @@ from typing import Any, Final
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
-__all__ = ["SCHEMA_VERSION", "Tables", "outbox_metadata"]
+__all__ = ["RELAY_VERSION", "SCHEMA_VERSION", "Tables", "outbox_metadata"]
 
 SCHEMA_VERSION: Final = 1
+RELAY_VERSION: Final = 1
+"""Of `Tables.added`. Separate, because running processes refuse a higher `SCHEMA_VERSION`."""
 
 _ID: Final = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
 _TIME: Final = sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
@@ -24,7 +26,11 @@ _OPTIONS: Final[dict[str, Any]] = {
 
 
 class Tables:
-    """Defines Tidegate's tables in ``metadata``."""
+    """Defines Tidegate's tables in ``metadata``.
+
+    Attributes:
+        added: the tables that a database of the first outbox release lacks.
+    """
 
     def __init__(self, metadata: sa.MetaData) -> None:
         self.metadata = metadata
@@ -38,7 +44,7 @@ class Tables:
             *_event_columns(),
             sa.Column("status", sa.String(16), nullable=False),
             sa.Column("attempts", sa.Integer, nullable=False, server_default="0"),
-            sa.Column("delivered", sa.Text),  # targets that have accepted the event
+            sa.Column("delivered", sa.Text),  # each target's progress; see outbox/row.py
             sa.Column("last_error", sa.Text),
             # Each lookup has a column of its own, so stale statistics cannot select a wrong index.
             sa.Column("due_at", _TIME),  # delayed and failed rows
@@ -79,6 +85,34 @@ class Tables:
             sa.Column("expires_at", _TIME, nullable=False),  # of the lease; completion ends it
             sa.Index("tidegate_inbox_expires_at", "expires_at"),
         )
+        self.relay_version = self._table(
+            "tidegate_relay_schema",
+            sa.Column("version", sa.Integer, primary_key=True, autoincrement=False),
+        )
+        self.claim = self._table(
+            "tidegate_outbox_claim",
+            sa.Column("relay", sa.String(32), primary_key=True),
+            sa.Column("name", sa.String(255), primary_key=True),  # a target or a handler
+            sa.Column("slots", sa.String(255), nullable=False),  # separated by spaces
+            sa.Column("role", sa.String(16), nullable=False),  # member, standby or spare
+            sa.Column("destination", sa.String(255), nullable=False),
+        )
+        self.target = self._table(
+            "tidegate_outbox_target",
+            sa.Column("name", sa.String(255), primary_key=True),
+            sa.Column("source", sa.String(32), nullable=False),  # names its checkpoints
+            sa.Column("destination", sa.String(255), nullable=False),
+            sa.Column("batch", sa.BigInteger, nullable=False),  # the last one recorded
+            sa.Column("partitions", _BLOB, nullable=False),  # MessagePack
+        )
+        self.journal = self._table(
+            "tidegate_outbox_journal",
+            sa.Column("target", sa.String(255), primary_key=True),
+            sa.Column("batch", sa.BigInteger, primary_key=True, autoincrement=False),
+            sa.Column("sent_at", _TIME, nullable=False),
+            sa.Column("entries", _BLOB, nullable=False),  # MessagePack, without payloads
+        )
+        self.added = [self.relay_version, self.claim, self.target, self.journal]
 
     def _table(self, name: str, *items: sa.schema.SchemaItem, **options: Any) -> sa.Table:
         return sa.Table(name, self.metadata, *items, keep_existing=True, **_OPTIONS, **options)
