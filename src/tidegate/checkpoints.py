@@ -9,12 +9,10 @@ from __future__ import annotations
 import secrets
 import zlib
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from collections.abc import Sequence  # noqa: TC003 - msgspec reads the annotations
+from typing import Final, Generic, TypeVar
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 __all__ = [
     "MAX_CHECKPOINT",

@@ -106,7 +106,7 @@ METRICS: Final[Mapping[str, Metric]] = {
         "counter",
         "Resync notices sent because events are no longer available.",
         ("reason",),
-        [(reason,) for reason in (*_LOST, "frames_dropped")],
+        [(reason,) for reason in (*_LOST, "frames_dropped", "event_lost")],
     ),
     "gaps_healed": Metric(
         "counter", "Gaps between broker and node repaired before reaching a client."

@@ -39,6 +39,7 @@ ResyncReason = Literal[
     "history_rewound",
     "cursor_invalid",
     "frames_dropped",
+    "event_lost",
 ]
 EvictionReason = Literal[
     "queue_overflow", "queue_bytes_overflow", "write_timeout", "node_bytes_overflow"

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, Head, Publication, PublishError, PublishResult
     from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["BrokerPublisher", "NullSink", "is_broker_url"]
+__all__ = ["MAX_EVENT_BYTES", "BrokerPublisher", "NullSink", "is_broker_url"]
 
 MAX_EVENT_BYTES: Final = 1024 * 1024
 
@@ -63,6 +63,7 @@ class BrokerPublisher:
         namespaces: Iterable[Namespace],
         *,
         retries: bool,
+        max_event_bytes: int = MAX_EVENT_BYTES,
         on_state: StateCallback | None = None,
         random: Callable[[], float],
         now: Callable[[], float],
@@ -70,6 +71,7 @@ class BrokerPublisher:
         from tidegate.gateway.namespaces import Namespaces  # noqa: PLC0415 - lazy
 
         self._namespaces = Namespaces(namespaces)
+        self._max_event_bytes = max_event_bytes
         self._given = broker
         self._broker: Broker | None = None
         self._retries = retries
@@ -139,7 +141,7 @@ class BrokerPublisher:
                 ),
                 self._namespaces,
                 now_ms=now_ms,
-                max_event_bytes=MAX_EVENT_BYTES,
+                max_event_bytes=self._max_event_bytes,
             )
         ]
         clock = asyncio.get_running_loop().time

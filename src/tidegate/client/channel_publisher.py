@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from tidegate.client.broker_publisher import BrokerPublisher, is_broker_url
+from tidegate.client.broker_publisher import MAX_EVENT_BYTES, BrokerPublisher, is_broker_url
 from tidegate.client.http import DEADLINE, Poster, checked_url
 from tidegate.client.items import Published, PublishItem
 from tidegate.client.refusal import escape_text
@@ -64,6 +64,7 @@ class Publisher:
         broker: instead of `url`, a broker URL or an unstarted broker. It is started on entry and
             stopped on exit.
         namespaces: history settings for direct publishing; must match those of the nodes.
+        max_event_bytes: the event size limit for direct publishing, as on the nodes.
         token: sent as ``Authorization: Bearer``.
         headers: extra request headers.
         client: an httpx client to reuse; the caller closes it.
@@ -85,6 +86,7 @@ class Publisher:
         *,
         broker: str | Broker | None = None,
         namespaces: Iterable[Namespace] = (),
+        max_event_bytes: int = MAX_EVENT_BYTES,
         token: str | None = None,
         headers: Mapping[str, str] | None = None,
         client: httpx.AsyncClient | None = None,
@@ -117,7 +119,13 @@ class Publisher:
             )
         elif broker is not None:
             self._direct = BrokerPublisher(
-                broker, namespaces, retries=retries, on_state=on_state, random=random, now=now
+                broker,
+                namespaces,
+                max_event_bytes=max_event_bytes,
+                retries=retries,
+                on_state=on_state,
+                random=random,
+                now=now,
             )
 
     async def __aenter__(self) -> Self:

@@ -87,6 +87,8 @@ class ChannelView(StreamView[S]):
         self._cursor: Cursor | None = None
         # The last snapshot's position, until the stream has resumed from it.
         self._tried: ChannelPosition | None = None
+        # The newest lost event that caused a reload, per channel.
+        self._lost: dict[str, ChannelPosition] = {}
         self._names: set[str] = set()
         self._started: set[str] = set()
         self._gaps: set[str] = set()
@@ -174,6 +176,7 @@ class ChannelView(StreamView[S]):
             # Positions from an earlier stream do not apply to the new one.
             self._positions.clear()
             self._ahead.clear()
+            self._lost.clear()
             self._tried = self._cursor = None
             self._awaiting.update(dict.fromkeys(channels))
         return self.awaiting_load
@@ -192,7 +195,20 @@ class ChannelView(StreamView[S]):
         if data.get("reason") == "replay_budget_exceeded":
             return Applied.NOTHING
         names = list(self._positions) if event.channel is None else [event.channel]
-        at = parse_position(data)
+        # An older node forwards a gap mark as an event.
+        at = parse_position(data) or parse_position(
+            {"epoch": event.epoch, "position": event.position}
+        )
+        if data.get("reason") == "event_lost" and event.channel and at and self.load is not None:
+            lost = self._lost.get(event.channel)
+            if lost is not None and lost.epoch == at.epoch and at.position <= lost.position:
+                # The reloaded state is older than the gap; reloading again would not help.
+                self._positions[event.channel] = at
+                self._gaps.add(event.channel)
+                self._tried = None
+                self._move(event)
+                return Applied.NOTHING
+            self._lost[event.channel] = at
         for name in names or [""]:
             self._names.add(name)
             self._ahead.pop(name, None)

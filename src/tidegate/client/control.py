@@ -118,8 +118,8 @@ class StateResyncRequired(_Payload, frozen=True):
 
     Attributes:
         reason: ``ring_evicted``, ``epoch_reset`` or ``replay_budget_exceeded`` (nothing is lost;
-            just reconnect). Channels add ``history_rewound``, ``cursor_invalid`` and
-            ``frames_dropped``. Newer servers may add more.
+            just reconnect). Channels add ``history_rewound``, ``cursor_invalid``,
+            ``frames_dropped`` and ``event_lost``. Newer servers may add more.
         detail: a more specific reason.
         last_delivered_id: the client's cursor, or the last replayed id if the budget was exceeded.
         earliest_available_id: the oldest retained id.

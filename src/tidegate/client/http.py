@@ -293,6 +293,7 @@ class Poster:
         on_state: StateCallback | None = None,
         random: Callable[[], float] = random_module.random,
         now: Callable[[], float] = time.time,
+        max_response: int = MAX_RESPONSE,
     ) -> None:
         ours = {
             "Accept": "application/json",
@@ -311,6 +312,7 @@ class Poster:
         self._on_state = on_state
         self._random = random
         self._now = now
+        self._max_response = max_response
 
     async def aclose(self) -> None:
         """Close the HTTP client, unless the caller supplied it. Idempotent."""
@@ -356,7 +358,7 @@ class Poster:
                     ) as response,
                 ):
                     # Read one extra byte to detect an oversized response.
-                    limit = MAX_RESPONSE + 1 if response.is_success else MAX_BODY
+                    limit = self._max_response + 1 if response.is_success else MAX_BODY
                     received = await read_body(response, limit)
             except TimeoutError:
                 raise ClientError(
@@ -371,7 +373,7 @@ class Poster:
                 cause, after = error, 0.0 if again else None
             else:
                 if response.is_success:
-                    return _read(url, response, received, expected)
+                    return _read(url, response, received, expected, self._max_response)
                 failure, after = self._refused(url, response, received, idempotent=idempotent)
             wait = (
                 math.inf
@@ -401,10 +403,10 @@ class Poster:
         return refused, otherwise if status == 408 else None
 
 
-def _read(url: str, response: httpx.Response, body: bytes, expected: type[T]) -> T:
+def _read(url: str, response: httpx.Response, body: bytes, expected: type[T], limit: int) -> T:
     encoding = unexpected_encoding(response)
-    if len(body) > MAX_RESPONSE:
-        problem = f"the body exceeds the limit of {MAX_RESPONSE} bytes"
+    if len(body) > limit:
+        problem = f"the body exceeds the limit of {limit} bytes"
     elif encoding is not None:
         problem = f"unrequested content encoding {encoding}"
     else:

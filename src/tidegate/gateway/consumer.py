@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from tidegate.gateway.backlog import Entry, ReplayEntry
 from tidegate.gateway.continuity import find
 from tidegate.gateway.frames import channel_snapshot, replay_complete, state_resync_required
+from tidegate.gateway.gaps import GAP
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -81,6 +82,7 @@ class ChannelConsumer:
     """
 
     __slots__ = (
+        "_at_gap",
         "_candidates",
         "_client_position",
         "_controls",
@@ -139,6 +141,7 @@ class ChannelConsumer:
         self._seen: ChannelPosition | None = None
         self._client_position = ""
         self._fresh = False
+        self._at_gap = False
         self._controls: Sequence[Entry[ChannelConsumer]] = ()
         self._page: Sequence[EventFrame] = ()
         self._page_next = 0
@@ -269,6 +272,11 @@ class ChannelConsumer:
             frame = self._next()
             if frame is None:
                 continue
+            if frame.publication.type == GAP:
+                self._seen = self.channel.place(frame.prev, frame.epoch)
+                self._at_gap = True
+                self._resync("event_lost", frame.place, self._page, self._page_next)
+                continue
             if self.subscription.wants(frame):
                 self._replayed += 1
                 # Only the initial catch-up is a replay; later ones are delivery lag.
@@ -329,10 +337,13 @@ class ChannelConsumer:
         return not self._in_initial_replay and self.channel.options.slow == "conflate"
 
     def _newest(self, frame: EventFrame) -> EventFrame:
-        """Return the ring's newest event that passes the filter, or else its newest event."""
+        """Return the ring's newest event that passes the filter, or else its newest event.
+
+        The search ends at a gap mark.
+        """
         chain, wants = self.channel.chain, self.subscription.wants
         later = chain.next_after(frame.position)
-        while later is not None:
+        while later is not None and GAP not in (frame.publication.type, later.publication.type):
             if wants(later) or not wants(frame):
                 frame = later
             later = chain.next_after(later.position)
@@ -597,8 +608,11 @@ class ChannelConsumer:
         seen, chain = self._seen, self.channel.chain
         assert seen is not None  # noqa: S101 - resynced
         self.subscription.wake()
+        at_gap, self._at_gap = self._at_gap, False
         if snapshot is None or snapshot.epoch != seen.epoch:
             return
+        if at_gap and snapshot.position < seen.position:
+            return  # it lacks the lost event, and would lead to the same mark again
         index = bisect_right(self._page, snapshot.position, key=_position)
         if snapshot.position == seen.position:
             self._queue_snapshot(snapshot)

@@ -20,6 +20,7 @@ from tidegate.gateway.consumer import PendingRead
 from tidegate.gateway.continuity import Chain, Link, classify_gap
 from tidegate.gateway.cursor import HASH_LENGTH, epoch_hash, name_hash
 from tidegate.gateway.frames import ChannelPosition, EventFrame
+from tidegate.gateway.gaps import GAP
 from tidegate.gateway.page_cache import PageCache
 
 if TYPE_CHECKING:
@@ -302,12 +303,12 @@ class LocalChannel:
         if self.phase is Phase.READY:
             self._switch_all_to_pull()
 
-    def _switch_all_to_pull(self) -> None:
-        """Switch all live consumers to pull mode.
+    def _switch_all_to_pull(self, after: ChannelPosition | None = None) -> None:
+        """Switch all live consumers to pull mode, by default at the head.
 
         Pushing a healed gap or a large batch would evict clients that are not slow.
         """
-        place = self.head_place()
+        place = after or self.head_place()
         for consumer in tuple(self.consumers):
             consumer.switch_to_pull(place)
 
@@ -321,6 +322,9 @@ class LocalChannel:
         link = self.chain.offer(frame)
         if link is Link.APPENDED:
             self.verified = self._monotonic()
+            if frame.publication.type == GAP:
+                # Pull mode turns the mark into a resync, which no filter or slow policy drops.
+                self._switch_all_to_pull(self.place(frame.prev))
             # Copy, because an eviction removes its consumer during the loop.
             for consumer in tuple(self.consumers):
                 if consumer.live:

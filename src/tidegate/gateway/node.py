@@ -19,6 +19,7 @@ from tidegate.gateway.counts import NodeCounts
 from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
 from tidegate.gateway.hub import BATCH, Hub
 from tidegate.gateway.local import BURST, CALL_SECONDS, UNKNOWN_EPOCH, Phase
+from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.snapshots import fetch_snapshot
 from tidegate.gateway.subscription import StreamRequest, Subscription
 
@@ -38,9 +39,11 @@ if TYPE_CHECKING:
     from tidegate.gateway.local import LocalChannel
     from tidegate.gateway.namespaces import Namespaces
 
-__all__ = ["Node"]
+__all__ = ["STANDING_BY", "Node"]
 
 _log = logging.getLogger("tidegate.gateway")
+
+STANDING_BY: Final = "this node is standing by while another gateway receives the outbox's events"
 
 _TICK: Final = 1.0
 _MOVED_TICK: Final = 0.25
@@ -102,6 +105,7 @@ class Node:
         self._probed = 0.0
         self._available = False
         self._stopped = False
+        self.standby: str | None = None
         self.counts = NodeCounts(clock)
 
     # -- lifecycle -------------------------------------------------------------------------
@@ -141,12 +145,24 @@ class Node:
 
     @property
     def healthy(self) -> bool:
-        """Whether the broker is reachable and accepts writes.
+        """Whether the broker is reachable and accepts writes, and the node is not standing by.
 
         A broker that can only read, for example on a full disk, sets its optional `writable`
         attribute to false.
         """
-        return self._available and getattr(self.broker, "writable", True) is not False
+        return (
+            self.standby is None
+            and self._available
+            and getattr(self.broker, "writable", True) is not False
+        )
+
+    def stand_by(self, reason: str | None) -> None:
+        """End and refuse streams because events go to another broker. ``None`` resumes service."""
+        self.standby = reason
+        if reason is not None:
+            for stream in list(self._streams):
+                if any(is_channel_name(one.name) for one in stream.channels):
+                    stream.fail_join(BrokerUnavailable(STANDING_BY))
 
     def history_policy(self, channel: str) -> HistoryPolicy | None:
         """Return a channel's retention policy, or `None` if its namespace is not configured."""
@@ -202,6 +218,8 @@ class Node:
 
     def held(self, names: Iterable[str]) -> list[LocalChannel] | None:
         """Return the channels if all are subscribed and below their subscriber limits."""
+        if self.standby is not None:
+            return None
         found: list[LocalChannel] = []
         for name in names:
             channel = self._hub.get(name)
@@ -228,6 +246,10 @@ class Node:
         if self._stopped:
             raise RuntimeError("this node has been stopped")
         stream = Subscription(self, request, self.new_stream_id())
+        # Internal channels, such as those of runs, receive nothing from the outbox.
+        if self.standby is not None and any(map(is_channel_name, request.channels)):
+            stream.fail_join(BrokerUnavailable(STANDING_BY))
+            return stream
         if request.denied:
             stream.denied = request.denied
         cursor = None if request.cursor is None else parse_cursor(request.cursor)

@@ -12,6 +12,7 @@ from tidegate.channel.event import encode_json
 from tidegate.channel.options import checked_integer
 from tidegate.errors import BrokerUnavailable, ConfigError, InvalidEvent
 from tidegate.gateway.access.grant import id_to_text
+from tidegate.gateway.appending import Appender, overrides
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.brokers.urls import broker_from_url
 from tidegate.gateway.cluster.coordinator import Coordinator, open_stores
@@ -175,6 +176,15 @@ class GatewayService:
             )
         self._entered = True
         self._pacer = Pacer()
+        self._appender = Appender(
+            self._broker,
+            self.namespaces,
+            max_event_bytes=self._max_event_bytes,
+            clock=self._clock,
+            publish=self.publish_encoded,
+            intercepted=overrides(self, GatewayService, "publish_encoded"),
+            record=self.node.counts.published,
+        )
         async with AsyncExitStack() as stack:
             stack.callback(self._mark_stopped)
             stack.push_async_callback(self._broker.stop)
@@ -290,6 +300,12 @@ class GatewayService:
         )
         self.node.counts.published(results)
         return results
+
+    @property
+    def appender(self) -> Appender:
+        """Stores an outbox relay's events."""
+        self._check_running()
+        return self._appender
 
     # -- subscribing -----------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.limits import StreamLimits
+from tidegate.gateway.node import STANDING_BY
 from tidegate.server.dashboard import Dashboard
 from tidegate.server.event_routes import build_event_routes
 from tidegate.server.events import ServerEvents
@@ -212,6 +213,8 @@ def _routes(gateway: Gateway, drain: Drain, token: TokenCheck | None) -> list[Ro
     async def readyz(_: Request) -> Response:
         if drain.draining:
             return error_response(503, "draining", "the server is shutting down")
+        if gateway.node.standby is not None:
+            return error_response(503, "broker_unavailable", STANDING_BY)
         if not gateway.node.healthy:
             return error_response(
                 503, "broker_unavailable", "the broker is unreachable or cannot write"

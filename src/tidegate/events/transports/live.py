@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import re
+import time
+from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
 from tidegate.channel.names import event_type_problem
+from tidegate.checkpoints import Append
+from tidegate.config import Config
 from tidegate.errors import (
     BrokerUnavailable,
     BusStopped,
@@ -25,13 +30,24 @@ from tidegate.errors import (
 )
 from tidegate.events.declaration import RawEvent, declaration_of
 from tidegate.events.transports.base import Capabilities, rounds_by_key
-from tidegate.gateway.names import checked_name
+from tidegate.events.transports.relay_target import RelayTarget
+from tidegate.gateway.appending import (
+    Appender,
+    RelayedEvent,
+    cursor_lifetime,
+    overrides,
+    send_in_rounds,
+)
+from tidegate.gateway.brokers.urls import broker_from_url
+from tidegate.gateway.gaps import GAP
+from tidegate.gateway.names import checked_name, is_channel_name, namespace_of
 from tidegate.gateway.namespaces import Namespaces
-from tidegate.gateway.publishing import Publishable
+from tidegate.gateway.publishing import Publishable, publish_all
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from tidegate.checkpoints import Checkpoint
     from tidegate.client import Publisher
     from tidegate.events.transports.base import (
         BusContext,
@@ -41,7 +57,11 @@ if TYPE_CHECKING:
         SubscriptionSpec,
         TransportSubscription,
     )
+    from tidegate.events.transports.live_http import HttpAppender
+    from tidegate.events.transports.relay_target import Entry
     from tidegate.gateway import Gateway
+    from tidegate.gateway.appending import RelayStatus
+    from tidegate.gateway.brokers.base import PublishError
 
 __all__ = ["LiveTransport"]
 
@@ -51,7 +71,7 @@ _MAX_REQUEST_EVENTS: Final = 500
 _MAX_REQUEST_BYTES: Final = 512 * 1024
 
 
-class LiveTransport:
+class LiveTransport(RelayTarget):
     """Publishes each event to its gateway channels, with the envelope id as idempotency key.
 
     Args:
@@ -62,6 +82,7 @@ class LiveTransport:
     """
 
     capabilities = Capabilities(ordered=True, publish_only=True)
+    has_channels = True
 
     def __init__(
         self,
@@ -78,6 +99,10 @@ class LiveTransport:
         self._url = url
         self._token = token
         self._publisher: Publisher | None = None
+        self._direct: Appender | None = None
+        self._http: HttpAppender | None = None
+        self._connections = AsyncExitStack()
+        self._remote_lifetime = 0.0
         self._context: BusContext | None = None
         self._known_namespaces = None if gateway is None else gateway.namespaces
         self._running = False
@@ -110,13 +135,7 @@ class LiveTransport:
         if self._context is not None and not self._check_routes(self._context):
             return
         if self._url is not None:
-            from tidegate.client import Publisher  # noqa: PLC0415 - needs the client extra
-
-            namespaces = () if self._context is None else self._context.config.namespaces
-            publisher = Publisher(
-                self._url, token=self._token, namespaces=namespaces, retries=False
-            )
-            self._publisher = await publisher.__aenter__()
+            await self._connect(self._url)
         elif self._gateway is None:
             raise InvalidConfig(
                 "The live transport has no gateway. Set events.transports.live.url, pass "
@@ -128,9 +147,8 @@ class LiveTransport:
     async def stop(self, timeout: float) -> None:  # noqa: ARG002, ASYNC109
         """Close the connections."""
         self._running = False
-        publisher, self._publisher = self._publisher, None
-        if publisher is not None:
-            await publisher.aclose()
+        self._publisher = self._direct = self._http = None
+        await self._connections.aclose()
 
     async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
         """Publish frames. A frame is accepted when all its channels have stored it."""
@@ -155,6 +173,135 @@ class LiveTransport:
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:  # noqa: ARG002
         """Raise `SubscribeUnsupported`; clients subscribe at the gateway."""
         raise SubscribeUnsupported(self.name)
+
+    @property
+    def cursor_lifetime(self) -> float:
+        """See `RelayTarget.cursor_lifetime`."""
+        return max(cursor_lifetime(self._namespaces), self._remote_lifetime)
+
+    async def identify(self) -> str:
+        """Return the id of a shared broker's store, or else of the running gateway."""
+        identity = (await self._read_status("identity")).identity
+        if identity is None:
+            raise TransportUnavailable("the broker's first partition is unreachable")
+        return identity
+
+    def stand_by(self, reason: str | None) -> None:
+        """See `RelayTarget.stand_by`. It affects only a gateway in this process."""
+        if self._gateway is not None:
+            self._gateway.node.stand_by(reason)
+
+    async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
+        """See `CheckpointStore.read_checkpoints`."""
+        return [] if self._intercepted else (await self._read_status(source)).checkpoints
+
+    async def append(
+        self, source: str, appends: Sequence[Append[Entry]]
+    ) -> list[list[BaseException | None]]:
+        """See `CheckpointStore.append`."""
+        if not self._running:
+            raise BusStopped
+        checked = any(one.expected is not None for one in appends)
+        if checked or not self._needs_rounds():
+            results = await self._append_batch(source, appends)
+            if checked or not self._needs_rounds():
+                return results
+        send = partial(self._send_round, source)
+        return [await send_in_rounds(one.items, send) for one in appends]
+
+    async def _connect(self, url: str) -> None:
+        # Lazy, because these need the client extra.
+        from tidegate.client import Publisher  # noqa: PLC0415
+        from tidegate.client.broker_publisher import is_broker_url  # noqa: PLC0415
+        from tidegate.events.transports.live_http import HttpAppender  # noqa: PLC0415
+
+        if is_broker_url(url):
+            config = Config() if self._context is None else self._context.config
+            broker, limit = broker_from_url(url), config.gateway.max_event_bytes
+            publisher = Publisher(
+                broker=broker, namespaces=config.namespaces, max_event_bytes=limit, retries=False
+            )
+            self._direct = Appender(
+                broker,
+                self._namespaces,
+                max_event_bytes=limit,
+                clock=time.time,
+                publish=partial(publish_all, broker),
+            )
+        else:
+            publisher = Publisher(url, token=self._token, retries=False)
+            self._http = HttpAppender(url, self._token)
+            self._connections.push_async_callback(self._http.aclose)
+        self._publisher = await self._connections.enter_async_context(publisher)
+
+    @property
+    def _appender(self) -> Appender | HttpAppender:
+        found = self._direct or self._http if self._gateway is None else self._gateway.appender
+        if found is None:
+            raise BusStopped
+        return found
+
+    @property
+    def _intercepted(self) -> bool:
+        """Whether the application overrides a method that every event must pass through."""
+        if self._gateway is not None:
+            from tidegate.gateway import Gateway  # noqa: PLC0415 - needs the server extra
+
+            if overrides(self._gateway, Gateway, "publish_many", "encode"):
+                return True
+        return overrides(self, LiveTransport, "publish")
+
+    def _needs_rounds(self) -> bool:
+        return self._intercepted or (self._http is not None and self._http.absent)
+
+    async def _read_status(self, source: str) -> RelayStatus:
+        try:
+            status = await self._appender.read_status(source)
+        except (BrokerUnavailable, ClientError, PublishRefused, RuntimeError) as error:
+            raise TransportUnavailable(str(error)) from error
+        self._remote_lifetime = max(self._remote_lifetime, status.cursor_lifetime)
+        return status
+
+    async def _append_batch(
+        self, source: str, appends: Sequence[Append[Entry]]
+    ) -> list[list[BaseException | None]]:
+        converted = [
+            Append([*map(_convert_entry, one.items)], one.partition, one.expected, one.value)
+            for one in appends
+        ]
+        try:
+            results = await self._appender.append(source, converted)
+        except (BrokerUnavailable, RuntimeError) as error:
+            return [[_classify(error)] * len(one.items) for one in appends]
+        return [[one and _convert_error(one) for one in errors] for errors in results]
+
+    async def _send_round(self, source: str, entries: list[Entry]) -> list[BaseException | None]:
+        """Send entries of distinct channels; events go through `publish`."""
+        frames = [
+            msgspec.structs.replace(one.frame, channels=(one.channel,))
+            for one in entries
+            if one.frame is not None
+        ]
+        errors: dict[str, BaseException | None] = {}
+        # One call would pass an event's error on to the other channels with its key.
+        for indexes in rounds_by_key(frames):
+            results = await self.publish([frames[index] for index in indexes])
+            errors.update(zip([frames[i].channels[0] for i in indexes], results, strict=True))
+        for entry in entries:
+            if entry.frame is None and is_channel_name(entry.channel):
+                errors[entry.channel] = await self._send_gap(source, entry)
+        return [errors.get(one.channel) for one in entries]
+
+    async def _send_gap(self, source: str, entry: Entry) -> BaseException | None:
+        ((error,),) = await self._append_batch(source, [Append([entry])])
+        if error is None or self._http is None or not self._http.absent:
+            return error
+        # A working publish route rejects the reserved type. If it is missing or denied too, this
+        # is an outage, such as an expired token, and the gap must wait.
+        (probe,) = await self._send([{"channel": entry.channel, "type": GAP, "data": ""}])
+        if isinstance(probe, TransportUnavailable):
+            return probe
+        return Permanent(f"The gateway cannot store a gap in {entry.channel}: {error}")
 
     @property
     def _namespaces(self) -> Namespaces:
@@ -200,12 +347,35 @@ class LiveTransport:
         return await self._publisher.publish_many(items)
 
 
-def _items(frame: Frame) -> list[dict[str, Any]]:
+def _key_and_data(frame: Frame) -> tuple[str, msgspec.Raw]:
     key = frame.envelope.id
     if _IDEMPOTENCY_KEY.fullmatch(key) is None:
         key = hashlib.sha256(key.encode()).hexdigest()
     # In JSON a literal line break is only ever whitespace, but it would end an SSE line.
-    data = msgspec.Raw(frame.body.translate(None, b"\r\n"))
+    return key, msgspec.Raw(frame.body.translate(None, b"\r\n"))
+
+
+def _convert_entry(entry: Entry) -> RelayedEvent:
+    if entry.frame is None:
+        return RelayedEvent(entry.channel, entry.gap_id)
+    key, data = _key_and_data(entry.frame)
+    return RelayedEvent(entry.channel, key, entry.frame.envelope.type, data)
+
+
+def _convert_error(error: PublishError) -> Exception:
+    match error.code:
+        case "invalid_event" | "event_too_large":
+            return Permanent(error.error)
+        case "unknown_namespace":
+            return UnknownNamespace(namespace_of(error.channel))
+        case "access_denied":
+            return PublishRefused(403, error.code, error.error)
+        case _:
+            return TransportUnavailable(error.error)
+
+
+def _items(frame: Frame) -> list[dict[str, Any]]:
+    key, data = _key_and_data(frame)
     return [
         {"channel": channel, "type": frame.envelope.type, "data": data, "idempotency_key": key}
         for channel in frame.channels or ("",)  # the gateway rejects the empty name

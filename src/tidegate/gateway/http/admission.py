@@ -16,6 +16,7 @@ from tidegate.gateway.access.policy import AccessPolicy
 from tidegate.gateway.http.payloads import (
     parse_stream_query,
 )
+from tidegate.gateway.node import STANDING_BY
 from tidegate.gateway.registry import OpenStream
 from tidegate.gateway.streams import denial
 from tidegate.stream import EventStream
@@ -140,6 +141,8 @@ class StreamAdmission:
             OpeningDenied: all channels are denied.
         """
         node = self._gateway.node
+        if node.standby is not None:
+            return OpeningRefused("broker_unavailable", STANDING_BY)
         here = {channel.name: channel for channel in node.channels()}
         for name in requested.channels:
             limit = None if name in denied else self._gateway.namespaces.of(name).max_subscribers

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from tidegate.channel.names import RESERVED_TYPES
+from tidegate.gateway.appending import RelayStatus
 from tidegate.gateway.brokers.base import HISTORY_LIMIT
 from tidegate.gateway.cluster.base import PresencePage
 from tidegate.gateway.http.admin_payloads import (
@@ -33,6 +34,7 @@ from tidegate.gateway.http.payloads import (
     TicketAnswer,
     TicketBody,
 )
+from tidegate.gateway.http.relay_routes import AppendBody, RelayBody
 from tidegate.gateway.listings import ChannelList, ChannelState, StreamList
 
 if TYPE_CHECKING:
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
 __all__ = ["document"]
 
 _SHAPES: Final = (
+    AppendBody,
     ChannelList,
     ChannelState,
     DisconnectedAnswer,
@@ -53,6 +56,8 @@ _SHAPES: Final = (
     PublishAnswer,
     PublishBody,
     list[PublishBody],
+    RelayBody,
+    RelayStatus,
     RemovedAnswer,
     RevokeBody,
     SnapshotAnswer,
@@ -257,6 +262,27 @@ def _paths() -> dict[str, Any]:
                     ]
                 },
                 errors=(400, 408, 413, 503),
+            )
+        },
+        "/v1/relay/status": {
+            "post": _operation(
+                "relayStatus",
+                "Read an outbox relay's checkpoints.",
+                _json_response("A checkpoint for each partition.", "RelayStatus"),
+                body=_ref("RelayBody"),
+                errors=(400, 408, 413),
+            )
+        },
+        "/v1/relay/append": {
+            "post": _operation(
+                "relayAppend",
+                "Store an outbox relay's events and gaps, and advance its checkpoints.",
+                {
+                    "description": "For each item of each append, null or an error.",
+                    "content": {"application/json": {"schema": {"type": "array"}}},
+                },
+                body=_ref("AppendBody"),
+                errors=(400, 408, 413),
             )
         },
         "/v1/channels": {

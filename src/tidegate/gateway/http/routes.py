@@ -26,6 +26,7 @@ from tidegate.gateway.access.policy import denial_response
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.cluster.presence import JOIN, LEAVE
 from tidegate.gateway.frames import event_envelope
+from tidegate.gateway.gaps import precedes_gap
 from tidegate.gateway.http.admin_routes import AdminRoutes
 from tidegate.gateway.http.openapi import document
 from tidegate.gateway.http.payloads import (
@@ -43,6 +44,7 @@ from tidegate.gateway.http.payloads import (
     parse_stream_body,
     parse_ticket,
 )
+from tidegate.gateway.http.relay_routes import RelayRoutes
 from tidegate.gateway.names import checked_name
 from tidegate.gateway.publishing import encode_event, encode_request
 from tidegate.stream.event_stream import raw_cursor_of
@@ -109,9 +111,12 @@ class GatewayRoutes:
         self._max_publish_bytes = max(MAX_PUBLISH_BYTES, max_event_bytes, 2 * max_body_bytes)
         self._rng = rng
         one = "/v1/channels/{channel:path}"
+        relay = RelayRoutes(gateway, self._policy, max_body_bytes)
         table: dict[str, dict[str, Endpoint]] = {
             "/v1/stream": {"GET": self._stream, "POST": self._post_stream},
             "/v1/publish": {"POST": self._publish},
+            "/v1/relay/status": {"POST": relay.read_status},
+            "/v1/relay/append": {"POST": relay.append},
             "/v1/channels": {"GET": self._channels},
             f"{one}/history": {"GET": self._history, "DELETE": self._remove_history},
             f"{one}/snapshot": {"GET": self._get_snapshot, "PUT": self._put_snapshot},
@@ -370,6 +375,10 @@ class GatewayRoutes:
         try:
             async with asyncio.timeout(_SNAPSHOT_SECONDS):
                 snapshot = await self._gateway.get_snapshot(name)
+                if snapshot and await precedes_gap(self._gateway.node.broker, name, snapshot):
+                    # A client would resume from it, reach the gap and load it again.
+                    error = f"the snapshot of {name} is older than a lost event; store a new one"
+                    return error_response(404, "snapshot_not_found", error)
         except BrokerUnavailable:
             raise
         except TimeoutError:

@@ -1,0 +1,324 @@
+"""Store an outbox relay's batches in a broker, in order per channel and with checkpoints."""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from itertools import count
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeAlias, TypeVar
+
+import msgspec
+
+from tidegate.checkpoints import Append, Checkpoint, CheckpointStore, partition_of
+from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
+from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest, PublishResult
+from tidegate.gateway.brokers.memory import MemoryBroker, keep_seconds
+from tidegate.gateway.gaps import GAP, encode_gap
+from tidegate.gateway.names import is_channel_name
+from tidegate.gateway.publishing import Publishable, encode_request
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Container, Sequence
+
+    from tidegate.gateway.brokers.base import Broker
+    from tidegate.gateway.namespaces import Namespaces
+
+__all__ = [
+    "UNAVAILABLE",
+    "Appender",
+    "Errors",
+    "RelayStatus",
+    "RelayedEvent",
+    "append_in_chunks",
+    "cursor_lifetime",
+    "overrides",
+    "send_in_rounds",
+]
+
+UNAVAILABLE: Final = "broker_unavailable"
+_PARTITIONS: Final = 128
+"""A multiple of every broker's partition count."""
+_CHUNK_EVENTS: Final = 256
+_CHUNK_BYTES: Final = 1024 * 1024
+"""A chunk is one script call, during which Redis serves no other client."""
+
+
+class _InChannel(Protocol):
+    @property
+    def channel(self) -> str: ...
+
+
+_Item = TypeVar("_Item", bound=_InChannel)
+_Error = TypeVar("_Error")
+_Results: TypeAlias = list[PublishResult | PublishError]
+
+Errors: TypeAlias = list[list[PublishError | None]]
+"""For each item of each append, ``None`` if it was stored."""
+
+
+class RelayedEvent(msgspec.Struct, frozen=True, gc=False):
+    """An event and its idempotency key. Without a type, it is a gap."""
+
+    channel: str
+    key: str
+    type: str | None = None
+    data: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"null"))
+
+
+class RelayStatus(msgspec.Struct, frozen=True, rename="camel"):
+    """A destination's checkpoints. Its ``identity`` is empty if unknown, null if unreachable."""
+
+    checkpoints: list[Checkpoint | None] = []
+    identity: str | None = ""
+    cursor_lifetime: float = 0.0
+
+
+class Appender:
+    """Appends to one started broker.
+
+    Args:
+        broker: the destination.
+        namespaces: channel options.
+        max_event_bytes: the size limit of events, but not of gaps.
+        clock: returns Unix time.
+        publish: publishes where there are no checkpoints.
+        intercepted: ``publish`` is application code, which must see every event.
+        record: called with the results of events that bypass ``publish``.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        namespaces: Namespaces,
+        *,
+        max_event_bytes: int,
+        clock: Callable[[], float],
+        publish: Callable[[Sequence[PublishRequest]], Awaitable[_Results]],
+        intercepted: bool = False,
+        record: Callable[[_Results], None] | None = None,
+    ) -> None:
+        self._broker = broker
+        self._namespaces = namespaces
+        self._max_event_bytes = max_event_bytes
+        self._clock = clock
+        self._publish = publish
+        self._intercepted = intercepted
+        self._record = record
+        self._nonce = secrets.token_hex(8)
+
+    @property
+    def _store(self) -> CheckpointStore[PublishRequest, PublishResult | PublishError] | None:
+        broker = self._broker
+        if self._intercepted or not isinstance(broker, CheckpointStore):
+            return None
+        owner = next(one for one in type(broker).__mro__ if "append" in vars(one))
+        return None if overrides(broker, owner, "publish") else broker
+
+    async def read_status(self, source: str) -> RelayStatus:
+        """Read a relay's checkpoints, or raise `BrokerUnavailable`."""
+        broker = self._broker
+        found = await broker.read_checkpoints(source) if isinstance(broker, CheckpointStore) else []
+        identity: str | None = ""
+        if not broker.capabilities.shared:
+            identity = self._nonce
+        elif found:
+            identity = None if found[0] is None else found[0].store
+        return RelayStatus(
+            [] if self._store is None else found, identity, cursor_lifetime(self._namespaces)
+        )
+
+    async def append(
+        self, source: str, appends: Sequence[Append[RelayedEvent]], denied: Container[str] = ()
+    ) -> Errors:
+        """See `CheckpointStore.append`. An event that can never be stored has ``invalid_event``."""
+        now_ms = int(self._clock() * 1000)
+        encoded = [
+            Append(
+                [self._encode(item, now_ms, denied) for item in one.items],
+                one.partition,
+                one.expected,
+                one.value,
+            )
+            for one in appends
+        ]
+
+        async def send(chunk: Sequence[Append[PublishRequest]]) -> Errors:
+            if (store := self._store) is None:
+                return [await self._append_unchecked(one) for one in chunk]
+            results = await store.append(source, chunk)
+            if self._record is not None:
+                for some in results:
+                    self._record(some)
+            return [_keep_errors(some) for some in results]
+
+        # Brokers with checkpoints pace their own deliveries, and `publish` paces the others.
+        return await append_in_chunks(
+            encoded, send, lambda one: len(one.payload), _CHUNK_EVENTS * len(appends), _CHUNK_BYTES
+        )
+
+    def _encode(
+        self, item: RelayedEvent, now_ms: int, denied: Container[str]
+    ) -> PublishRequest | PublishError:
+        channel = item.channel
+        if item.type is None and not is_channel_name(channel):
+            return _encode_placeholder(channel)
+        if channel in denied:
+            code = "invalid_event" if item.type is None else "access_denied"
+            problem = f"no permission to publish to {channel}"
+            return PublishError(channel=channel, code=code, error=problem)
+        if item.type is None:
+            return encode_gap(channel, item.key, self._namespaces, now_ms)
+        event = Publishable(
+            channel=channel, type=item.type, data=item.data, idempotency_key=item.key
+        )
+        try:
+            return encode_request(event, channel, self._namespaces, now_ms, self._max_event_bytes)
+        except UnknownNamespace as error:
+            return PublishError(channel=channel, code="unknown_namespace", error=str(error))
+        except (InvalidEvent, InvalidChannelName) as error:
+            return PublishError(channel=channel, code="invalid_event", error=str(error))
+
+    async def _append_unchecked(self, append: Append[PublishRequest]) -> list[PublishError | None]:
+        async def send(requests: Sequence[PublishRequest]) -> list[PublishError | None]:
+            return _keep_errors(await self._publish(requests))
+
+        if append.expected is not None:
+            problem = "this gateway's broker keeps no checkpoints"
+            return [
+                PublishError(channel=one.channel, code=UNAVAILABLE, error=problem)
+                for one in append.items
+            ]
+        if self._intercepted or overrides(self._broker, MemoryBroker, "publish"):
+            return await send_in_rounds(append.items, send)
+        return await send(append.items)
+
+
+async def append_in_chunks(
+    appends: Sequence[Append[_Item | PublishError]] | Sequence[Append[_Item]],
+    send: Callable[[Sequence[Append[_Item]]], Awaitable[Errors]],
+    size_of: Callable[[_Item], int],
+    max_items: int,
+    max_bytes: int,
+) -> Errors:
+    """Split appends into chunks that intermediate checkpoints link, and send one at a time.
+
+    An item that is a `PublishError` fails in its place.
+    """
+    todo = states = [_Progress(one) for one in appends]
+    while todo := [one for one in todo if one.waiting]:
+        taken: list[tuple[_Progress[_Item], int]] = []
+        items = size = 0
+        for state in todo:
+            before = items
+            size += state.overhead
+            for _, item in state.waiting:
+                size += size_of(item)
+                if items and (items >= max_items or size > max_bytes):
+                    break
+                items += 1
+            if items == before:
+                break
+            taken.append((state, items - before))
+        chunk = [state.build_chunk(length) for state, length in taken]
+        for (state, _), sent, errors in zip(taken, chunk, await send(chunk), strict=True):
+            state.record(sent, errors)
+    return [one.errors for one in states]
+
+
+class _Progress(Generic[_Item]):
+    """The state of one append that is sent in chunks."""
+
+    def __init__(self, append: Append[_Item | PublishError] | Append[_Item]) -> None:
+        self._append = append
+        self._expected = append.expected
+        self._failed: dict[str, PublishError] = {}
+        self.overhead = len(append.value) + len(append.expected.value) if append.expected else 0
+        self.errors: list[PublishError | None] = [None] * len(append.items)
+        self.waiting: list[tuple[int, _Item]] = []
+        for index, item in enumerate(append.items):
+            if isinstance(item, PublishError):
+                self.errors[index] = self._failed.setdefault(item.channel, item)
+            elif item.channel in self._failed:
+                self.errors[index] = self._failed[item.channel]
+            else:
+                self.waiting.append((index, item))
+
+    def build_chunk(self, length: int) -> Append[_Item]:
+        value = self._append.value
+        if self._expected is not None and (self._failed or length < len(self.waiting)):
+            value = self._expected.intermediate().value
+        items = [item for _, item in self.waiting[:length]]
+        return Append(items, self._append.partition, self._expected, value)
+
+    def record(self, sent: Append[_Item], errors: Sequence[PublishError | None]) -> None:
+        done, self.waiting = self.waiting[: len(sent.items)], self.waiting[len(sent.items) :]
+        failed: dict[str, PublishError] = {}
+        for (index, item), error in zip(done, errors, strict=True):
+            if error is not None:
+                self.errors[index] = failed.setdefault(item.channel, error)
+        if not failed:
+            self._expected = self._expected and Checkpoint(self._expected.store, sent.value)
+            return
+        cause = next(iter(failed.values()))
+        # After a failure the checkpoint is unknown, so no further chunk can be linked.
+        stopped = self._expected is not None or all(
+            one and one.code == UNAVAILABLE for one in errors
+        )
+        for index, item in self.waiting:
+            if item.channel in failed:
+                self.errors[index] = failed[item.channel]
+            elif stopped:
+                problem = f"not sent, because an earlier event failed: {cause.error}"
+                self.errors[index] = PublishError(
+                    channel=item.channel, code=UNAVAILABLE, error=problem
+                )
+        self.waiting = [one for one in self.waiting if self.errors[one[0]] is None]
+
+
+async def send_in_rounds(
+    items: Sequence[_Item], send: Callable[[list[_Item]], Awaitable[Sequence[_Error | None]]]
+) -> list[_Error | None]:
+    """Send one item per channel at a time, for destinations that continue after a failure."""
+    errors: list[_Error | None] = [None] * len(items)
+    channels: dict[str, deque[int]] = {}
+    for index, item in enumerate(items):
+        channels.setdefault(item.channel, deque()).append(index)
+    queues = list(channels.values())
+    while queues := [queue for queue in queues if queue]:
+        results = await send([items[queue[0]] for queue in queues])
+        for queue, error in zip(queues, results, strict=True):
+            errors[queue.popleft()] = error
+            while error is not None and queue:
+                errors[queue.popleft()] = error
+    return errors
+
+
+def cursor_lifetime(namespaces: Namespaces) -> float:
+    """Return the longest time for which an unused channel keeps its epoch, in seconds."""
+    return max(max(keep_seconds(one.policy), one.snapshot_ttl) for one in namespaces)
+
+
+def overrides(instance: object, base: type, *names: str) -> bool:
+    """Return whether any of an object's named methods is not that of ``base``."""
+    return any(
+        getattr(getattr(instance, name, None), "__func__", None) is not getattr(base, name)
+        for name in names
+        if hasattr(base, name)
+    )
+
+
+def _encode_placeholder(channel: str) -> PublishRequest:
+    """Stand in for the gap of an invalid name, because a checkpoint needs an item to advance.
+
+    It goes to an internal channel of the same partition, which retains nothing.
+    """
+    wanted = partition_of(channel, _PARTITIONS)
+    names = (f"$void:{number}" for number in count())
+    name = next(one for one in names if partition_of(one, _PARTITIONS) == wanted)
+    return PublishRequest(
+        channel=name, type=GAP, payload=b'{"data":null}', policy=HistoryPolicy(size=0)
+    )
+
+
+def _keep_errors(results: _Results) -> list[PublishError | None]:
+    return [one if isinstance(one, PublishError) else None for one in results]

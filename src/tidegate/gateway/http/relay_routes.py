@@ -1,0 +1,92 @@
+"""The routes through which an outbox relay reads checkpoints and appends events and gaps."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+
+from tidegate.checkpoints import MAX_CHECKPOINT, Append
+from tidegate.errors import AccessDenied
+from tidegate.gateway.access.grant import EVERYTHING
+from tidegate.gateway.appending import RelayedEvent  # noqa: TC001 - msgspec reads it
+from tidegate.gateway.http.payloads import MAX_ITEMS
+from tidegate.stream.requests import BadInput, decoded, read_body
+from tidegate.stream.responses import json_response
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+    from starlette.responses import Response
+
+    from tidegate.gateway.access.grant import Grant
+    from tidegate.gateway.access.policy import AccessPolicy
+    from tidegate.gateway.service import GatewayService
+
+__all__ = ["AppendBody", "RelayBody", "RelayRoutes"]
+
+_VALUE: Final = re.compile(rf"[!-~]{{0,{MAX_CHECKPOINT}}}")
+_FRAMING_BYTES: Final = 1024
+
+
+class RelayBody(msgspec.Struct):
+    """Names the outbox whose checkpoints are meant."""
+
+    source: Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9-]{1,64}$(?!\n)")]
+
+
+class AppendBody(RelayBody):
+    """Events and gaps, with at most one append per partition."""
+
+    appends: list[Append[RelayedEvent]]
+
+
+_status: Final = msgspec.json.Decoder(RelayBody)
+_append: Final = msgspec.json.Decoder(AppendBody)
+
+
+class RelayRoutes:
+    """Endpoints that require the admin permission, or permission to publish to every channel."""
+
+    def __init__(self, gateway: GatewayService, policy: AccessPolicy, max_body_bytes: int) -> None:
+        self._gateway = gateway
+        self._policy = policy
+        # Checkpoints must not make an event too large that the publish route accepts.
+        self._max_bytes = max_body_bytes + 2 * MAX_CHECKPOINT + _FRAMING_BYTES
+
+    async def read_status(self, request: Request) -> Response:
+        """Respond with a `RelayStatus`."""
+        _check_grant(await self._policy.grant(request))
+        body = decoded(_status, await read_body(request, _FRAMING_BYTES, drain=self._gateway.drain))
+        return json_response(await self._gateway.appender.read_status(body.source))
+
+    async def append(self, request: Request) -> Response:
+        """Respond with an error or null for each item of each append."""
+        gateway = self._gateway
+        if (grant := gateway.access.grant_now(request.scope, None)) is not None:
+            _check_grant(grant)
+        body = decoded(_append, await read_body(request, self._max_bytes, drain=gateway.drain))
+        _check_appends(body.appends)
+        names = list(dict.fromkeys(item.channel for one in body.appends for item in one.items))
+        if grant is None:
+            _check_grant(grant := await self._policy.grant(request, names))
+        denied = self._policy.denied(grant, "publish", names)
+        return json_response(await gateway.appender.append(body.source, body.appends, denied))
+
+
+def _check_grant(grant: Grant) -> None:
+    if not grant.admin and EVERYTHING not in grant.publish:
+        problem = f"a relay needs the admin permission, or permission to publish to {EVERYTHING}"
+        raise AccessDenied(403, "access_denied", problem)
+
+
+def _check_appends(appends: list[Append[RelayedEvent]]) -> None:
+    if sum(len(one.items) for one in appends) > MAX_ITEMS:
+        raise BadInput("too_many_events", f"one request can append at most {MAX_ITEMS} events")
+    if len({one.partition for one in appends if one.items and one.partition >= 0}) < len(appends):
+        raise BadInput("invalid_body", "each append needs items and a partition of its own")
+    for one in appends:
+        texts = (one.value, one.expected.store, one.expected.value) if one.expected else ()
+        if not all(map(_VALUE.fullmatch, texts)):
+            problem = f"a checkpoint must be at most {MAX_CHECKPOINT} visible ASCII characters"
+            raise BadInput("invalid_body", problem)
