@@ -60,7 +60,7 @@ async def _bare_rate(url: str, channels: int, events: int) -> float:
         keys = [f"{kind}:{name}" for name in names for kind in ("meta", "history")]
         calls.append((keys, ["seed", json.dumps(runs), *['["tick",null,null]', PAYLOAD] * BATCH]))
     async with create_client(RedisUrl.parse(url)) as client:
-        script = client.register_script(load_script("publish")[0])
+        script = client.register_script(load_script("publish"))
         assert (await script(*calls[0]))[-1].startswith(b"stored")
         start = time.perf_counter()
         for n in range(events // BATCH):

@@ -20,6 +20,9 @@ from tidegate.errors import BrokerUnavailable, ConfigError
         ("redis+unix://:s3%2Fcret@/run/r.sock?db=3", "redis+unix:///run/r.sock", 3),
         ("redis+sentinel://:s3%2Fcret@a,b:1/main/4", "redis+sentinel://a:26379,b:1/main", 4),
         ("rediss+cluster://:s3%2Fcret@a:1,b", "rediss+cluster://a:1,b:6379", 0),
+        ("valkeys://:s3%2Fcret@h/1/?ssl_cert_reqs=CERT_REQUIRED", "rediss://h:6379", 1),
+        ("valkey://:s3%2Fcret@h?ssl=True&health_check_interval=30", "rediss://h:6379", 0),
+        ("redis+socket:///r.sock?virtual_host=2&password=s3%2Fcret", "redis+unix:///r.sock", 2),
     ],
 )
 def test_url_forms(text, shown, db):
@@ -36,6 +39,7 @@ def test_url_forms(text, shown, db):
         ("redis://:s3cret@", "HOST:PORT"),
         ("redis://:s3cret/x@host", "percent-encode"),
         ("redis://:x?s3cret@host", "percent-encode"),
+        ("redis://host?wait_replicas=all", "number of replicas"),
         ("redis://a,b", "several hosts"),
         ("redis://host/s3cret", "database"),
         ("redis+cluster://host/1", "database"),
@@ -68,6 +72,11 @@ async def test_startup_errors():
         await assert_rejected(f"redis+cluster://:s3cret@{server}", "Use a redis:// URL")
         redis.kill()
         await assert_rejected(f"redis://:s3cret@{server}", "cannot connect", BrokerUnavailable)
+
+
+async def test_ignored_options_are_reported(redis_url, caplog):
+    await check_server(RedisUrl.parse(f"{redis_url}?socket_timeout=1"))
+    assert "Ignored the URL options socket_timeout" in caplog.text
 
 
 async def test_old_server_is_rejected():

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from dataclasses import dataclass, field
+from inspect import signature
 from typing import Any, Final, Literal, Self, cast
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -26,6 +28,7 @@ __all__ = [
     "check_server",
     "create_client",
     "create_connection",
+    "describe_failure",
     "is_permission_error",
 ]
 
@@ -34,6 +37,8 @@ Address = tuple[str, int]
 
 REDIS_ERRORS: Final = (exceptions.RedisError, exceptions.RedisClusterException, OSError)
 """Everything a failed command can raise. `OSError` includes `TimeoutError`."""
+
+_log = logging.getLogger("tidegate.redis")
 
 _Topology = Literal["standalone", "sentinel", "cluster"]
 _SCHEMES: Final[dict[str, _Topology]] = {
@@ -53,6 +58,40 @@ _TLS_OPTIONS: Final = (
     "ssl_cert_reqs",
     "ssl_check_hostname",
 )
+# Options of other libraries that share the URL. Tidegate's connection policy replaces them.
+_IGNORED_OPTIONS: Final = frozenset(
+    {
+        "client_name",
+        "decode_responses",
+        "encoding",
+        "encoding_errors",
+        "family",
+        "health_check_interval",
+        "max_connections",
+        "protocol",
+        "retry_on_error",
+        "retry_on_timeout",
+        "socket_connect_timeout",
+        "socket_keepalive",
+        "socket_read_size",
+        "socket_timeout",
+        "timeout",
+    }
+)
+_BOOLEANS: Final = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+_ERROR_CODES: Final[dict[type, str]] = {  # redis-py removes them from the message
+    exceptions.BusyLoadingError: "LOADING ",
+    exceptions.ClusterDownError: "CLUSTERDOWN ",
+    exceptions.NoPermissionError: "NOPERM ",
+    exceptions.OutOfMemoryError: "OOM ",
+    exceptions.ReadOnlyError: "READONLY ",
+}
+# Skips CLIENT SETINFO, which some proxies reject. redis-py renamed these arguments.
+_NO_CLIENT_INFO: Final = (
+    {"driver_info": None}
+    if "driver_info" in signature(Redis.__init__).parameters
+    else {"lib_name": None, "lib_version": None}
+)
 _MIN_VERSION: Final = 7
 _MAX_CONNECTIONS: Final = 1000
 
@@ -66,6 +105,8 @@ class RedisUrl:
         service: the name under which Sentinel monitors the primary.
         prefix: starts every key and pub/sub channel; ``?prefix=`` in the URL.
         tls: redis-py's ``ssl*`` arguments; empty without TLS.
+        wait_replicas: how many replicas must have an event before it is acknowledged.
+        ignored: the options that have no effect.
     """
 
     scheme: str
@@ -77,10 +118,14 @@ class RedisUrl:
     tls: dict[str, Any]
     credentials: dict[str, str | None] = field(repr=False)
     sentinel_credentials: dict[str, str | None] = field(repr=False)
+    wait_replicas: int = 0
+    ignored: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, url: str) -> Self:
         """Parse one of these forms; ``rediss`` instead of ``redis`` enables TLS.
+
+        ``valkey`` is another name for ``redis``, and ``+socket`` for ``+unix``.
 
         - ``redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]``
         - ``redis+unix://[[USER]:PASSWORD@]/PATH[?db=DB]``
@@ -91,8 +136,8 @@ class RedisUrl:
             ConfigError: the URL is invalid. The message quotes no part of it, because an
                 unescaped password can end up in any part.
         """
-        scheme, _, rest = url.partition("://")
-        scheme = scheme.lower()
+        scheme, _, rest = url.strip().partition("://")
+        scheme = scheme.lower().replace("valkey", "redis").replace("+socket", "+unix")
         if scheme not in _SCHEMES:
             raise _invalid(f"it must start with one of {', '.join(f'{s}://' for s in _SCHEMES)}")
         topology = _SCHEMES[scheme]
@@ -102,7 +147,11 @@ class RedisUrl:
             raise _invalid("percent-encode / ? # and @ in passwords as %2F %3F %23 and %40")
         userinfo, _, hosts = authority.rpartition("@")
         username, _, password = map(unquote, userinfo.partition(":"))
-        options = _parse_options(query, scheme)
+        options = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))
+        if not scheme.endswith("unix") and _parse_boolean("ssl", options.pop("ssl", "false")):
+            scheme = re.sub(r"^redis\b", "rediss", scheme)
+        _check_options(options, scheme)
+        password = password or options.get("password", "")
         service = ""
         if scheme.endswith("unix"):
             if hosts or not path:
@@ -110,6 +159,7 @@ class RedisUrl:
             addresses, path = [("/" + unquote(path), 0)], ""
         else:
             port = 26379 if topology == "sentinel" else 6379
+            hosts = hosts if authority else "localhost"
             addresses = [_parse_address(host, port) for host in hosts.split(",")]
         if topology == "standalone" and len(addresses) > 1:
             raise _invalid("several hosts need redis+sentinel:// or redis+cluster://")
@@ -117,7 +167,7 @@ class RedisUrl:
             service, _, path = path.partition("/")
             if not service:
                 raise _invalid("add the service name, as in redis+sentinel://HOST:PORT/SERVICE")
-        db = path or options.get("db", "0")
+        db = path.rstrip("/") or options.get("db", options.get("virtual_host", "0"))
         if not re.fullmatch(r"[0-9]{1,9}", db) or (topology == "cluster" and int(db)):
             raise _invalid("the database must be a number, and 0 in Redis Cluster")
         return cls(
@@ -132,6 +182,8 @@ class RedisUrl:
             sentinel_credentials={
                 name: options.get(f"sentinel_{name}") for name in ("username", "password")
             },
+            wait_replicas=int(options.get("wait_replicas", 0)),
+            ignored=tuple(sorted(_IGNORED_OPTIONS.intersection(options))),
         )
 
     def __str__(self) -> str:
@@ -156,29 +208,38 @@ def _parse_address(text: str, default_port: int) -> Address:
     raise _invalid("each server must be HOST or HOST:PORT, with a port from 1 to 65535")
 
 
-def _parse_options(query: str, scheme: str) -> dict[str, str]:
-    options = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))
-    allowed = ["prefix", "db"]
+def _check_options(options: dict[str, str], scheme: str) -> None:
+    allowed = ["prefix", "db", "wait_replicas"]
+    if scheme.endswith("unix"):
+        allowed += ["password", "virtual_host"]
     if scheme.startswith("rediss"):
         allowed += _TLS_OPTIONS
     if scheme.endswith("sentinel"):
         allowed += ["sentinel_username", "sentinel_password"]
-    if options.keys() - allowed:
+    if options.keys() - allowed - _IGNORED_OPTIONS:
         raise _invalid(f"unknown option; {scheme}:// accepts {', '.join(allowed)}")
     if not re.fullmatch(r"[\w:./-]*", options.get("prefix", ""), re.ASCII):
         raise _invalid("prefix may contain only letters, digits and _ : . / -")
-    return options
+    if not re.fullmatch(r"[0-9]{1,3}", options.get("wait_replicas", "0")):
+        raise _invalid("wait_replicas must be a number of replicas, such as 1")
+
+
+def _parse_boolean(name: str, value: str) -> bool:
+    if value.lower() not in _BOOLEANS:
+        raise _invalid(f"{name} is true or false")
+    return _BOOLEANS[value.lower()]
 
 
 def _parse_tls(options: dict[str, str]) -> dict[str, Any]:
-    verify = options.get("ssl_cert_reqs", "required")
-    check_hostname = options.get("ssl_check_hostname", "true").lower()
-    if verify not in {"required", "none"} or check_hostname not in {"true", "false"}:
-        raise _invalid("ssl_cert_reqs is required or none; ssl_check_hostname is true or false")
+    verify = options.get("ssl_cert_reqs", "required").lower().removeprefix("cert_")
+    if verify not in {"required", "optional", "none"}:  # for a client, optional means required
+        raise _invalid("ssl_cert_reqs is required or none")
+    check_hostname = _parse_boolean("ssl_check_hostname", options.get("ssl_check_hostname", "true"))
     return {
         **{name: options[name] for name in _TLS_OPTIONS if name in options},
         "ssl": True,
-        "ssl_check_hostname": check_hostname == "true" and verify == "required",
+        "ssl_cert_reqs": "none" if verify == "none" else "required",
+        "ssl_check_hostname": check_hostname and verify != "none",
     }
 
 
@@ -209,7 +270,7 @@ def _direct_client(address: Address, options: dict[str, Any]) -> Redis:
 
 
 def create_client(url: RedisUrl, *, timeout: float = 5.0) -> Redis:
-    """Create a client that connects on first use. Close it with ``await client.aclose()``.
+    """Create a redis-py client for scripts and tools. Close it with ``await client.aclose()``.
 
     The client uses RESP2, returns bytes, and follows failovers and Cluster redirects. It never
     resends a command after a timeout or a lost connection, since the command may have run.
@@ -243,7 +304,7 @@ def create_connection(
         **url.tls,
         "db": 0 if sentinel else url.db,
         "protocol": 2,
-        "driver_info": None,
+        **_NO_CLIENT_INFO,
         "socket_timeout": None,
         "socket_connect_timeout": None,
     }
@@ -265,6 +326,12 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
         ConfigError: the credentials, server version or topology are wrong.
         BrokerUnavailable: no listed server responds.
     """
+    if url.ignored:
+        _log.warning(
+            "Ignored the URL options %s for Redis at %s: Tidegate manages its own connections.",
+            ", ".join(url.ignored),
+            url,
+        )
     options = _client_options(url, connect_timeout)
     failure: Exception | None = None
     for address in url.addresses:
@@ -281,7 +348,7 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
             ) from None
         except exceptions.ResponseError as error:
             raise ConfigError(
-                f"Redis at {url} refused the startup check ({_redact(url, error)}). "
+                f"Redis at {url} refused the startup check ({describe_failure(url, error)}). "
                 "Check the URL and the user's ACL."
             ) from None
         except REDIS_ERRORS as error:
@@ -290,7 +357,7 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
             _check_info(url, info)
             return info
     raise BrokerUnavailable(
-        f"cannot connect to Redis at {url} ({_redact(url, failure)}). "
+        f"cannot connect to Redis at {url} ({describe_failure(url, failure)}). "
         "Check the address, and use rediss:// if and only if the server uses TLS."
     )
 
@@ -325,9 +392,10 @@ def _check_info(url: RedisUrl, info: dict[str, Any]) -> None:
         raise ConfigError(f"Redis at {url} is a replica. Use the primary's address.")
 
 
-def _redact(url: RedisUrl, error: Exception | None) -> str:
-    """Remove passwords: a server that does not know AUTH echoes its arguments."""
-    text = str(error).rstrip(".")
+def describe_failure(url: RedisUrl, error: BaseException | None) -> str:
+    """Return the server's reason, without passwords and the arguments that it echoes."""
+    text = re.split(r" script: |, with args beginning", str(error))[0].rstrip(".")
+    text = _ERROR_CODES.get(type(error), "") + (text or type(error).__name__)
     for credentials in (url.credentials, url.sentinel_credentials):
         if password := credentials["password"]:
             text = text.replace(password, "***")

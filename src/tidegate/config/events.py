@@ -144,6 +144,8 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     """The prefix before the event type in stream keys."""
     max_len_approx: Annotated[int, integer(0)] = 100_000
     """The length to trim streams to, keeping unacknowledged entries; 0 never trims."""
+    max_age: Annotated[float, duration(zero=True)] = 0.0
+    """The age at which entries that every group has acknowledged are trimmed; 0 for no limit."""
     block_timeout: Annotated[float, duration()] = 5.0
     """How long a read waits for events."""
     claim_idle: Annotated[float, duration()] = 60.0
@@ -194,7 +196,7 @@ class LiveTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fie
 
     enabled: Annotated[bool, boolean()] = False
     """Whether the transport is enabled."""
-    url: Annotated[str | None, _url("http|https|redis|rediss|unix|nats|tls")] = None
+    url: Annotated[str | None, _url("http|https|redis|rediss|valkey|valkeys|unix|nats|tls")] = None
     """A gateway's or a shared broker's URL. Without it, ``tidegate serve`` uses its own gateway."""
     token: Annotated[
         str | None,
@@ -259,7 +261,7 @@ class DatabaseConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=T
 class RedisConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events.redis]``."""
 
-    url: Annotated[str | None, _url("redis|rediss|unix")] = None
+    url: Annotated[str | None, _url("redis|rediss|valkey|valkeys|unix")] = None
     """The server URL."""
 
 

@@ -44,6 +44,17 @@ async def test_only_the_expected_checkpoint_admits_events(broker):
     assert len((await broker.history("a")).publications) == 4
 
 
+@pytest.mark.parametrize("count", [0, 300])
+async def test_empty_and_large_appends(broker, count):
+    (first,) = await broker.read_checkpoints("s")
+    for value, code in (("x~1", None), ("stale", "broker_unavailable")):
+        (results,) = await broker.append(
+            "s", [Append(requests_for("a", range(count)), 0, first, value)]
+        )
+        assert codes(results) == [code] * count
+        assert await broker.read_checkpoints("s") == [Checkpoint(first.store, "x~1")]
+
+
 async def test_a_failed_event_holds_back_its_channel_and_the_checkpoint(broker):
     (first,) = await broker.read_checkpoints("s")
     a, b = (requests_for(name, [1])[0] for name in "ab")
@@ -72,9 +83,9 @@ async def test_redis_restored_damaged_flushed_and_full():
             redis.restart()
             assert await broker.read_checkpoints("s") == [first]
             redis.command("RPUSH", "tidegate:{0}:idempotency:a/k", "wrong type")
-            items = [*requests_for("a", [1], idempotency_key="k"), *requests_for("a", [2])]
+            items = [*requests_for("a", [1], idempotency_key="k"), *requests_for("a", range(200))]
             results = await append(broker, first, [*items, *requests_for("b", [3])])
-            assert codes(results) == ["broker_error", "broker_unavailable", None]
+            assert codes(results) == ["broker_error", *["broker_unavailable"] * 200, None]
             assert await broker.read_checkpoints("s") == [first]
             redis.command("FLUSHALL")
             redis.command("CONFIG", "SET", "maxmemory", 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 import secrets
+import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import TYPE_CHECKING
 
@@ -30,6 +31,7 @@ class _Ticket(msgspec.Struct, array_like=True, frozen=True):
 
 
 _decode = msgspec.json.Decoder(_Ticket).decode
+_EARLIER_KEYS = 3
 
 
 class Tickets:
@@ -41,13 +43,18 @@ class Tickets:
 
     def __init__(self, secret: bytes | None) -> None:
         self.generated = secret is None
-        self.set_secret(secrets.token_bytes(32) if secret is None else secret)
+        if secret is None:  # the time lets nodes agree on the oldest secret
+            secret = b"created:%013d:%b" % (time.time_ns() // 1_000_000, secrets.token_bytes(32))
+        self._keys: list[bytes] = []
+        self.set_secret(secret)
 
     def set_secret(self, secret: bytes) -> None:
-        """Sign and verify with ``secret`` from now on."""
+        """Sign with ``secret`` from now on. Tickets of the last generated secrets stay valid."""
         self.secret = secret
         # Derived, because the secret may also sign JWTs.
-        self._key = hmac.digest(secret, b"tidegate ticket 1", "sha256")
+        key = hmac.digest(secret, b"tidegate ticket 1", "sha256")
+        earlier = [one for one in self._keys if one != key and self.generated]
+        self._keys = [key, *earlier[:_EARLIER_KEYS]]
 
     def make(self, grant: Grant, channels: Iterable[str], ends: int) -> str:
         """Issue a read-only ticket for channels that the grant is known to cover.
@@ -58,7 +65,7 @@ class Tickets:
             ends, tuple(channels), grant.user, grant.token_id, grant.expires, _plain(grant)
         )
         body = urlsafe_b64encode(msgspec.json.encode(ticket)).rstrip(b"=")
-        return f"{body.decode('ascii')}.{self._signature(body)}"
+        return (body + b"." + _sign(self._keys[0], body)).decode("ascii")
 
     def grant_of(self, text: str, now: float) -> Grant:
         """Verify a ticket at the Unix time ``now`` and return its grant.
@@ -68,7 +75,7 @@ class Tickets:
         """
         body, _, signature = text.encode("utf-8", "surrogatepass").partition(b".")
         # Compare the encoded form, because several base64 strings decode to the same bytes.
-        if not hmac.compare_digest(signature, self._signature(body).encode("ascii")):
+        if not any(hmac.compare_digest(signature, _sign(key, body)) for key in self._keys):
             raise AccessDenied(401, "unauthorized", "the ticket was not issued by this server")
         ticket = _decode(urlsafe_b64decode(body + b"=" * (-len(body) % 4)))
         if ticket.ends <= now:
@@ -81,9 +88,9 @@ class Tickets:
             token_id=ticket.token_id,
         )
 
-    def _signature(self, body: bytes) -> str:
-        digest = hmac.digest(self._key, body, "sha256")
-        return urlsafe_b64encode(digest).rstrip(b"=").decode("ascii")
+
+def _sign(key: bytes, body: bytes) -> bytes:
+    return urlsafe_b64encode(hmac.digest(key, body, "sha256")).rstrip(b"=")
 
 
 def _plain(grant: Grant) -> dict[str, str] | None:

@@ -37,7 +37,7 @@ def broker_from_url(url: str) -> Broker:
         return MemoryBroker()
     if scheme == "sqlite" and colon:
         return _sqlite(url)
-    if scheme.partition("+")[0] in {"redis", "rediss", "unix"}:
+    if scheme.partition("+")[0] in {"redis", "rediss", "valkey", "valkeys", "unix"}:
         from tidegate.gateway.brokers.redis import RedisBroker  # noqa: PLC0415 - optional extra
 
         return RedisBroker(url)

@@ -17,14 +17,13 @@ from __future__ import annotations
 import secrets
 import zlib
 from collections import defaultdict
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote
 
 import msgspec
 
-from tidegate.backends.redis import REDIS_ERRORS, create_client
-from tidegate.errors import BrokerUnavailable
+from tidegate.backends.redis_router import RedisRouter, slot_of
 from tidegate.gateway.cluster.base import (
     ClusterStores,
     Member,
@@ -35,7 +34,7 @@ from tidegate.gateway.cluster.base import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
+    from collections.abc import AsyncIterator, Iterable, Sequence
 
     from tidegate.backends.redis import RedisUrl
 
@@ -68,8 +67,13 @@ for _, inbox in ipairs(KEYS) do
 end
 """
 
+# The oldest secret wins, so a node that starts on an emptied Redis adopts that of the others.
 _SHARE_SECRET: Final = f"""{_ALLOW_OOM}
-return redis.call('SET', KEYS[1], ARGV[1], 'NX', 'GET') or ARGV[1]
+local stored = redis.call('SET', KEYS[1], ARGV[1], 'NX', 'GET') or ARGV[1]
+local theirs, ours = string.match(stored, '^created:(%d+)'), string.match(ARGV[1], '^created:(%d+)')
+if not (theirs and ours and tonumber(ours) < tonumber(theirs)) then return stored end
+redis.call('SET', KEYS[1], ARGV[1])
+return ARGV[1]
 """
 
 # Empty members keep the keys alive. If any key was lost, a new log forces a full load.
@@ -158,32 +162,26 @@ return {{rows, count(prefix), count('u,' .. ARGV[1])}}
 
 @asynccontextmanager
 async def open_redis_stores(url: RedisUrl) -> AsyncIterator[ClusterStores]:
-    """Open the stores on their own client, so that they never delay a publish."""
-    async with aclosing(create_client(url)) as client:
-        prefix = f"{url.prefix}{{cluster}}:v1:"
-        yield ClusterStores(
-            RedisController(client, prefix),
-            RedisPresence(client, url.prefix),
-            RedisRevocations(client, prefix),
-        )
-
-
-async def _call(command: Awaitable[Any]) -> Any:
+    """Open the stores on their own connections, so that they never delay a publish."""
+    prefix = f"{url.prefix}{{cluster}}:v1:"
+    shards = [f"{url.prefix}{{presence-{shard}}}:v1" for shard in range(_SHARDS)]
+    router = RedisRouter(url, map(slot_of, [prefix, *shards]))
     try:
-        return await command
-    except REDIS_ERRORS as error:
-        # The error's text may quote credentials or arguments, and this message reaches clients.
-        raise BrokerUnavailable(
-            f"the cluster state in Redis is unavailable ({type(error).__name__}); "
-            "check the connection and the Redis user's ACL"
-        ) from error
+        await router.start()
+        yield ClusterStores(
+            RedisController(router, prefix),
+            RedisPresence(router, shards),
+            RedisRevocations(router, prefix),
+        )
+    finally:
+        await router.close()
 
 
 class RedisController:
     """A `Controller` with one list per node, which survives a dropped connection."""
 
-    def __init__(self, client: Any, prefix: str) -> None:
-        self._client = client
+    def __init__(self, router: RedisRouter, prefix: str) -> None:
+        self._router = router
         self._nodes = f"{prefix}nodes"
         self._inbox = f"{prefix}inbox:"
         self._secret = f"{prefix}secret"
@@ -191,40 +189,41 @@ class RedisController:
     async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
         """See `Controller.heartbeat`."""
         info = msgspec.json.encode(node)
-        live = await _call(self._client.eval(_HEARTBEAT, 1, self._nodes, node.id, ttl, info))
+        live = await self._router.evaluate(_HEARTBEAT, [self._nodes], node.id, str(ttl), info)
         return [msgspec.json.decode(row, type=NodeInfo) for row in live]
 
     async def leave(self, node_id: str) -> None:
         """See `Controller.leave`."""
-        await _call(self._client.hdel(self._nodes, node_id))
+        await self._router.call("HDEL", self._nodes, node_id)
 
     async def send(self, node_ids: Sequence[str], message: bytes) -> None:
         """See `Controller.send`."""
         if keys := [self._inbox + node_id for node_id in node_ids]:
-            await _call(self._client.eval(_SEND, len(keys), *keys, message))
+            await self._router.evaluate(_SEND, keys, message, write=True)
 
     async def receive(self, node_id: str) -> list[bytes]:
         """See `Controller.receive`."""
-        popped = await _call(self._client.blpop([self._inbox + node_id], 2))
+        key = self._inbox + node_id
+        popped = await self._router.call_blocking(slot_of(key), 2, "BLPOP", key, 2)
         return [popped[1]] if popped else []
 
     async def share_secret(self, proposal: bytes) -> bytes:
         """See `Controller.share_secret`."""
-        return bytes(await _call(self._client.eval(_SHARE_SECRET, 1, self._secret, proposal)))
+        return bytes(await self._router.evaluate(_SHARE_SECRET, [self._secret], proposal))
 
 
 class RedisRevocations:
     """A `SharedRevocationStore`. A poll reads the log back to the last entry it has seen."""
 
-    def __init__(self, client: Any, prefix: str) -> None:
-        self._client = client
+    def __init__(self, router: RedisRouter, prefix: str) -> None:
+        self._router = router
         self._keys = f"{prefix}revocations", f"{prefix}revocation-log", f"{prefix}revocation-times"
         self._seen = b""
 
     async def add_revocation(self, revocation: Revocation) -> None:
         """See `RevocationStore.add_revocation`."""
         kind, name, *times = revocation
-        await self._run(_REVOKE, *times, f"{kind}:{name}")
+        await self._run(_REVOKE, *map(str, times), f"{kind}:{name}")
 
     async def load_revocations(self) -> list[Revocation]:
         """See `RevocationStore.load_revocations`."""
@@ -244,8 +243,8 @@ class RedisRevocations:
             return None
         return [_parse_revocation(row.partition(b" ")[2]) for row in rows[:-1]]
 
-    async def _run(self, script: str, *args: object) -> Any:
-        return await _call(self._client.eval(script, 3, *self._keys, secrets.token_hex(8), *args))
+    async def _run(self, script: str, *args: str | bytes) -> Any:
+        return await self._router.evaluate(script, self._keys, secrets.token_hex(8), *args)
 
 
 def _parse_revocation(row: bytes) -> Revocation:
@@ -268,9 +267,9 @@ class RedisPresence:
     ``-`` follows ``,`` in ASCII, so it ends the range of a prefix.
     """
 
-    def __init__(self, client: Any, prefix: str) -> None:
-        self._client = client
-        self._keys = [f"{prefix}{{presence-{shard}}}:v1" for shard in range(_SHARDS)]
+    def __init__(self, router: RedisRouter, keys: Sequence[str]) -> None:
+        self._router = router
+        self._keys = keys
         self._versions: dict[tuple[str, str], bytes] = {}
         self._damaged: set[str] = set()
 
@@ -282,7 +281,7 @@ class RedisPresence:
         sizes: dict[int, int] = {}
         for key, indexes in self._partition(entry.group for entry in entries).items():
             args = owner, secrets.token_hex(8), int(present), *(rows[index] for index in indexes)
-            old, new, counts = await _call(self._client.eval(_UPDATE, 1, key, *args))
+            old, new, counts = await self._router.evaluate(_UPDATE, [key], *args, write=True)
             self._track_version(key, owner, old, new)
             sizes.update(zip(indexes, counts, strict=True))
         return [sizes[index] for index in range(len(entries))]
@@ -292,15 +291,15 @@ class RedisPresence:
         sizes: dict[int, int] = {}
         for key, indexes in self._partition(groups).items():
             names = [quote(groups[index]) for index in indexes]
-            counts = await _call(self._client.eval(_SIZES, 1, key, *names))
+            counts = await self._router.evaluate(_SIZES, [key], *names)
             sizes.update(zip(indexes, counts, strict=True))
         return [sizes[index] for index in range(len(groups))]
 
     async def page(self, group: str, after: str, limit: int) -> PresencePage:
         """See `PresenceStore.page`."""
         (key,) = self._partition([group])
-        rows, count, users = await _call(
-            self._client.eval(_MEMBERS, 1, key, quote(group), after, limit)
+        rows, count, users = await self._router.evaluate(
+            _MEMBERS, [key], quote(group), after, limit
         )
         return PresencePage(
             [Member.from_key(row.decode().split(",", 2)[2]) for row in rows], count, users
@@ -328,7 +327,9 @@ class RedisPresence:
     async def _scan(self, key: str, prefix: str) -> AsyncIterator[bytes]:
         after = f"{prefix},".encode()
         while True:
-            rows = await _call(self._client.zrangebylex(key, b"(" + after, f"({prefix}-", 0, _PAGE))
+            rows = await self._router.call(
+                "ZRANGEBYLEX", key, b"(" + after, f"({prefix}-", "LIMIT", 0, _PAGE
+            )
             for row in rows:
                 yield row
             if len(rows) < _PAGE:

@@ -67,8 +67,8 @@ class RedisDeadLetters:
 
     async def purge(self, letter_id: str) -> bool:
         """Delete a letter."""
-        with self._store.client() as client:
-            return bool(_ENTRY_ID.fullmatch(letter_id) and await client.xdel(self._key, letter_id))
+        valid = _ENTRY_ID.fullmatch(letter_id)
+        return bool(valid and await self._store.call("XDEL", self._key, letter_id))
 
     async def _read(self, letter_id: str) -> list[bytes] | None:
         valid = _ENTRY_ID.fullmatch(letter_id)

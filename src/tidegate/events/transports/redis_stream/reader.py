@@ -59,6 +59,9 @@ class Reader:
         self._consumer = consumer
         self._joined = False
         self._floor = b"0-0"  # the whole group has acknowledged everything up to here
+        self._anchor = b"0-0"  # the entry that _floor was derived from
+        self._origin = b"0-0"  # where the group starts again if that entry is lost
+        self._generation = store.generation
         self._active: dict[bytes, Envelope | None] = {}  # submitted and not yet acknowledged
         self._acks: list[bytes] = []
         self._dead: list[bytes] = []
@@ -71,9 +74,11 @@ class Reader:
 
     async def join(self, start_id: str | None = None) -> None:
         """Create the group if it is missing: at ``start_id``, or where it last was."""
-        keys, start = [self.stream, self._store.registry], start_id or self._floor
-        found = await self._store.run("join", keys, self._group, start, int(start_id is None))
-        self._move_floor(*found)
+        keys = [self.stream, self._store.registry, self._store.stopped]
+        start = (start_id,) if start_id else (self._origin, self._floor, self._anchor)
+        self._move_floor(*await self._store.run("join", keys, self._group, *start))
+        if start_id not in (None, "0"):
+            self._origin = self._floor
         self._joined = True
 
     def due_at(self) -> float:
@@ -103,7 +108,8 @@ class Reader:
     async def leave(self) -> None:
         """Acknowledge what was handled, and release the rest to the group."""
         try:
-            await self._run("leave", self._name, b" ".join(self._acks))
+            keys = [self.stream, self._store.stopped]
+            await self._store.run("leave", keys, self._group, self._name, b" ".join(self._acks))
         except TransportUnavailable as error:
             _LOG.warning("Entries of %s stay pending until claim_idle. %s", self.stream, error)
 
@@ -114,6 +120,10 @@ class Reader:
     async def record_attempt(self, message_id: bytes, attempt: int) -> None:
         """Store the attempt in the pending list, where it survives this process."""
         await self._run("attempt", self._name, b" ".join(self._acks), message_id, attempt)
+
+    async def record_retry(self, message_id: bytes, attempts: int, delay: float) -> None:
+        """Store a failed attempt, and when the next one is due by the Redis clock."""
+        await self._run("attempt", self._name, b"", message_id, attempts, round(delay * 1000))
 
     async def dead_letter(
         self, message_id: bytes, error: str, attempts: int, notification: Frame | None
@@ -132,7 +142,7 @@ class Reader:
         self._dead.append(message_id)
 
     async def _run(self, script: str, *args: bytes | int) -> Any:
-        return await self._store.run(script, [self.stream], self._group, *args)
+        return await self._store.run(script, [self.stream, self._store.retries], self._group, *args)
 
     def _demand(self) -> int:
         if not self.assigned or self._consumer.dispatcher.closed:
@@ -171,7 +181,10 @@ class Reader:
         if count:
             self.tail = tail
         self._move_floor(oldest, tail)
-        if pending is None:
+        if self._generation != self._store.generation:
+            # After a failover, the same number of pending entries may not be the same entries.
+            self._generation, self._in_sync, self._heartbeat_at = self._store.generation, False, 0.0
+        elif pending is None:
             await self._submit(messages, {})
         else:
             await self._submit_unblocked([row for row in pending if row[0] not in self._active])
@@ -204,10 +217,8 @@ class Reader:
             keys = await self._store.run("keys", [self.stream], b" ".join(unknown))
             self._keys.update(zip(unknown, keys, strict=True))
 
-    async def _submit(
-        self, messages: list[tuple[bytes, bytes | None]], attempts: dict[bytes, int]
-    ) -> None:
-        for entry_id, frame in messages:
+    async def _submit(self, messages: list[list[Any]], attempts: dict[bytes, int]) -> None:
+        for entry_id, frame, *due_ms in messages:
             if frame is None:  # deleted, or requeued for another group
                 self._active[entry_id] = None
                 self.ack(entry_id)
@@ -218,7 +229,10 @@ class Reader:
                 await self._quarantine(entry_id, describe_error(error))
                 continue
             made, reclaimed = attempts.get(entry_id, 0), entry_id in self._reclaimed
-            message = Message(self, entry_id, len(frame), made, reclaimed=reclaimed)
+            retry_in = due_ms[0] / 1000 if due_ms else None
+            message = Message(
+                self, entry_id, len(frame), made, reclaimed=reclaimed, retry_in=retry_in
+            )
             self._consumer.submit(envelope, message)
 
     def _decode(self, frame: bytes) -> Envelope:
@@ -233,6 +247,7 @@ class Reader:
         _LOG.error("Quarantined entry %s of %s: %s", entry_id.decode(), self.stream, error)
 
     def _move_floor(self, oldest_pending: bytes | None, last_delivered: bytes | None) -> None:
+        self._anchor = oldest_pending or last_delivered or self._anchor
         if oldest_pending is not None:
             time, sequence = map(int, oldest_pending.split(b"-"))
             before = (time, sequence - 1) if sequence else (time - 1, _MAX_SEQUENCE)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import hashlib
+import math
 import re
 import secrets
 from contextlib import contextmanager
@@ -12,26 +11,30 @@ from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
-from redis.exceptions import NoScriptError, OutOfMemoryError
+from redis.exceptions import OutOfMemoryError, ResponseError
 
-from tidegate.backends.redis import REDIS_ERRORS, check_server, create_client
+from tidegate.backends.redis import check_server, describe_failure
+from tidegate.backends.redis_router import RedisRouter, slot_of
 from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable, BusStopped, InvalidConfig, TransportUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from redis.asyncio import Redis
-
     from tidegate.backends.redis import RedisUrl
     from tidegate.config.events import RedisStreamTransportConfig
     from tidegate.events.envelope import Envelope
 
-__all__ = ["Store"]
+__all__ = ["RedisFull", "Store"]
 
 _FORMAT: Final = b"1"
-_TIMEOUT: Final = 5.0
-_MAX_CONCURRENT_SCRIPTS: Final = 32
+_TIMEOUT: Final = 8.0
+_MEMORY_PRESSURE: Final = 0.7
+_NOT_REPEATABLE: Final = frozenset({"append", "requeue"})
+
+
+class RedisFull(TransportUnavailable):
+    """Redis has reached ``maxmemory`` and refused a script before running it."""
 
 
 class Store:
@@ -41,6 +44,8 @@ class Store:
         registry: the key of the set of all stream keys.
         dead_letters: the key of the stream of dead letters and quarantined entries.
         checkpoints: the key of a hash with the store id in ``:store``, and each source's value.
+        retries: the key of a sorted set of ``STREAM GROUP ID``, scored by the next attempt's time.
+        stopped: the key of a hash of ``STREAM GROUP`` to when its last consumer left.
     """
 
     def __init__(self, url: RedisUrl, config: RedisStreamTransportConfig) -> None:
@@ -53,7 +58,15 @@ class Store:
         self.registry = f"{self._prefix}:streams"
         self.dead_letters = f"{self._prefix}:dead"
         self.checkpoints = f"{self._prefix}:checkpoints"
-        self._client: Redis | None = None
+        self.retries = f"{self._prefix}:retries"
+        self.stopped = f"{self._prefix}:stopped"
+        self._slot = slot_of(self.registry)
+        self._router: RedisRouter | None = None
+
+    @property
+    def generation(self) -> int:
+        """Changes after a reconnect, which may have led to a server with older data."""
+        return self._router.generation if self._router else 0
 
     async def open(self) -> None:
         """Connect, and check the server and the format of the stored data."""
@@ -61,47 +74,72 @@ class Store:
             await check_server(self.url, connect_timeout=self.config.setup_timeout)
         except BrokerUnavailable as error:
             raise TransportUnavailable(str(error)) from None
-        self._client = create_client(self.url, timeout=self.config.block_timeout + _TIMEOUT)
-        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_SCRIPTS)
-        key = f"{self._prefix}:format"
-        with self.client() as client:
-            found = await client.get(key)
-            if found is None:
-                await client.set(key, _FORMAT, nx=True)
+        self._router = RedisRouter(self.url, [self._slot], _TIMEOUT)
+        try:
+            await self._router.start()
+            await self._check_format()
+            await self.read_checkpoint("start")  # a backup without a store id would look empty
+        except BaseException:
+            await self.close()
+            raise
+
+    async def _check_format(self) -> None:
+        found = await self.run("format", [f"{self._prefix}:format"], _FORMAT)
         if found not in (None, _FORMAT):
             raise InvalidConfig(
                 f"The event streams in {self.url} have format {found!r}, but this release supports "
                 f"{_FORMAT!r}. Upgrade Tidegate, or use another stream_prefix."
             )
-        await self.read_checkpoint("start")  # a backup without a store id would look empty
 
     async def close(self) -> None:
         """Close all connections."""
-        client, self._client = self._client, None
-        if client is not None:
-            await client.aclose()
+        router, self._router = self._router, None
+        if router is not None:
+            await router.close()
 
     @contextmanager
-    def client(self) -> Iterator[Any]:
-        """Yield the client and translate its errors."""
-        if self._client is None:
+    def _use(self) -> Iterator[RedisRouter]:
+        """Yield the router and translate its errors."""
+        if self._router is None:
             raise BusStopped
         try:
-            yield self._client
-        except REDIS_ERRORS as error:
-            reason = str(error).partition(" script: ")[0] or type(error).__name__
-            reason = "OOM " * isinstance(error, OutOfMemoryError) + reason
-            raise TransportUnavailable(f"Cannot use Redis at {self.url}: {reason}") from error
+            yield self._router
+        except BrokerUnavailable as error:
+            cause = error.__cause__
+            kind = RedisFull if isinstance(cause, OutOfMemoryError) else TransportUnavailable
+            reason = describe_failure(self.url, cause)
+            raise kind(f"Cannot use Redis at {self.url}: {reason}") from cause
+
+    async def call(self, *command: str) -> Any:
+        """Run a command that is safe to repeat."""
+        with self._use() as router:
+            return await router.execute(self._slot, "read", lambda c: c.call(*command))
 
     async def run(self, script: str, keys: Sequence[str], *args: str | bytes | int) -> Any:
         """Run a script from the ``lua`` directory."""
-        source, digest = _load_script(script)
-        with self.client() as client:
-            async with self._slots:
-                try:
-                    return await client.evalsha(digest, len(keys), *keys, *args)
-                except NoScriptError:
-                    return await client.eval(source, len(keys), *keys, *args)
+        source, write = _load_script(script), script in _NOT_REPEATABLE
+        with self._use() as router:
+            return await router.evaluate(source, keys, *args, write=write, replicate=write)
+
+    async def wait_for_entries(self, tails: dict[str, bytes], seconds: float) -> list[str]:
+        """Return the streams with entries after the given ids, waiting up to ``seconds``."""
+        command = "XREAD", "COUNT", 1, "BLOCK", math.ceil(seconds * 1000), "STREAMS"
+        with self._use() as router:
+            reply = await router.call_blocking(
+                self._slot, seconds, *command, *tails, *tails.values()
+            )
+        return [stream.decode() for stream, _ in reply or ()]
+
+    async def is_short_of_memory(self) -> bool:
+        """Tell whether Redis is near ``maxmemory``. False if the service does not report it."""
+        try:
+            info = await self.call("INFO", "memory")
+        except TransportUnavailable as error:
+            if isinstance(error.__cause__, ResponseError):
+                return False
+            raise
+        sizes = {name: int(size) for name, size in re.findall(rb"(\w+):(\d+)", info)}
+        return 0 < _MEMORY_PRESSURE * sizes.get(b"maxmemory", 0) < sizes.get(b"used_memory", 0)
 
     async def read_checkpoint(self, source: str) -> Checkpoint:
         """Return a writer's checkpoint, creating the store id if it is missing."""
@@ -112,8 +150,7 @@ class Store:
 
     async def list_streams(self) -> list[str]:
         """Return the keys of all streams that were published or subscribed to."""
-        with self.client() as client:
-            return sorted(key.decode() for key in await client.smembers(self.registry))
+        return sorted(key.decode() for key in await self.call("SMEMBERS", self.registry))
 
     def stream_key(self, event_type: str, partition: int) -> str:
         """Return the key of one partition of an event type."""
@@ -131,9 +168,8 @@ class Store:
 
 
 @cache
-def _load_script(name: str) -> tuple[bytes, str]:
+def _load_script(name: str) -> str:
     folder = files(__package__) / "lua"
     # Either header makes a replica refuse the script. Consumers must be able to drain a full Redis.
-    source = b"#!lua\n" if name == "append" else b"#!lua flags=allow-oom\n"
-    source += (folder / "common.lua").read_bytes() + (folder / f"{name}.lua").read_bytes()
-    return source, hashlib.sha1(source, usedforsecurity=False).hexdigest()
+    header = "#!lua\n" if name == "append" else "#!lua flags=allow-oom\n"
+    return header + "".join((folder / f"{one}.lua").read_text("utf-8") for one in ("common", name))

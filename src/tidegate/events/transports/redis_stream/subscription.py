@@ -103,10 +103,10 @@ class Subscription:
                         await self._wakeup.wait()
             await asyncio.gather(*(reader.leave() for reader in self.readers.values()))
         finally:
-            while self._watchers:  # redis-py can swallow a cancellation
-                for watcher in self._watchers:
-                    watcher.cancel()
-                await asyncio.wait(self._watchers, timeout=_SHORT_BLOCK)
+            for watcher in self._watchers:
+                watcher.cancel()
+            if self._watchers:
+                await asyncio.wait(self._watchers)
 
     def _watch_idle_streams(self) -> None:
         assigned = {stream for stream, reader in self.readers.items() if reader.assigned}
@@ -129,9 +129,7 @@ class Subscription:
     async def _watch(self, tails: dict[str, bytes], seconds: float) -> None:
         """Wait for new entries. Unlike XREADGROUP, XREAD is safe to cancel."""
         try:
-            with self._store.client() as client:
-                reply = await client.xread(tails, count=1, block=math.ceil(seconds * 1000))
-            changed = [stream.decode() for stream in dict(reply or ())]
+            changed = await self._store.wait_for_entries(tails, seconds)
         except (TransportUnavailable, BusStopped):
             await asyncio.sleep(_ERROR_PAUSE)
             changed = list(tails)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter, deque
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self, cast
@@ -25,12 +26,12 @@ from tidegate.events.codec import encode
 from tidegate.events.shutdown import combine_errors
 from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
-from tidegate.events.transports.redis_stream.store import Store
+from tidegate.events.transports.redis_stream.store import RedisFull, Store
 from tidegate.events.transports.redis_stream.subscription import Subscription
 from tidegate.events.transports.relay_target import Entry, RelayTarget
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from tidegate.config.events import EventsConfig
     from tidegate.events.dispatch import Dispatcher
@@ -40,7 +41,7 @@ __all__ = ["RedisStreamTransport"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _BATCH_EVENTS: Final = 500
-_BATCH_BYTES: Final = 4 * 1024 * 1024
+_BATCH_BYTES: Final = 1024 * 1024
 _DISCOVERY_INTERVAL: Final = 0.5
 _LEAVE_TIMEOUT: Final = 2.0
 _WARNING_INTERVAL: Final = 60.0
@@ -128,7 +129,7 @@ class RedisStreamTransport(RelayTarget):
 
     async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
         """Append events to their streams, in batches."""
-        return await self._send(frames)
+        return await self._send(frames) if frames else []
 
     async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
         """Read the checkpoint, which covers all streams."""
@@ -154,7 +155,7 @@ class RedisStreamTransport(RelayTarget):
         results: list[BaseException | None] = [None] * len(frames)
         rejected: dict[str | None, BaseException] = {}
         queue = deque(range(len(frames)))
-        while queue:
+        while True:  # An append without items still sets the checkpoint.
             batch: list[int] = []
             size = 0
             while queue and len(batch) < _BATCH_EVENTS and size < _BATCH_BYTES:
@@ -163,14 +164,10 @@ class RedisStreamTransport(RelayTarget):
                 if results[index] is None:
                     batch.append(index)
                     size += len(frames[index].body)
-            if not batch:
-                break
             fence, following = ("", "", "", ""), None
             if expected is not None:
-                partial = queue or any(results)
-                following = (
-                    expected.intermediate() if partial else Checkpoint(expected.store, value)
-                )
+                final = expected if any(results) else Checkpoint(expected.store, value)
+                following = expected.intermediate() if queue else final
                 fence = source, expected.store, expected.value, following.value
             count, error = await self._append([frames[index] for index in batch], fence)
             if isinstance(error, TransportUnavailable):
@@ -184,6 +181,8 @@ class RedisStreamTransport(RelayTarget):
                 if key := frames[batch[count]].envelope.key:
                     rejected[key] = error
                 queue.extendleft(reversed(batch[count + 1 :]))
+            if not queue:
+                break
         return results
 
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> Subscription:
@@ -227,8 +226,8 @@ class RedisStreamTransport(RelayTarget):
             if self._subscriptions:
                 await asyncio.wait(self._subscriptions, timeout=_LEAVE_TIMEOUT)
         finally:
-            while tasks := [task for task in tasks if task.cancel()]:
-                await asyncio.wait(tasks, timeout=0.05)  # redis-py can swallow a cancellation
+            if tasks := [task for task in tasks if task.cancel()]:
+                await asyncio.wait(tasks)
             self.healthy = False
             await self._store.close()
 
@@ -244,16 +243,27 @@ class RedisStreamTransport(RelayTarget):
             args += position, envelope.key or "", encode(envelope, frame.body)
         keys = [self._store.registry, self._store.checkpoints, *streams]
         try:
-            count, failure, trimmed = await self._store.run("append", keys, *args)
+            try:
+                count, failure, trimmed = await self._store.run("append", keys, *args)
+            except RedisFull:
+                await self._trim(await self._store.list_streams(), pressure=True)
+                count, failure, trimmed = await self._store.run("append", keys, *args)
         except TransportUnavailable as error:
             return 0, error
         for stream, group in zip(streams, trimmed, strict=False):
             self._report_trim(stream, group)
         if failure is None:
             return count, None
-        stream = self._store.stream_for(frames[count].envelope)
+        stream = self._store.stream_for(frames[count].envelope) if frames else self.name
         kind = EventBusError if failure.startswith(b"WRONGTYPE") else TransportUnavailable
         return count, kind(f"Redis rejected an event for {stream}: {failure.decode()}")
+
+    async def _trim(self, streams: Iterable[str], *, pressure: bool) -> None:
+        """Apply the limits. Under memory pressure, drop all that every group has acknowledged."""
+        age = 0 if pressure else math.ceil(self._config.max_age * 1000) or ""
+        for stream in streams:
+            group = await self._store.run("trim", [stream], self._config.max_len_approx, age)
+            self._report_trim(stream, group)
 
     def _report_trim(self, stream: str, group: bytes | None) -> None:
         (self._over_limit.add if group else self._over_limit.discard)(stream)
@@ -294,16 +304,17 @@ class RedisStreamTransport(RelayTarget):
         while True:
             await asyncio.sleep(_DISCOVERY_INTERVAL)
             try:
+                await self._store.read_checkpoint("start")  # unlike a read, it fails on a replica
                 streams = await self._store.list_streams()
-                to_trim = set(self._over_limit)
+                pressure = await self._store.is_short_of_memory()
+                to_trim = set(streams if pressure else self._over_limit)
                 for subscription in self._subscriptions.values():
                     subscription.discover(streams)
                 if monotonic() >= trim_at:
-                    trim_at = monotonic() + config.claim_interval
+                    trim_at = monotonic() + min(config.claim_interval, config.max_age or math.inf)
+                    to_trim.update(streams if config.max_age else ())
                     to_trim.update(*(one.readers for one in self._subscriptions.values()))
-                for stream in to_trim:
-                    group = await self._store.run("trim", [stream], config.max_len_approx)
-                    self._report_trim(stream, group)
+                await self._trim(to_trim, pressure=pressure)
                 if config.idle_group_retention and monotonic() >= sweep_at:
                     sweep_at = monotonic() + config.idle_group_sweep_interval
                     await self._sweep(streams)
@@ -319,6 +330,12 @@ class RedisStreamTransport(RelayTarget):
         retention = round(self._config.idle_group_retention * 1000)
         for stream in streams:
             own = [one.group for one in self._subscriptions.values() if stream in one.readers]
-            for group in await self._store.run("sweep", [stream], retention, *own):
+            keys = [stream, self._store.stopped]
+            for group, unread in await self._store.run("sweep", keys, retention, *own):
                 name = group.decode(errors="replace")
-                _LOG.warning("Removed the idle consumer group %a from %s.", name, stream)
+                _LOG.warning(
+                    "Removed the idle consumer group %a from %s, with %d unread entries.",
+                    name,
+                    stream,
+                    unread,
+                )

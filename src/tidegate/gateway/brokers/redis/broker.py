@@ -124,7 +124,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
     async def _set_up(self, router: Router) -> None:
         partition, prefix = router.layout.partitions[0], self.url.prefix
         try:
-            problem = await router.run_script(partition, "setup", [f"{partition.prefix}format"])
+            problem = await router.run_script("setup", [f"{partition.prefix}format"])
         except BrokerUnavailable as error:
             if not is_permission_error(error.__cause__):
                 raise
@@ -169,7 +169,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
             try:
                 async with asyncio.timeout(_CHECKPOINT_TIMEOUT if len(partitions) > 1 else None):
                     keys = [partition.checkpoints]
-                    store, value = await router.run_script(partition, "checkpoint", keys, source)
+                    store, value = await router.run_script("checkpoint", keys, source)
             except TimeoutError:
                 return None
             except BrokerUnavailable as error:
@@ -207,11 +207,13 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
 
         async def read(partition: Partition, names: list[str]) -> None:
             keys = [key for name in names for key in partition.channel_keys(name)]
-            rows = await router.run_script(partition, "heads", keys)
+            rows = await router.run_script("heads", keys)
             for name, (epoch, head) in zip(names, rows, strict=True):
                 heads[name] = Head(epoch.decode(), to_position(head))
 
-        groups = router.layout.group(channels) or {router.layout.partitions[0]: []}
+        groups = router.layout.group(channels)
+        if not groups:  # Some services refuse a script without keys.
+            await router.run_script("checkpoint", [router.layout.partitions[0].checkpoints], "")
         await gather_all(read(partition, names) for partition, names in groups.items())
         return heads
 
@@ -232,7 +234,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
         keys = partition.channel_keys(channel)
         async with self._running.pages:
             raw_epoch, head, complete, entries = await router.run_script(
-                partition, "history", keys, command, start, end, max(limit, 0), PAGE_BYTES
+                "history", keys, command, start, end, max(limit, 0), PAGE_BYTES
             )
         epoch = raw_epoch.decode()
         return HistoryPage(
@@ -246,7 +248,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
         router = self._running.router
         partition = router.layout.locate(channel)
         keys, topic = partition.channel_keys(channel), partition.topic_prefix + channel
-        epoch = await router.run_script(partition, "remove_history", keys, topic, write=True)
+        epoch = await router.run_script("remove_history", keys, topic, write=True)
         return Head(epoch.decode(), NONE)
 
     async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
@@ -258,7 +260,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
         keys = partition.channel_keys(channel)
         policy = encode_policy(lookup_policy(self._running.sink, channel) or HistoryPolicy())
         stored, epoch, head = await router.run_script(
-            partition, "put_snapshot", keys, to_stream_id(position), state, policy, write=True
+            "put_snapshot", keys, to_stream_id(position), state, policy, write=True
         )
         if not stored:
             raise SnapshotAhead(position, to_position(head))
@@ -270,7 +272,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
         partition = router.layout.locate(channel)
         meta_key, _ = partition.channel_keys(channel)
         async with self._running.pages:
-            state, stream_id, epoch = await router.run_script(partition, "get_snapshot", [meta_key])
+            state, stream_id, epoch = await router.run_script("get_snapshot", [meta_key])
         if state is None:
             return None
         return Snapshot(state=state, position=to_position(stream_id), epoch=epoch.decode())

@@ -15,7 +15,6 @@ Every name starts with ``<prefix>{<tag>}:``, where the hash tag identifies the p
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import math
 import struct
@@ -100,12 +99,11 @@ class Layout:
 
 
 @cache
-def load_script(name: str) -> tuple[bytes, str]:
-    """Return the source and SHA-1 of ``lua/<name>.lua`` with the common functions inserted."""
+def load_script(name: str) -> str:
+    """Return the source of ``lua/<name>.lua`` with the common functions inserted."""
     folder = files(__package__) / "lua"
     shebang, _, body = (folder / f"{name}.lua").read_text("utf-8").partition("\n")
-    source = "\n".join([shebang, (folder / "common.lua").read_text("utf-8"), body]).encode()
-    return source, hashlib.sha1(source, usedforsecurity=False).hexdigest()
+    return "\n".join([shebang, (folder / "common.lua").read_text("utf-8"), body])
 
 
 @lru_cache(maxsize=1024)  # Each ID appears again as the next event's prev.

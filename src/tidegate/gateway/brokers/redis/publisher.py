@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate.backends.redis_router import was_not_executed
+from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.redis.layout import encode_policy, to_position
-from tidegate.gateway.brokers.redis.router import was_not_executed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from tidegate.checkpoints import Append
     from tidegate.gateway.brokers.base import PublishRequest
-    from tidegate.gateway.brokers.redis.connection import Argument
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.brokers.redis.router import Router
 
@@ -30,6 +30,7 @@ _BATCH_BYTES: Final = 512 * 1024
 _MAX_QUEUED_BYTES: Final = 128 * 1024 * 1024
 _EVENT_OVERHEAD: Final = 512
 _MAX_VERSION: Final = 2**53  # Lua compares versions as doubles.
+_MISMATCH: Final = "the checkpoint has changed"
 _HELD_BACK: Final = "an earlier event of the channel failed"
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -75,37 +76,64 @@ class BatchPublisher:
     async def append(
         self, source: str, append: Append[PublishRequest]
     ) -> list[PublishResult | PublishError]:
-        """Store events and their checkpoint in one script call, without queueing."""
+        """Store events and their checkpoint in consecutive batches, without queueing."""
         partition = self._router.layout.partitions[append.partition]
         results = [self._loop.create_future() for _ in append.items]
-        events: list[_Event] = []
+        queue: deque[_Event] = deque()
         failed: set[str] = set()
         for request, result in zip(append.items, results, strict=True):
             try:
                 if request.channel in failed:
                     result.set_result(unavailable(request, _HELD_BACK))
                 else:
-                    events.append(_prepare(partition, request, result))
+                    queue.append(_prepare(partition, request, result))
             except ValueError as error:
                 result.set_result(_rejected(request, error, certain=True))
                 failed.add(request.channel)
-        checkpoint = []
-        if old := append.expected:
-            checkpoint = [source, old.store, old.value, old.value if failed else append.value]
+        expected = append.expected
+        while True:  # An append without items still sets the checkpoint.
+            batch = _take_batch(queue)
+            fence, following = [], None
+            if expected is not None:
+                final = expected if failed else Checkpoint(expected.store, append.value)
+                following = expected.intermediate() if queue else final
+                fence = [source, expected.store, expected.value, following.value]
+            if problem := await self._append_batch(partition, batch, fence):
+                _fail(queue, problem, certain=True)
+                break
+            outcomes = (event.result.result() for event in batch)
+            if broken := {one.channel for one in outcomes if isinstance(one, PublishError)}:
+                failed |= broken
+                _fail(
+                    (one for one in queue if one.request.channel in broken),
+                    _HELD_BACK,
+                    certain=True,
+                )
+                queue = deque(event for event in queue if not event.result.done())
+            else:
+                expected = following
+            if not queue:
+                break
+        return [result.result() for result in results]
+
+    async def _append_batch(
+        self, partition: Partition, events: list[_Event], fence: list[str]
+    ) -> str:
+        """Resolve the events' results. If the whole batch fails, return the reason."""
         runs = _group_runs(events)
         keys, args = _build_arguments(partition, runs)
         keys.append(partition.checkpoints)
-        args.append(_encode(checkpoint))
+        args.append(_encode(fence))
         try:
-            replies = await self._router.run_script(partition, "publish", keys, *args, write=True)
+            replies = await self._router.run_script("publish", keys, *args, write=True)
         except BrokerUnavailable as error:
             _fail(events, str(error), certain=was_not_executed(error))
-        else:
-            if replies is None:
-                _fail(events, "the checkpoint has changed", certain=True)
-            else:
-                _resolve([event for run in runs for event in run], replies)
-        return [result.result() for result in results]
+            return str(error)
+        if replies is None:
+            _fail(events, _MISMATCH, certain=True)
+            return _MISMATCH
+        _resolve([event for run in runs for event in run], replies)
+        return ""
 
     def close(self) -> None:
         """Fail the events that have not been sent."""
@@ -117,12 +145,11 @@ class BatchPublisher:
         try:
             await asyncio.sleep(0)  # An eager task starts before the first event is queued.
             while queue:
-                runs = _group_runs(self._take_batch(queue))
+                runs = _group_runs(_take_batch(queue))
                 batch = [event for run in runs for event in run]
+                self._queued_bytes -= sum(event.size for event in batch)
                 keys, args = _build_arguments(partition, runs)
-                replies = await self._router.run_script(
-                    partition, "publish", keys, *args, write=True
-                )
+                replies = await self._router.run_script("publish", keys, *args, write=True)
                 # Deferred, so that Redis works on the next batch while these callers run.
                 self._loop.call_soon(_resolve, batch, replies)
                 batch = []
@@ -133,15 +160,6 @@ class BatchPublisher:
         finally:
             _fail(batch, "the publish was interrupted", certain=False)
             self._fail_queued(self._queues.pop(partition), "the publish was interrupted")
-
-    def _take_batch(self, queue: deque[_Event]) -> list[_Event]:
-        batch: list[_Event] = []
-        size = 0
-        while queue and len(batch) < _BATCH_EVENTS and size < _BATCH_BYTES:
-            batch.append(queue.popleft())
-            size += batch[-1].size
-        self._queued_bytes -= size
-        return batch
 
     def _fail_queued(self, queue: deque[_Event], problem: str) -> None:
         _fail(queue, problem, certain=True)
@@ -166,6 +184,15 @@ def _prepare(
     return _Event(request, attributes, key, len(request.payload) + _EVENT_OVERHEAD, result)
 
 
+def _take_batch(queue: deque[_Event]) -> list[_Event]:
+    batch: list[_Event] = []
+    size = 0
+    while queue and len(batch) < _BATCH_EVENTS and size < _BATCH_BYTES:
+        batch.append(queue.popleft())
+        size += batch[-1].size
+    return batch
+
+
 def _group_runs(events: Iterable[_Event]) -> list[list[_Event]]:
     """Group events into runs with the same channel and policy."""
     runs: list[list[_Event]] = []
@@ -181,10 +208,10 @@ def _group_runs(events: Iterable[_Event]) -> list[list[_Event]]:
 
 def _build_arguments(
     partition: Partition, runs: Sequence[Sequence[_Event]]
-) -> tuple[list[Argument], list[bytes]]:
+) -> tuple[list[str | bytes], list[bytes]]:
     """Build the keys and arguments of ``publish.lua``."""
     random_parts = iter(memoryview(os.urandom(4 * sum(map(len, runs)))).cast("I"))
-    keys: list[Argument] = []
+    keys: list[str | bytes] = []
     bodies: list[bytes] = []
     plan = []
     for run in runs:

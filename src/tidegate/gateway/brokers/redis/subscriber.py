@@ -18,8 +18,8 @@ from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from tidegate.backends.redis_connection import PipelinedConnection
     from tidegate.gateway.brokers.base import BrokerSink
-    from tidegate.gateway.brokers.redis.connection import PipelinedConnection
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.brokers.redis.router import Router
 
@@ -143,7 +143,7 @@ class Subscriber:
         if self._get_connection(partition) is None:
             # Follow redirects first: an error would close the shared pub/sub connection.
             await self._publish_probe(partition)
-        await self._router.execute(partition, "pubsub", subscribe, self)
+        await self._router.execute(partition.slot, "pubsub", subscribe, self)
 
     async def _restore_and_probe(self) -> None:
         lost = [partition for partition in self._channels if not self._get_connection(partition)]
@@ -154,7 +154,7 @@ class Subscriber:
 
     async def _publish_probe(self, partition: Partition) -> None:
         topic = partition.prefix + self._probe_name
-        await self._router.execute(partition, "read", lambda c: c.call("SPUBLISH", topic, ""))
+        await self._router.execute(partition.slot, "read", lambda c: c.call("SPUBLISH", topic, ""))
 
 
 def _send_batched(

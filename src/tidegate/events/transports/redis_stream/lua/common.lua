@@ -1,6 +1,7 @@
 -- Prepended to every script.
 
 local ALL = 1000000000
+local MAX_TRIM = 100000
 -- Owns the entries that a stopped consumer had read but not handled.
 local RELEASED = 'released'
 
@@ -21,6 +22,11 @@ local function precedes(a, b)
   local b_ms, b_seq = string.match(b, '(%d+)-?(%d*)')
   if a_ms ~= b_ms then return tonumber(a_ms) < tonumber(b_ms) end
   return (tonumber(a_seq) or 0) < (tonumber(b_seq) or 0)
+end
+
+local function now_ms()
+  local time = redis.call('TIME')
+  return time[1] * 1000 + math.floor(time[2] / 1000)
 end
 
 local function read_fields(stream, id)
@@ -59,19 +65,27 @@ local function to_message(id, fields, group)
   return {id, (entry.only_group or group) == group and (entry.frame or '')}
 end
 
+-- Returns the lowest id that some group still needs, and that group; nil without groups.
+local function first_needed(stream)
+  local floor, slowest
+  for _, group in ipairs(xinfo('GROUPS', stream)) do
+    local id, pending = group['last-delivered-id'], redis.call('XPENDING', stream, group.name)[2]
+    local ms, sequence = string.match(id, '(%d+)-(%d+)')
+    if #sequence <= 15 then id = string.format('%s-%d', ms, sequence + 1) end
+    -- After XGROUP SETID, pending entries can follow unread ones.
+    if pending and precedes(pending, id) then id = pending end
+    if not floor or precedes(id, floor) then floor, slowest = id, group.name end
+  end
+  return floor, slowest
+end
+
 -- Trims towards max_len, but never past an entry that a group has not acknowledged.
 -- Returns the group that prevents trimming, or '' if entries were dropped with no group to read them.
 local function trim(stream, max_len)
   local excess = redis.call('XLEN', stream) - max_len
   if max_len == 0 or excess <= 0 then return false end
-  local limit = math.min(excess, 100000)
-  local floor, slowest
-  for _, group in ipairs(xinfo('GROUPS', stream)) do
-    local id, pending = group['last-delivered-id'], redis.call('XPENDING', stream, group.name)[2]
-    -- After XGROUP SETID, pending entries can follow unread ones.
-    if pending and precedes(pending, id) then id = pending end
-    if not floor or precedes(id, floor) then floor, slowest = id, group.name end
-  end
+  local limit = math.min(excess, MAX_TRIM)
+  local floor, slowest = first_needed(stream)
   if not floor then
     return redis.call('XTRIM', stream, 'MAXLEN', '~', max_len, 'LIMIT', limit) > 0 and ''
   end

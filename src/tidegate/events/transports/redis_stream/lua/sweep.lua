@@ -1,16 +1,28 @@
--- Destroys groups that have nothing pending and only idle consumers. Returns their names.
--- KEYS: stream. ARGV: retention in ms, groups to keep.
-local stream, keep, destroyed = KEYS[1], {}, {}
+-- Destroys groups whose consumers have stopped, or are idle with nothing pending.
+-- KEYS: stream, stopped. ARGV: retention in ms, groups to keep. Returns {name, unread entries} for each.
+local stream, retention, keep, destroyed = KEYS[1], tonumber(ARGV[1]), {}, {}
 if redis.call('TYPE', stream).ok ~= 'stream' then return destroyed end
 for i = 2, #ARGV do keep[ARGV[i]] = true end
-for _, group in ipairs(xinfo('GROUPS', stream)) do
-  local orphan = not keep[group.name] and group.pending == 0 and group.consumers > 0
+
+local function is_retired(group, field)
   for _, consumer in ipairs(xinfo('CONSUMERS', stream, group.name)) do
-    orphan = orphan and consumer.idle > tonumber(ARGV[1])
+    if consumer.name ~= RELEASED and (consumer.pending > 0 or consumer.idle <= retention) then return false end
   end
-  if orphan then
+  local position = group['last-delivered-id']
+  local since, stopped_at = string.match(redis.call('HGET', KEYS[2], field) or '', '(%d+) (.+)')
+  if stopped_at == position then return now_ms() - since > retention end
+  if group.consumers > 0 and group.pending == 0 then return true end
+  -- Earlier releases record no stop. A group that was created ahead of its workers stays.
+  if group['entries-read'] then redis.call('HSET', KEYS[2], field, string.format('%d %s', now_ms(), position)) end
+end
+
+for _, group in ipairs(xinfo('GROUPS', stream)) do
+  local field = stream .. ' ' .. group.name
+  if not keep[group.name] and is_retired(group, field) then
     redis.call('XGROUP', 'DESTROY', stream, group.name)
-    destroyed[#destroyed + 1] = group.name
+    redis.call('HDEL', KEYS[2], field)
+    -- Redis cannot always compute the lag.
+    destroyed[#destroyed + 1] = {group.name, group.lag and group.lag + group.pending or redis.call('XLEN', stream)}
   end
 end
 return destroyed

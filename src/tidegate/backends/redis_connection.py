@@ -1,7 +1,7 @@
 """A pipelined connection shared by concurrent callers.
 
 redis-py's pools open one connection per concurrent command, and do not report whether a failed
-command was sent. The broker needs few connections per node, and needs to know.
+command was sent. Tidegate needs few connections per node, and needs to know.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from redis import exceptions
 from redis.exceptions import ResponseError
 
 from tidegate.backends.redis import REDIS_ERRORS
@@ -26,6 +27,16 @@ _MAX_PENDING: Final = 50_000
 _MAX_UNSENT_BYTES: Final = 128 * 1024 * 1024
 _TICKS: Final = 5
 _RECOVERY_WAIT: Final = 0.1
+_VERIFY_AFTER: Final = 1.0
+_KEEPALIVE_AFTER: Final = 5.0
+_REPLICATED_WRITE: Final = "#!lua flags=allow-oom\nredis.call('SET', KEYS[1], '', 'PX', 1000)"
+_CLUSTER_ERRORS: Final[dict[str, type[ResponseError]]] = {  # redis-py 5 leaves these unparsed
+    "ASK": exceptions.AskError,
+    "CLUSTERDOWN": exceptions.ClusterDownError,
+    "MASTERDOWN": exceptions.MasterDownError,
+    "MOVED": exceptions.MovedError,
+    "TRYAGAIN": exceptions.TryAgainError,
+}
 
 
 class NotSentError(ConnectionError):
@@ -53,6 +64,7 @@ class PipelinedConnection:
 
     Attributes:
         error: why it closed; `None` while it is open.
+        blocking_time: seconds added to the timeout, for a blocking command.
     """
 
     def __init__(
@@ -64,6 +76,7 @@ class PipelinedConnection:
         recovering: bool = False,
     ) -> None:
         self.error: Exception | None = None
+        self.blocking_time = 0.0
         self._raw = raw
         self._timeout = timeout
         self._listener = listener
@@ -75,6 +88,8 @@ class PipelinedConnection:
         self._settled = asyncio.Event()
         self._expecting = True
         self._silent_ticks = 0
+        self._received_at = self._loop.time()
+        self._replication: asyncio.Future[Any] | None = None
 
     async def run(self) -> None:
         """Connect, then transfer data until the connection fails or is closed."""
@@ -131,10 +146,45 @@ class PipelinedConnection:
         await self.wait_connected()
         if len(self._replies) >= _MAX_PENDING or len(self._unsent) >= _MAX_UNSENT_BYTES:
             raise NotSentError("too many commands are waiting")
+        return await self._request(*command)
+
+    async def verify(self) -> None:
+        """Raise `NotSentError` if the connection broke while idle, which may show only on use."""
+        if self._loop.time() - self._received_at > _VERIFY_AFTER:
+            try:
+                await self.call("PING")
+            except ConnectionError as error:
+                raise NotSentError(str(error)) from None
+
+    async def wait_for_replicas(self, count: int, scratch_key: str) -> None:
+        """Wait until ``count`` replicas have the effects of the commands that have returned.
+
+        Raises:
+            ResponseError: too few replicas confirmed within half of the timeout.
+            ConnectionError: the connection failed.
+        """
+        if self.error is not None:
+            raise ConnectionError(str(self.error))
+        # An unanswered WAIT was sent after every answered command, so callers can share it.
+        if self._replication is None or self._replication.done():
+            # WAIT covers only this connection's writes, and a duplicate publish writes nothing.
+            self._request("EVAL", _REPLICATED_WRITE, 1, scratch_key).cancel()
+            self._replication = self._request("WAIT", count, max(1, int(self._timeout * 500)))
+            self._replication.add_done_callback(asyncio.Future.exception)  # callers may be gone
+        replication = self._replication
+        await asyncio.wait([replication])
+        if error := replication.exception():  # its type must not suggest that nothing was written
+            raise ConnectionError(str(error))
+        if replication.result() < count:
+            raise ResponseError(
+                f"{replication.result()} replicas confirmed the write, but wait_replicas is {count}"
+            )
+
+    def _request(self, *command: Argument) -> asyncio.Future[Any]:
         self.send(*command)
         reply = self._loop.create_future()
         self._replies.append(reply)
-        return await reply
+        return reply
 
     def expect_push(self) -> None:
         """Close the connection unless something arrives within the timeout."""
@@ -147,13 +197,16 @@ class PipelinedConnection:
         self._settled.set()
         while True:
             self._expecting, self._silent_ticks = False, 0
+            self._received_at = self._loop.time()
             try:
                 value = await self._raw.read_response(disconnect_on_error=False)
             except ResponseError as error:
                 if self._listener is not None or not self._replies:
                     raise
                 if not (reply := self._replies.popleft()).done():
-                    reply.set_exception(error)
+                    code, _, detail = str(error).partition(" ")
+                    kind = _CLUSTER_ERRORS.get(code)
+                    reply.set_exception(kind(detail) if kind else error)
                 continue
             if self._listener is not None and isinstance(value, list) and value[0] != b"pong":
                 await self._listener.on_push(self, value)
@@ -172,8 +225,11 @@ class PipelinedConnection:
 
     async def _watch(self) -> None:
         # Counting ticks keeps a pause of this process from looking like a silent server.
-        while self._silent_ticks <= _TICKS and self.error is None:
-            await asyncio.sleep(self._timeout / _TICKS)
+        tick = self._timeout / _TICKS
+        while self._silent_ticks <= _TICKS + self.blocking_time / tick and self.error is None:
+            await asyncio.sleep(tick)
             if self._replies or self._expecting:
                 self._silent_ticks += 1
+            elif self._loop.time() - self._received_at > _KEEPALIVE_AFTER:
+                self._request("PING").cancel()
         raise TimeoutError(f"no response within {self._timeout:g} s")
