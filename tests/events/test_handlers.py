@@ -3,7 +3,7 @@
 import threading
 from functools import partial
 from typing import Annotated, Optional
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from typing_extensions import TypeAliasType
@@ -125,6 +125,9 @@ BOTH = ("event", ENVELOPE)
         (Service(), "event"),
         (partial(by_name, envelope=1), ("event", ENVELOPE)),
         (AsyncMock(return_value="mock"), "mock"),
+        (AsyncMock(spec=lambda _: None, return_value="mock"), "mock"),
+        (partial(AsyncMock(return_value="mock"), 1), "mock"),
+        (Mock(spec=lambda _: None), None),
         (lambda event: event_only([event]), None),
     ],
 )

@@ -10,7 +10,7 @@ from tidegate.events import RawEvent, Route
 from tidegate.events.standalone import collect_readings
 from tidegate.events.transports import Capabilities, MemoryTransport
 from tidegate.events.transports.base import BusContext
-from tidegate.gateway.brokers import MemoryBroker
+from tidegate.gateway.brokers.memory import MemoryBroker
 
 pytestmark = pytest.mark.anyio
 
@@ -22,7 +22,7 @@ class Exchange:
 
     async def start(self): ...
 
-    async def stop(self, timeout): ...
+    async def stop(self, _timeout): ...
 
     async def publish(self, frames):
         return [None] * len(frames)

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace, UnionType
+from types import CodeType, SimpleNamespace, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
 from tidegate.errors import InvalidConfig
@@ -89,7 +89,20 @@ def find_event_classes(handler: Handler) -> dict[str, Declaration]:
 
 def _functions(function: Callable[..., Any]) -> tuple[Any, Any]:
     """Return a callable and its ``__call__``; either may reveal what kind of function it is."""
-    return function, getattr(function, "__call__", None)  # noqa: B004 - not a callable test
+    flags = getattr(getattr(function, "__code__", None), "co_flags", 0)
+    call = getattr(function, "__call__", None)  # noqa: B004 - not a callable test
+    return function if isinstance(flags, int) else call, call  # a mock can have mock flags
+
+
+def _read_signature(handler: Handler) -> inspect.Signature:
+    try:
+        return inspect.signature(handler)
+    except TypeError:
+        function = inspect.unwrap(handler.func if isinstance(handler, partial) else handler)
+        if not hasattr(function, "__code__") or type(function.__code__) is CodeType:
+            raise
+        # A mock poses as a function, but `inspect` cannot read its code object.
+        return inspect.signature(lambda *_: None)
 
 
 def _yields(handler: Handler) -> TypeError:
@@ -136,7 +149,7 @@ def _arguments(handler: Handler, *, with_tx: bool) -> tuple[list[str], dict[str,
     keywords: dict[str, str] = {}
     hints = _hints(handler)
     skipped = False
-    for parameter in inspect.signature(handler).parameters.values():
+    for parameter in _read_signature(handler).parameters.values():
         name, kind = parameter.name, parameter.kind
         optional = parameter.default is not parameter.empty
         taken = {*positional, *keywords.values()}

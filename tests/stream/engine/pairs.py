@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import socket
-import struct
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -147,6 +145,5 @@ def filled(**options):
 
 def ignore_all_that_comes(sock):
     """Let the kernel drop every segment to a socket: no answer, no end, no reset comes of it."""
-    # A filter of one instruction of Linux's BPF, "return 0"; 26 is SO_ATTACH_FILTER.
-    program = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
-    sock.setsockopt(socket.SOL_SOCKET, 26, struct.pack("HxxxxxxQ", 1, ctypes.addressof(program)))
+    # 21 is Linux's IP_MINTTL, which needs no privileges. Segments arrive with a TTL of 64.
+    sock.setsockopt(socket.IPPROTO_IP, 21, 255)
