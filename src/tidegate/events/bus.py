@@ -427,7 +427,7 @@ class EventBus:
 
         With ``tx`` it publishes in the calling thread and needs no started bus, which suits
         scripts, Flask and Celery. ``tx`` must be synchronous, not an ``AsyncSession``. Without
-        ``tx`` the bus must be running.
+        ``tx`` the bus must be running. SQLAlchemy's flush hooks may call it in any thread.
 
         Raises:
             RuntimeError: called in the event loop's thread, or with ``tx`` while a transport or
@@ -438,8 +438,10 @@ class EventBus:
         """
         if self._state in ("stopping", "stopped") or tx is NO_TX:
             self._check(tx, background=False)
+        # SQLAlchemy's hooks run in the event loop's thread, and cannot await.
+        may_be_hook = any(cls.__module__.startswith("sqlalchemy.") for cls in type(tx).__mro__)
         # This would also deadlock between two runs of this thread's event loop.
-        if self._is_here() or (tx is NO_TX and self._thread == get_ident()):
+        if (self._is_here() and not may_be_hook) or (tx is NO_TX and self._thread == get_ident()):
             raise RuntimeError(
                 "publish_sync would wait for the event loop that it blocks; await bus.publish()"
             )

@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import sqlite3
 import zlib
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.util import await_only
 
-from tidegate.backends.sql import DIALECTS, is_missing_table
-from tidegate.errors import TxRequired
+from tidegate.backends.sql import DIALECTS, Database, is_missing_table
+from tidegate.errors import DatabaseUnavailable, MissingExtra, SchemaMismatch, TxRequired
 from tidegate.events.codec import encode
+from tidegate.events.transports.outbox.sessions import run_after_flush
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
-    from tidegate.backends.sql import Database
     from tidegate.events.transports.base import Frame
 
 __all__ = ["EVENT_COLUMNS", "NOTIFY_CHANNEL", "SLOTS", "Writer", "build_row"]
@@ -35,6 +39,10 @@ EVENT_COLUMNS: Final = (
 )
 
 _DBAPI_DRIVERS: Final = {"postgresql": "psycopg2", "mysql": "pymysql", "sqlite": "pysqlite"}
+_SCHEMAS: Final = (
+    "SELECT nspname::text, pg_table_is_visible(c.oid) FROM pg_class c "
+    "JOIN pg_namespace n ON n.oid = relnamespace WHERE relname = 'tidegate_outbox'"
+)
 
 
 def build_row(frame: Frame, targets: Sequence[str]) -> dict[str, Any]:
@@ -68,9 +76,11 @@ class Writer:
             self.insert = self._insert_from(sa.select(*(values[n].label(n) for n in names)))
         else:  # INSERT ... SELECT would take InnoDB's table-wide AUTO-INC lock
             self.insert = table.insert().inline().values(**values, created_at=database.now())
-        url = sa.make_url(f"{database.dialect}+{_DBAPI_DRIVERS[database.dialect]}://")
-        style = "named" if database.dialect == "sqlite" else "pyformat"
-        self._compiled = self.insert.compile(dialect=url.get_dialect()(paramstyle=style))  # type: ignore[call-arg]
+        # Callers' inserts name the schema, because their connection may default to a tenant's.
+        self._schema = {"mysql": database.name, "sqlite": "main"}.get(
+            database.dialect, table.schema
+        )
+        self._compiled: sa.Compiled | None = None
 
     def copy(self, source: sa.Table, ids: Sequence[int], *order: Any, **values: Any) -> sa.Insert:
         """Return a statement that appends copies of rows to the queue, with new ids."""
@@ -98,15 +108,20 @@ class Writer:
         """
         if isinstance(tx, scoped_session | async_scoped_session):
             tx = tx()
-        try:
+        with self._translate_errors():
             if isinstance(tx, AsyncSession | AsyncConnection):
                 await tx.run_sync(self._write_sqlalchemy, rows)
             elif isinstance(tx, Session | sa.Connection):
                 self._write_sqlalchemy(tx, rows)
             else:
                 self._write_dbapi(tx, rows)
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
         except Exception as error:
-            if is_missing_table(error):
+            if is_missing_table(error) and not isinstance(error, SchemaMismatch):
                 raise self._database.missing_tables() from error
             raise
 
@@ -121,7 +136,7 @@ class Writer:
         return self._table.insert().from_select(names, rows.add_columns(self._database.now()))
 
     def _write_sqlalchemy(self, tx: Session | sa.Connection, rows: list[dict[str, Any]]) -> None:
-        connection = tx if isinstance(tx, sa.Connection) else tx.connection()
+        connection = tx if isinstance(tx, sa.Connection) else self._choose_connection(tx, rows)
         if not connection.in_transaction():
             connection.begin()
         pooled: Any = connection.connection
@@ -132,8 +147,74 @@ class Writer:
             autocommit = autocommit and not pooled.driver_connection.in_transaction
             name = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
         self._check(rows, dialect, name, autocommit=autocommit)
-        # A session flushes first, so its row locks are taken before the event gets its id.
-        tx.execute(self.insert, rows)
+        if self._schema is None:
+            found = connection.exec_driver_sql(_SCHEMAS).all()
+            self._schema = self._choose_schema(found, rows, is_async=connection.dialect.is_async)
+        session = tx if isinstance(tx, Session) else None
+        run_after_flush(session, connection, partial(self._execute, rows))
+
+    def _execute(self, rows: list[dict[str, Any]], connection: sa.Connection) -> None:
+        options = {"schema_translate_map": {self._table.schema: self._schema}}
+        with self._translate_errors():
+            connection.execute(self.insert, rows, execution_options=options)
+
+    def _choose_connection(self, session: Session, rows: list[dict[str, Any]]) -> sa.Connection:
+        """Return the session's connection to the outbox's database."""
+        bind = None
+        with suppress(sa.exc.UnboundExecutionError):
+            bind = session.get_bind(clause=self.insert)
+        # SQLAlchemy 2.0 has no public name for them.
+        binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
+        if binds and (bind is None or not self._is_own(bind.engine.url)):
+            own = {one for one in binds.values() if self._is_own(one.engine.url)}
+            bind = own.pop() if len(own) == 1 else bind
+        if bind is None:
+            raise TxRequired(
+                rows[0]["event_type"],
+                f"the session has no engine for {self._database}, or several. Give it a default "
+                'bind, or pass tx=session.connection(bind_arguments={"mapper": Model}).',
+            )
+        return session.connection(bind_arguments={"bind": bind})
+
+    def _is_own(self, url: sa.URL) -> bool:
+        dialect, name = DIALECTS.get(url.get_backend_name()), url.database or ""
+        if dialect == "sqlite":
+            name = str(Path(name.removeprefix("file:")).resolve())
+        return (dialect, name) == (self._database.dialect, self._database.name)
+
+    def _choose_schema(
+        self, found: Sequence[Any], rows: list[dict[str, Any]], *, is_async: bool = False
+    ) -> str:
+        """Return the PostgreSQL schema that the relay reads, given the caller's `_SCHEMAS`."""
+        visible: dict[str, bool] = dict(r.values() if isinstance(r, dict) else r for r in found)
+        if visible.keys() - {"public"} or "search_path" in str(self._database.url.query):
+            try:
+                if is_async:
+                    visible = await_only(self._read_schemas())
+                else:
+                    with ThreadPoolExecutor(1) as thread:
+                        visible = thread.submit(asyncio.run, self._read_schemas()).result()
+            except (DatabaseUnavailable, MissingExtra) as error:
+                if len(visible) > 1:
+                    raise TxRequired(
+                        rows[0]["event_type"],
+                        f"{len(visible)} schemas have an outbox table, and the relay's is unknown. "
+                        f"Set schema in [events.database]. {error}",
+                    ) from error
+            else:
+                visible = {name: True for name in visible if visible[name]}
+        if not visible:
+            raise self._database.missing_tables()
+        return next(iter(visible))
+
+    async def _read_schemas(self) -> dict[str, bool]:
+        """Run `_SCHEMAS` with the relay's search path."""
+        database = Database(self._database.url.render_as_string(hide_password=False))
+        try:
+            async with database.connect() as connection:
+                return {row[0]: row[1] for row in await connection.exec_driver_sql(_SCHEMAS)}
+        finally:
+            await database.close()
 
     def _write_dbapi(self, tx: Any, rows: list[dict[str, Any]]) -> None:
         described = _describe(tx)
@@ -145,7 +226,20 @@ class Writer:
             )
         dialect, name, autocommit = described
         self._check(rows, dialect, name, autocommit=autocommit)
-        sql, defaults = str(self._compiled), self._compiled.params
+        if self._schema is None:
+            with closing(tx.cursor()) as cursor:
+                if hasattr(cursor, "pgresult") and not hasattr(tx, "in_atomic_block"):
+                    cursor.row_factory = lambda _: tuple  # psycopg 3
+                cursor.execute(_SCHEMAS)
+                self._schema = self._choose_schema(cursor.fetchall(), rows)
+        if self._compiled is None:
+            driver: Any = sa.make_url(f"{dialect}+{_DBAPI_DRIVERS[dialect]}://").get_dialect()
+            self._compiled = self.insert.compile(
+                dialect=driver(paramstyle="named" if dialect == "sqlite" else "pyformat"),
+                schema_translate_map={self._table.schema: self._schema},
+                render_schema_translate=True,
+            )
+        sql, defaults = str(self._compiled), dict(self._compiled.params or {})
         if dialect == "sqlite" and not isinstance(tx, sqlite3.Connection):
             for parameter in sorted(defaults, key=len, reverse=True):  # Django's placeholders
                 sql = sql.replace(f":{parameter}", f"%({parameter})s")
