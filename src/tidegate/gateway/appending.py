@@ -38,9 +38,8 @@ __all__ = [
 UNAVAILABLE: Final = "broker_unavailable"
 _PARTITIONS: Final = 128
 """A multiple of every broker's partition count."""
-_CHUNK_EVENTS: Final = 256
-_CHUNK_BYTES: Final = 1024 * 1024
-"""A chunk is one script call, during which Redis serves no other client."""
+_CHUNK_EVENTS: Final = 1000
+_CHUNK_BYTES: Final = 8 * 1024 * 1024
 
 
 class _InChannel(Protocol):
@@ -153,7 +152,7 @@ class Appender:
 
         # Brokers with checkpoints pace their own deliveries, and `publish` paces the others.
         return await append_in_chunks(
-            encoded, send, lambda one: len(one.payload), _CHUNK_EVENTS * len(appends), _CHUNK_BYTES
+            encoded, send, lambda one: len(one.payload), _CHUNK_EVENTS, _CHUNK_BYTES
         )
 
     def _encode(
@@ -205,7 +204,7 @@ async def append_in_chunks(
     An item that is a `PublishError` fails in its place.
     """
     todo = states = [_Progress(one) for one in appends]
-    while todo := [one for one in todo if one.waiting]:
+    while todo := [one for one in todo if one.waiting or one.only_checkpoint]:
         taken: list[tuple[_Progress[_Item], int]] = []
         items = size = 0
         for state in todo:
@@ -213,10 +212,10 @@ async def append_in_chunks(
             size += state.overhead
             for _, item in state.waiting:
                 size += size_of(item)
-                if items and (items >= max_items or size > max_bytes):
+                if (items or taken) and (items >= max_items or size > max_bytes):
                     break
                 items += 1
-            if items == before:
+            if items == before and (state.waiting or (taken and size > max_bytes)):
                 break
             taken.append((state, items - before))
         chunk = [state.build_chunk(length) for state, length in taken]
@@ -232,6 +231,7 @@ class _Progress(Generic[_Item]):
         self._append = append
         self._expected = append.expected
         self._failed: dict[str, PublishError] = {}
+        self.only_checkpoint = not append.items and append.expected is not None
         self.overhead = len(append.value) + len(append.expected.value) if append.expected else 0
         self.errors: list[PublishError | None] = [None] * len(append.items)
         self.waiting: list[tuple[int, _Item]] = []
@@ -251,6 +251,7 @@ class _Progress(Generic[_Item]):
         return Append(items, self._append.partition, self._expected, value)
 
     def record(self, sent: Append[_Item], errors: Sequence[PublishError | None]) -> None:
+        self.only_checkpoint = False
         done, self.waiting = self.waiting[: len(sent.items)], self.waiting[len(sent.items) :]
         failed: dict[str, PublishError] = {}
         for (index, item), error in zip(done, errors, strict=True):
@@ -308,7 +309,7 @@ def overrides(instance: object, base: type, *names: str) -> bool:
 
 
 def _encode_placeholder(channel: str) -> PublishRequest:
-    """Stand in for the gap of an invalid name, because a checkpoint needs an item to advance.
+    """Stand in for the gap of an invalid name, so that a result confirms the checkpoint.
 
     It goes to an internal channel of the same partition, which retains nothing.
     """

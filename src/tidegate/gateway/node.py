@@ -14,11 +14,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BrokerUnavailable, UnknownNamespace
+from tidegate.gateway.brokers.memory import list_channels
 from tidegate.gateway.consumer import ChannelConsumer, StartMode
 from tidegate.gateway.counts import NodeCounts
 from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
 from tidegate.gateway.hub import BATCH, Hub
 from tidegate.gateway.local import BURST, CALL_SECONDS, UNKNOWN_EPOCH, Phase
+from tidegate.gateway.losses import LossMonitor
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.snapshots import fetch_snapshot
 from tidegate.gateway.subscription import StreamRequest, Subscription
@@ -106,6 +108,8 @@ class Node:
         self._available = False
         self._stopped = False
         self.standby: str | None = None
+        self.losses = LossMonitor(broker, namespaces, clock, monotonic)
+        self._loss_check: asyncio.Task[None] | None = None
         self.counts = NodeCounts(clock)
 
     # -- lifecycle -------------------------------------------------------------------------
@@ -135,8 +139,12 @@ class Node:
         self._hub.close()
         for task in self._tasks:
             task.cancel()
+        self.standby = None
         if self._tasks:
             await asyncio.wait(self._tasks)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TICK):
+                await self.losses.store_marks()
 
     @property
     def available(self) -> bool:
@@ -158,11 +166,16 @@ class Node:
 
     def stand_by(self, reason: str | None) -> None:
         """End and refuse streams because events go to another broker. ``None`` resumes service."""
-        self.standby = reason
-        if reason is not None:
-            for stream in list(self._streams):
-                if any(is_channel_name(one.name) for one in stream.channels):
-                    stream.fail_join(BrokerUnavailable(STANDING_BY))
+        before, self.standby = self.standby, reason
+        if reason is None or before is not None:
+            return
+        for stream in list(self._streams):
+            if any(is_channel_name(one.name) for one in stream.channels):
+                stream.fail_join(BrokerUnavailable(STANDING_BY))
+        # Cursors that this node has issued would otherwise resume across the missed events.
+        names = [*list_channels(self.broker), *(one.name for one in self._hub)]
+        self.losses.mark(filter(is_channel_name, names))
+        self._check_losses()
 
     def history_policy(self, channel: str) -> HistoryPolicy | None:
         """Return a channel's retention policy, or `None` if its namespace is not configured."""
@@ -408,6 +421,8 @@ class Node:
         self._mark_available()
         if not self._stopped:
             self.start_task(partial(self._check, self.channels()), "check")
+            self.losses.suspect()
+            self._check_losses()
 
     # -- housekeeping --------------------------------------------------------------------------
 
@@ -433,6 +448,12 @@ class Node:
             self._has_moved.set()
         self._expire_joins()
         self._check_idle()
+        self._check_losses()
+
+    def _check_losses(self) -> None:
+        idle = self._loss_check is None or self._loss_check.done()
+        if idle and self._available and not self._stopped and self.losses.due:
+            self._loss_check = self.start_task(self.losses.check, "loss check")
 
     def _expire_joins(self) -> None:
         """Fail streams whose start positions were not resolved in time."""
@@ -490,6 +511,7 @@ class Node:
         if not self._available:
             self._available = True
             self.counts.reconnects += 1
+            self.losses.suspect()
 
     def _compare(
         self,

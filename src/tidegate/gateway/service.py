@@ -299,6 +299,7 @@ class GatewayService:
             self._broker, requests, pacer=self._pacer, prepare=self.node.expecting(requests)
         )
         self.node.counts.published(results)
+        self.node.losses.record(requests, results)
         return results
 
     @property

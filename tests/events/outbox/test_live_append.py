@@ -10,7 +10,7 @@ from starlette.responses import Response
 from tests.events.support import frame
 from tests.nats_servers import nats_server
 from tests.redis_servers import redis_cluster
-from tests.servers import serve_app
+from tests.servers import open_stream, read_until, serve_app
 from tidegate import EventBus
 from tidegate.checkpoints import Append, partition_of
 from tidegate.client import ChannelView, connect, load_channel
@@ -100,9 +100,9 @@ async def test_a_large_batch_reaches_a_fast_reader_and_advances_the_checkpoint(t
     before = await checkpoint(live)
     async with gateway.subscribe("a") as events:
         seen, errors = await asyncio.gather(
-            read(events, 999), append(live, *map(entry, range(1000)), expected=before, value="1")
+            read(events, 1099), append(live, *map(entry, range(1100)), expected=before, value="1")
         )
-    assert (seen, errors) == (list(range(1000)), [None] * 1000)
+    assert (seen, errors) == (list(range(1100)), [None] * 1100)
     if before:
         assert (await checkpoint(live)).value == "1"
         assert await append(live, entry(0), expected=before, value="2") == [TransportUnavailable]
@@ -123,6 +123,8 @@ async def test_a_rejected_event_holds_back_its_channel_until_a_gap_replaces_it(t
     invalid = Entry(None, "not a name", "row-2")
     assert await append(live, invalid, expected=await checkpoint(live), value="2") == [None]
     assert before is None or (await checkpoint(live)).value == "2"
+    assert await append(live, expected=await checkpoint(live), value="3") == []
+    assert before is None or (await checkpoint(live)).value == "3"
 
 
 @pytest.mark.backends
@@ -296,5 +298,6 @@ async def test_a_standby_ends_and_refuses_streams_until_it_takes_over():
             assert (browser.status_code, "retry:" in browser.text) == (200, True)
             url.call(lambda: live.stand_by(None))
             assert (await client.get("/readyz")).status_code == 200
-            async with client.stream("GET", path) as stream:
-                assert stream.status_code == 200
+        path += f"&lastEventId={stream.headers['last-event-id']}"
+        with open_stream(("127.0.0.1", httpx.URL(url).port), path) as resumed:
+            read_until(resumed, b"event_lost")

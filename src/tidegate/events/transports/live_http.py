@@ -71,9 +71,13 @@ class HttpAppender:
         except PublishRefused as error:
             rejected = error.status == 413 or error.code == "invalid_json"
             code, problem = "invalid_event" if rejected else UNAVAILABLE, str(error)
-        if code != UNAVAILABLE and (half := sum(len(one.items) for one in chunk) // 2):
+        count = sum(len(one.items) for one in chunk)
+        if code != UNAVAILABLE and len(chunk) > 1:
+            half = len(chunk) // 2
+            return await self._send(source, chunk[:half]) + await self._send(source, chunk[half:])
+        if code != UNAVAILABLE and count > 1:
             send = partial(self._send, source)
-            return await append_in_chunks(chunk, send, _size_of, half, _MAX_BYTES)
+            return await append_in_chunks(chunk, send, _size_of, count // 2, _MAX_BYTES)
         return [
             [PublishError(channel=item.channel, code=code, error=problem) for item in one.items]
             for one in chunk

@@ -39,7 +39,14 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import BrokerSink
 
-__all__ = ["KEEP_SECONDS", "MemoryBroker", "MemoryStore", "keep_seconds", "make_epoch"]
+__all__ = [
+    "KEEP_SECONDS",
+    "MemoryBroker",
+    "MemoryStore",
+    "keep_seconds",
+    "list_channels",
+    "make_epoch",
+]
 
 KEEP_SECONDS: Final = 24 * 3600.0
 """The minimum time for which an unused channel keeps its epoch and head."""
@@ -603,3 +610,8 @@ class MemoryBroker:
         done = self._store.sweep(self._clock(), keep=self._subscribed)
         pause = _SWEEP_SECONDS if done else 0.05
         self._timer = asyncio.get_running_loop().call_later(pause, self._sweep)
+
+
+def list_channels(broker: object) -> list[str]:
+    """Return every channel that a memory broker has an epoch for; none for other brokers."""
+    return list(broker._store._channels) if isinstance(broker, MemoryBroker) else []  # noqa: SLF001

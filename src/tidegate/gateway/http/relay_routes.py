@@ -83,8 +83,8 @@ def _check_grant(grant: Grant) -> None:
 def _check_appends(appends: list[Append[RelayedEvent]]) -> None:
     if sum(len(one.items) for one in appends) > MAX_ITEMS:
         raise BadInput("too_many_events", f"one request can append at most {MAX_ITEMS} events")
-    if len({one.partition for one in appends if one.items and one.partition >= 0}) < len(appends):
-        raise BadInput("invalid_body", "each append needs items and a partition of its own")
+    if len({one.partition for one in appends if one.partition >= 0}) < len(appends):
+        raise BadInput("invalid_body", "each append needs a partition of its own")
     for one in appends:
         texts = (one.value, one.expected.store, one.expected.value) if one.expected else ()
         if not all(map(_VALUE.fullmatch, texts)):

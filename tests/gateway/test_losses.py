@@ -1,0 +1,83 @@
+"""A node makes clients resync when the broker loses an event that the node acknowledged."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from tests.redis_servers import redis_server
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway import Gateway, Namespace
+from tidegate.testing import FaultyStore
+
+RESYNC = "state_resync_required"
+
+
+def create_gateway(broker, **options):
+    return Gateway(broker, drain_seconds=0, **options)
+
+
+async def marks(gateway, channel):
+    page = await gateway.history(channel, limit=1000)
+    return [one.type for one in page.publications].count(RESYNC)
+
+
+async def until_marked(gateway, channel):
+    async with asyncio.timeout(30):
+        while True:
+            with suppress(BrokerUnavailable):
+                if await marks(gateway, channel):
+                    return
+            await asyncio.sleep(0.02)
+
+
+async def test_a_client_that_was_away_during_a_restore_resyncs_on_a_quiet_channel():
+    with redis_server() as redis:
+        async with create_gateway(redis.url) as other, other.subscribe("quiet") as events:
+            cursor = (await anext(events)).cursor
+        async with create_gateway(redis.url) as gateway:
+            await gateway.publish("kept", "step")
+            redis.command("SAVE")
+            await gateway.publish("quiet", "step")
+            for _ in range(2):  # the second restore loses the mark
+                await asyncio.to_thread(redis.restart)
+                await until_marked(gateway, "quiet")
+            async with gateway.subscribe("quiet", cursor=cursor) as events:
+                assert [(await anext(events)).type for _ in range(2)][1] == RESYNC
+            assert await marks(gateway, "kept") == 0
+
+
+@pytest.mark.parametrize("writers", ["", "0", "1", "10", "1010"])
+async def test_newer_events_do_not_hide_a_loss_and_other_channels_are_not_marked(writers):
+    store, options = FaultyStore(), {"namespaces": [Namespace(history_size=8)]}
+    nodes = [create_gateway(store.broker(name), **options) for name in "01"]
+    async with nodes[0] as gateway, nodes[1]:
+        for writer in "0101011":
+            for channel in "lost", "kept", "removed", *["trimmed"] * 5:
+                await nodes[int(writer)].publish(channel, "step")
+        await gateway.remove_history("removed")
+        store.checkpoint()
+        await gateway.publish("lost", "step")
+        store.lose_tail()
+        for writer in writers:
+            await nodes[int(writer)].publish("lost", "step")
+        gateway.node.on_reconnected()
+        await until_marked(gateway, "lost")
+        found = [await marks(gateway, name) for name in ("lost", "kept", "removed", "trimmed")]
+        assert found == [1, 0, 0, 0]
+
+
+async def test_a_loss_is_found_without_a_reconnect_and_forgetting_is_reported(monkeypatch, caplog):
+    monkeypatch.setattr("tidegate.gateway.losses.MAX_CHANNELS", 100)
+    monkeypatch.setattr("tidegate.gateway.losses._INTERVAL", 0.1)
+    store, names = FaultyStore(), [f"c{number}" for number in range(103)]
+    async with create_gateway(store.broker()) as gateway:
+        for name in names:
+            await gateway.channel(name)
+        store.checkpoint()
+        for name in names:
+            await gateway.publish(name, "step")
+        store.lose_tail()
+        for name in names[3:]:
+            await until_marked(gateway, name)
+    assert "3 older channels are no longer watched" in caplog.text
