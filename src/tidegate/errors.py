@@ -832,6 +832,15 @@ class PublishRefused(TidegateError):
         self.code = code
         self.message = message
 
+    retry_after: float | None = None
+    """The delay that the server requested, in seconds."""
+
+    @property
+    def temporary(self) -> bool:
+        """Whether the same publish may succeed later."""
+        busy = self.code in ("broker_unavailable", "rate_limited")
+        return busy or self.status in (408, 429) or self.status >= 500
+
     def __str__(self) -> str:
         code = f" ({self.code})" if self.code else ""
         return f"the server refused the publish with {self.status}{code}: {self.message}"

@@ -5,11 +5,19 @@ import json
 import socket
 
 import pytest
+from starlette.applications import Starlette
+from starlette.responses import Response
+from starlette.routing import Mount
 
 from tests.cli.test_publisher_session import nowhere
 from tests.servers import serve_app
 from tidegate.cli.console import CommandFailed
-from tidegate.cli.publisher import ChannelTargetPublisher, RejectedError, RetryableError
+from tidegate.cli.publisher import (
+    ChannelTargetPublisher,
+    RejectedError,
+    RetryableError,
+    SessionTargetPublisher,
+)
 from tidegate.gateway import Namespace
 from tidegate.server import ServerSettings, create_app
 
@@ -174,3 +182,14 @@ def test_a_token_that_no_header_carries_and_a_url_that_is_none_end_the_command(c
     with pytest.raises(CommandFailed) as failure:
         ChannelTargetPublisher(url, channel, token=token)
     assert failure.value.exit_code == 2
+
+
+@pytest.mark.parametrize("kind", [ChannelTargetPublisher, SessionTargetPublisher])
+async def test_the_requested_delay_reaches_the_caller(kind):
+    busy = Response(status_code=429, headers={"retry-after": "30"})
+    with serve_app(Starlette(routes=[Mount("/", busy)])) as url:
+        async with kind(url, "a") as publisher:
+            for call in publisher.attach(), publisher.publish([{"type": "a"}]):
+                with pytest.raises(RetryableError) as raised:
+                    await call
+                assert raised.value.retry_after == 30

@@ -9,6 +9,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from tests.client.support import scripted
+from tests.redis_servers import redis_server
 from tests.servers import serve_app
 from tidegate.client import Published, Publisher, PublishItem
 from tidegate.errors import ClientError, InvalidEvent, ItemRefused, PublishRefused, UnknownNamespace
@@ -243,3 +244,14 @@ async def test_straight_to_a_file_that_a_gateway_then_serves(tmp_path, name):
     async with Gateway(url) as gateway:
         (publication,) = (await gateway.history("room:1")).publications
         assert (publication.position, publication.epoch) == (result.id, result.epoch)
+
+
+async def test_generated_keys_expire_soon_after_the_deadline_and_given_ones_do_not():
+    with redis_server() as redis:
+        async with Publisher(redis.url) as sender:
+            await sender.publish("default", "x")
+            await sender.publish("patient", "x", deadline=400)
+            await sender.publish("given", "x", idempotency_key="k")
+        for channel, low, high in ("default", 0, 64), ("patient", 400, 512), ("given", 512, 3600):
+            (key,) = redis.command("KEYS", f"*idempotency:{channel}/*")
+            assert low < redis.command("TTL", key) <= high

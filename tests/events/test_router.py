@@ -167,3 +167,9 @@ def test_a_sink_that_forgets_is_warned_about_where_it_is_used():
     for made in (router(("a", ["outbox"]), ("b", ["outbox"])), router(default="outbox")):
         (warning,) = made.warnings
         assert warning.startswith("the sink of outbox is memory, which loses")
+
+
+def test_a_sink_that_the_route_overrides_is_warned_about():
+    (warning,) = router(("*", ["outbox", "live"]), sink="redis_stream").warnings
+    assert "the sink is ignored" in warning
+    assert not router(("a", ["outbox", "live"]), ("b", ["outbox"]), sink="redis_stream").warnings

@@ -16,8 +16,14 @@ from tidegate.cli.console import CommandFailed
 from tidegate.cli.names import ChannelTarget, SessionTarget
 from tidegate.cli.waits import build_retry_callback, print_retry
 from tidegate.client import Publisher, SessionPublisher
-from tidegate.client.http import describe_error, httpx, permanent_error, read_body, timeouts
-from tidegate.client.refusal import refusal
+from tidegate.client.http import (
+    describe_error,
+    httpx,
+    parse_refusal,
+    permanent_error,
+    read_body,
+    timeouts,
+)
 from tidegate.client.target import bearer, gateway_url
 from tidegate.errors import ClientError, ItemRefused, PublishRefused
 
@@ -41,16 +47,9 @@ __all__ = [
 _FIRST_DELAY = 0.25
 _LONGEST_DELAY = 5.0
 
-_CHANNEL_RETRY_STATUSES: Final = {408, 429, 502, 503, 504}
 _INVALID_EVENT_STATUSES: Final = {400, 413, 422}
 _FIELDS: Final = {"idempotencyKey": "idempotency_key"}
-
-# Error codes of individual items in an otherwise successful response.
-_RETRY_CODES: Final = {"broker_unavailable", "rate_limited"}
-_INVALID_EVENT_CODES: Final = {"broker_error"}
-
 _NOT_FOUND: Final = "session_not_found"
-_SESSION_RETRY_STATUSES: Final = {408, 429, 503}
 
 
 class RetryableError(Exception):
@@ -81,6 +80,7 @@ class TargetPublisher(ABC):
     """Async context manager that publishes to one session or channel."""
 
     _url: str
+    _token: str | None
 
     @abstractmethod
     async def __aenter__(self) -> Self:
@@ -129,13 +129,24 @@ class TargetPublisher(ABC):
             left = end - clock()
             if isinstance(problem, RejectedError) or left <= 0:
                 raise problem
-            delay = min(left, retry_delay(attempt, None, rng))
+            delay = min(left, retry_delay(attempt, problem.retry_after, rng))
             print_retry(attempt, delay, patience, str(problem))
             await asyncio.sleep(delay)
 
     @abstractmethod
     async def _probe(self) -> RetryableError | RejectedError | None:
         """Try once to reach the target. Return the error, if any."""
+
+    def _classify(self, error: PublishRefused | ClientError) -> RetryableError | RejectedError:
+        """Convert a client's error to one with the command's message."""
+        if isinstance(error, ClientError):
+            return self._unavailable(error.__cause__, str(error))
+        if error.temporary or error.code == _NOT_FOUND:
+            return RetryableError(str(error), error.retry_after)
+        if error.status == 401:
+            return RejectedError(explain_unauthorized(self._token, error.message))
+        invalid = error.status in _INVALID_EVENT_STATUSES or error.code == "broker_error"
+        return RejectedError(str(error), invalid_events=invalid)
 
     def _unavailable(self, cause: object, problem: str) -> RetryableError:
         known = (
@@ -217,15 +228,11 @@ class ChannelTargetPublisher(TargetPublisher):
         ]
         try:
             results = await self._publisher.publish_many(items)
-        except PublishRefused as refused:
-            raise self._classify(refused) from None
-        except ClientError as error:
-            raise self._unavailable(error.__cause__, str(error)) from None
+        except (PublishRefused, ClientError) as error:
+            raise self._classify(error) from None
         for result in results:
             if isinstance(result, ItemRefused):
-                if result.code in _RETRY_CODES:
-                    raise RetryableError(str(result))
-                raise RejectedError(str(result), invalid_events=result.code in _INVALID_EVENT_CODES)
+                raise self._classify(result)
             self._last = result
         return "" if self._last is None else self._last.id
 
@@ -265,16 +272,7 @@ class ChannelTargetPublisher(TargetPublisher):
         # A 403 is acceptable: a publisher may lack permission to read the channel.
         if response.is_success or response.status_code == 403:
             return None
-        rejection = PublishRefused(response.status_code, *refusal(response.reason_phrase, body))
-        return self._classify(rejection)
-
-    def _classify(self, refused: PublishRefused) -> RetryableError | RejectedError:
-        """Classify a rejection as temporary or permanent."""
-        if refused.status in _CHANNEL_RETRY_STATUSES:
-            return RetryableError(str(refused))
-        if refused.status == 401:
-            return RejectedError(explain_unauthorized(self._token, refused.message))
-        return RejectedError(str(refused), invalid_events=refused.status in _INVALID_EVENT_STATUSES)
+        return self._classify(parse_refusal(response, body, time.time()))
 
 
 class SessionTargetPublisher(TargetPublisher):
@@ -346,27 +344,17 @@ class SessionTargetPublisher(TargetPublisher):
         """Create the session unless it exists."""
         try:
             await self._publisher.create(self._session_id, deadline=self._deadline)
-        except PublishRefused as refused:
-            return self._classify(refused)
-        except ClientError as error:
-            return self._unavailable(error.__cause__, str(error))
+        except (PublishRefused, ClientError) as error:
+            return self._classify(error)
         return None
 
     async def _publish(self, events: list[dict[str, Any]]) -> int:
         try:
             last = await self._publisher.publish(self._session_id, events, deadline=self._deadline)
         except ClientError as error:
-            raise self._unavailable(error.__cause__, str(error)) from None
+            raise self._classify(error) from None
         self._last = cast("int", last)  # None only for an empty batch
         return self._last
-
-    def _classify(self, refused: PublishRefused) -> RetryableError | RejectedError:
-        """Classify a rejection as temporary or permanent."""
-        if refused.status in _SESSION_RETRY_STATUSES or refused.code == _NOT_FOUND:
-            return RetryableError(str(refused))
-        if refused.status == 401:
-            return RejectedError(explain_unauthorized(self._token, refused.message))
-        return RejectedError(str(refused), invalid_events=refused.status in _INVALID_EVENT_STATUSES)
 
 
 def build_publisher(

@@ -166,7 +166,7 @@ class BrokerPublisher:
 
 
 def _is_unavailable(result: Published | ItemRefused) -> bool:
-    return isinstance(result, ItemRefused) and result.code == "broker_unavailable"
+    return isinstance(result, ItemRefused) and result.temporary
 
 
 def _convert_result(result: PublishResult | PublishError) -> Published | ItemRefused:

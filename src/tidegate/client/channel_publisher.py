@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import random as random_module
+import secrets
 import time
-import uuid
 from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
@@ -71,7 +72,7 @@ class Publisher:
         deadline: default time limit per call, in seconds, including retries.
         retries: if false, every failure raises immediately.
         on_state: called with a `StreamState` before each retry delay.
-        make_key: generates idempotency keys.
+        make_key: generates idempotency keys. The default ones expire soon after the deadline.
         random: returns a number in [0, 1), for jitter.
         now: returns the Unix time in seconds.
 
@@ -93,7 +94,7 @@ class Publisher:
         deadline: float = DEADLINE,
         retries: bool = True,
         on_state: StateCallback | None = None,
-        make_key: Callable[[], str] = lambda: uuid.uuid4().hex,
+        make_key: Callable[[], str] | None = None,
         random: Callable[[], float] = random_module.random,
         now: Callable[[], float] = time.time,
     ) -> None:
@@ -211,21 +212,22 @@ class Publisher:
             PublishRefused: the server rejected the whole request; nothing was published.
             Exception: the other errors of `publish`.
         """
-        batch = [self._checked(item) for item in items]
+        seconds = self._deadline if deadline is None else deadline
+        batch = [self._checked(item, seconds) for item in items]
         if not batch:
             return []
-        seconds = self._deadline if deadline is None else deadline
         if self._poster is not None:
             return await self._post(self._poster, batch, seconds)
         assert self._direct is not None  # noqa: S101 - set whenever there is no poster
         return await self._direct.publish(batch, seconds)
 
-    def _checked(self, item: PublishItem | Mapping[str, Any]) -> PublishItem:
+    def _checked(self, item: PublishItem | Mapping[str, Any], seconds: float) -> PublishItem:
         parsed = item if isinstance(item, PublishItem) else PublishItem(**item)
         checked_channel(parsed.channel)
         if parsed.idempotency_key is not None:
             return parsed
-        return msgspec.structs.replace(parsed, idempotency_key=self._make_key())
+        key = _make_retry_key(seconds) if self._make_key is None else self._make_key()
+        return msgspec.structs.replace(parsed, idempotency_key=key)
 
     async def _post(
         self, poster: Poster, batch: list[PublishItem], seconds: float
@@ -240,6 +242,17 @@ class Publisher:
             _convert_result(item, result)
             for item, result in zip(batch, response.results, strict=True)
         ]
+
+
+def _make_retry_key(deadline: float) -> str:
+    """Return a key that is needed only during one call: ``~tN~`` lets it expire after 2^N s.
+
+    The margin covers a request that is still in transit at the deadline.
+    """
+    seconds = max(deadline, 0) + 30
+    if seconds <= 2**9:
+        return f"~t{math.ceil(math.log2(seconds))}~{secrets.token_hex(14)}"
+    return secrets.token_hex(16)
 
 
 def _to_wire(item: PublishItem) -> dict[str, Any]:

@@ -46,6 +46,7 @@ __all__ = [
     "fetch_sync",
     "httpx",
     "never_sent",
+    "parse_refusal",
     "permanent_error",
     "read_body",
     "read_body_sync",
@@ -392,15 +393,21 @@ class Poster:
     ) -> tuple[ClientError | PublishRefused, float | None]:
         """Return the error for a non-2xx response, and the retry delay (``None``: do not retry)."""
         status = response.status_code
-        refused = PublishRefused(status, *refusal(response.reason_phrase, body))
-        otherwise = 0.0 if idempotent else None
-        if status in {429, 503}:
-            after = retry_after(response.headers.get("retry-after"), self._now())
-            return refused, otherwise if after is None else after
-        if status >= 500:  # possibly from a proxy, so the outcome is unknown
-            problem = f"{redact_url(url)} returned {status}: {refused.message}"
-            return ClientError(problem), otherwise
-        return refused, otherwise if status == 408 else None
+        refused = parse_refusal(response, body, self._now())
+        after = refused.retry_after
+        if after is None and idempotent and refused.temporary:
+            after = 0.0
+        if status >= 500 and status != 503:  # possibly from a proxy, so the outcome is unknown
+            return ClientError(f"{redact_url(url)} returned {status}: {refused.message}"), after
+        return refused, after
+
+
+def parse_refusal(response: httpx.Response, body: bytes, now: float) -> PublishRefused:
+    """Build the error for a non-2xx response that arrived at Unix time `now`."""
+    refused = PublishRefused(response.status_code, *refusal(response.reason_phrase, body))
+    if refused.status in {429, 503}:
+        refused.retry_after = retry_after(response.headers.get("retry-after"), now)
+    return refused
 
 
 def _read(url: str, response: httpx.Response, body: bytes, expected: type[T], limit: int) -> T:

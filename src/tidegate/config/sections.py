@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 
 from msgspec import Struct
@@ -131,6 +131,12 @@ class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The time within which a dead node's streams leave presence."""
     unsubscribe_delay: Annotated[float, duration(zero=True)] = 1.0
     """How long to stay subscribed to a channel after its last stream closes."""
+
+    @property
+    def http_options(self) -> dict[str, Any]:
+        """The settings that apply to both channels and sessions, as constructor arguments."""
+        names = "heartbeat", "retry_ms", "write_timeout", "max_age", "max_body_bytes"
+        return {name: getattr(self, name) for name in names}
 
     @property
     def broker_url(self) -> str:

@@ -80,7 +80,7 @@ class Router:
         self._default = self._way(_DEFAULT, (default,))
         self._rules = [(Pattern(one.pattern), self._resolve_rule(one)) for one in routes]
         self._found: dict[str, ResolvedRoute] = {}
-        self.warnings = [*self._shadowed(), *self._lossy_sinks()]
+        self.warnings = [*self._shadowed(), *self._ignored_sinks(), *self._lossy_sinks()]
 
     @property
     def ways(self) -> list[ResolvedRoute]:
@@ -201,6 +201,18 @@ class Router:
             return has.durable, has.at_least_once
 
         return max(able, key=rank, default=None)
+
+    def _ignored_sinks(self) -> list[str]:
+        used = {way.relay for way in self.ways if way.transports == (way.relay,)}
+        return [
+            f"the sink of {relay} is {sink}, but the route of {way.rule!a} relays only to "
+            f"{', '.join(way.relayed)}, so the sink is ignored. Add {sink} to the route, or "
+            "remove the sink setting."
+            for relay, sink in self._relays.items()
+            if sink != "memory" and relay not in used
+            for way in self.ways
+            if way.relay == relay and sink not in way.relayed
+        ]
 
     def _shadowed(self) -> list[str]:
         found = []

@@ -15,13 +15,14 @@ from tidegate.channel.event import encode_json, stamped_meta
 from tidegate.channel.names import event_type_problem
 from tidegate.errors import BrokerUnavailable, InvalidEvent
 from tidegate.gateway.brokers.base import PublishError, PublishRequest
+from tidegate.gateway.brokers.memory import keep_seconds
 from tidegate.gateway.names import checked_name
 from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from tidegate.gateway.brokers.base import Broker, PublishResult
+    from tidegate.gateway.brokers.base import Broker, HistoryPolicy, PublishResult
     from tidegate.gateway.namespaces import Namespaces
 
 __all__ = [
@@ -41,6 +42,7 @@ _MAX_TAGS: Final = 16
 _TAG = re.compile(r"[^\s\x00-\x1f\x7f-\x9f\ud800-\udfff,]{1,128}")
 _MAX_VERSION: Final = 2**53 - 1
 _KEY = re.compile(r"[!-~]{1,256}", re.ASCII)
+_RETRY_KEY = re.compile(r"~t[5-9]~[0-9a-f]{28}")
 _PLAIN_LEVELS: Final = 100
 _SPARE_LEVELS: Final = 64
 _LF, _CR = b"\n\r"  # searching bytes for an integer is several times faster than for bytes
@@ -144,6 +146,8 @@ def encode_request(
     tags = None if event.tags is None else checked_tags(event.tags)
     version = None if event.version is None else _checked_version(event.version)
     key = None if event.idempotency_key is None else _checked_key(event.idempotency_key)
+    if key is not None and key[0] == "~" and _RETRY_KEY.fullmatch(key):
+        policy = _limit_key_ttl(policy, 2 ** int(key[2]))
     payload = _payload(event.data, event.meta, tags, version, now_ms)
     if len(payload) > max_event_bytes:
         raise InvalidEvent(
@@ -264,6 +268,13 @@ def _checked_key(key: object) -> str:
             "an idempotency key must be 1 to 256 visible ASCII characters",
         )
     return str.__str__(key)
+
+
+@lru_cache(1024)
+def _limit_key_ttl(policy: HistoryPolicy, seconds: float) -> HistoryPolicy:
+    """Shorten the life of a key that a `Publisher` generated, but never that of its channel."""
+    short = msgspec.structs.replace(policy, idempotency_ttl=min(seconds, policy.idempotency_ttl))
+    return short if keep_seconds(short) == keep_seconds(policy) else policy
 
 
 class _Stamp(msgspec.Struct, gc=False, rename="camel"):

@@ -109,7 +109,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         max_sessions=settings.max_sessions,
         idle_seconds=settings.idle_seconds,
         ring_size=settings.event_ring_size,
-        max_age=settings.gateway.max_age,
+        **settings.gateway.http_options,
         features=_GATEWAY_FEATURES,
         refusal=settings.refusal,
         stream_options=options_of,

@@ -42,7 +42,9 @@ class ServerEvents:
     """
 
     def __init__(self, settings: ServerSettings) -> None:
-        self._config = Config(events=settings.events, namespaces=settings.namespaces)
+        self._config = Config(
+            gateway=settings.gateway, events=settings.events, namespaces=settings.namespaces
+        )
         transports = settings.events.transports
         durable = transports.outbox, transports.redis_stream, transports.jetstream
         self._enabled = any(one.enabled for one in durable)
