@@ -124,6 +124,18 @@ METRICS: Final[Mapping[str, Metric]] = {
     "outbox_backlog": Metric("gauge", "Outbox rows that are due and not delivered yet."),
     "outbox_oldest_age_seconds": Metric("gauge", "Age of the oldest row in the outbox backlog."),
     "outbox_dead": Metric("gauge", "Outbox rows that the relay has given up on."),
+    "outbox_resent": Metric(
+        "counter", "Events sent again because a target lost them.", ("target",)
+    ),
+    "outbox_unrecoverable": Metric(
+        "counter", "Events that a target lost and that could not be sent again.", ("target",)
+    ),
+    "outbox_target_resets": Metric(
+        "counter", "Times that a target was found empty, or older than the journal.", ("target",)
+    ),
+    "outbox_database_rewinds": Metric(
+        "counter", "Times that the database was found to be behind a target.", ("target",)
+    ),
     "events_consumed": Metric(
         "counter",
         "Outcomes of deliveries to consumer groups.",

@@ -50,7 +50,8 @@ def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOpti
     age = f"The oldest waiting row is {found.oldest_seconds:.1f} s old."
     write_line(f"\n{age if found.backlog else 'There is no backlog.'}\n")
     if found.relays:
-        print_table(("RELAY", "PID", "SLOTS"), [(r.host, r.pid, r.slots) for r in found.relays])
+        rows = [(r.host, r.pid, r.slots, ", ".join(r.targets)) for r in found.relays]
+        print_table(("RELAY", "PID", "SLOTS", "SERVES"), rows)
     else:
         write_line("No relay is running. Start one with `tidegate serve` or `tidegate relay`.")
 
@@ -104,7 +105,7 @@ def requeue(
     if not (ids or everything or event_type):
         raise CommandFailed("Select rows by id, or with --type or --all.", 2)
     count = _run(
-        config, url, lambda admin: admin.requeue(ids or (), status=status, event_type=event_type)
+        config, url, lambda admin: admin.requeue(ids or None, status=status, event_type=event_type)
     )
     _report("requeued", count, status, ids, as_json=as_json)
 
@@ -134,7 +135,7 @@ def purge(
     count = _run(
         config,
         url,
-        lambda admin: admin.purge(ids or (), status=status, event_type=event_type, older_than=age),
+        lambda admin: admin.purge(ids or None, status=status, event_type=event_type, older_than=age),
     )
     _report("purged", count, status, ids, as_json=as_json)
 

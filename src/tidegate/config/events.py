@@ -117,7 +117,7 @@ class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     """Whether a started bus and ``tidegate serve`` run a relay."""
     sink: Annotated[str, _transport] = "memory"
     """The transport that events are relayed to if their route names no other."""
-    relay_interval: Annotated[float, duration()] = 10.0
+    relay_interval: Annotated[float, duration()] = 2.0
     """The maximum interval between polls for new events."""
     max_retries: Annotated[int, integer(1, 1000)] = 10
     """The number of attempts before an event is dead-lettered."""
@@ -125,7 +125,7 @@ class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     """The number of events per read."""
     lease_multiplier: Annotated[int, integer(1, 1000)] = 4
     """A relay's lease, as a multiple of ``relay_interval``."""
-    min_lease: Annotated[float, duration()] = 15.0
+    min_lease: Annotated[float, duration()] = 10.0
     """The shortest lease."""
     cleanup_interval: Annotated[float, duration()] = 3600.0
     """The interval between cleanups."""

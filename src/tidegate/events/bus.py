@@ -46,7 +46,7 @@ from tidegate.events.router import Route, Router
 from tidegate.events.shutdown import check_caller, combine_errors, stop_all, stop_in_order
 from tidegate.events.subscriptions import Attachments, HandlerSubscription, Pipelines, wanted
 from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
-from tidegate.events.transports.base import BusContext
+from tidegate.events.transports.base import BusContext, PreparesRelay
 from tidegate.events.transports.hooks import find_bind, find_channel_resolver
 
 if TYPE_CHECKING:
@@ -548,6 +548,9 @@ class EventBus:
                 begun.append(transport)
                 await transport.start()
             await self._attachments.start()
+            for one in self._relays:
+                if isinstance(one, PreparesRelay):
+                    await one.prepare_relay()
         if self._is_stopping():
             raise BusStopped
 

@@ -115,9 +115,14 @@ class Senders:
         _raise_first(results, results)
         return results
 
-    def send_to(self, name: str, frames: Sequence[Frame]) -> Awaitable[Answers]:
-        """Publish frames to one transport, regardless of their routes."""
-        return self._sends[name](frames)
+    def send_to(
+        self,
+        name: str,
+        frames: Sequence[Frame],
+        via: Callable[[Sequence[Frame]], Awaitable[Answers]] | None = None,
+    ) -> Awaitable[Answers]:
+        """Publish frames to one transport, or to ``via`` in its name, regardless of routes."""
+        return (self._sends[name] if via is None else self._way(name, via))(frames)
 
     def send_here(self, frame: Frame, names: Sequence[str], tx: Any) -> list[SendResult]:
         """Run `send` without an event loop, in a synchronous transaction.

@@ -5,6 +5,7 @@ Every transport must pass `tidegate.testing.check_transport`.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NotRequired, Protocol, TypedDict
 
@@ -28,6 +29,7 @@ __all__ = [
     "Frame",
     "GroupInfo",
     "OnFailure",
+    "PreparesRelay",
     "Receipt",
     "RelayTransport",
     "StreamInfo",
@@ -106,13 +108,14 @@ class BusContext(msgspec.Struct, kw_only=True):
         router: resolves event types to routes.
         transports: all transports of the bus, by name.
         send: publishes frames to the named transport through the middleware, with a timeout.
+            An optional third argument replaces the transport's ``publish``.
         report: passes an undeliverable event to the error sink.
     """
 
     config: Config
     router: Router
     transports: Mapping[str, Transport]
-    send: Callable[[str, Sequence[Frame]], Awaitable[Sequence[BaseException | None]]]
+    send: Callable[..., Awaitable[Sequence[BaseException | None]]]
     report: OnFailure
 
 
@@ -214,6 +217,14 @@ class RelayTransport(TxTransport, Protocol):
 
     async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         """Stop forwarding. Publishing keeps working until `stop`."""
+
+
+class PreparesRelay(ABC):
+    """A `RelayTransport` with work to do before its bus counts as started."""
+
+    @abstractmethod
+    async def prepare_relay(self) -> None:
+        """Called before `RelayTransport.start_relay`. An error fails the start."""
 
 
 class GroupInfo(TypedDict):

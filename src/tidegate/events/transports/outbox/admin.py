@@ -10,10 +10,13 @@ import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.events.transports.outbox.lease import has_claims
 from tidegate.events.transports.outbox.store import CHUNK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
+    from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.outbox.writer import Writer
@@ -24,11 +27,12 @@ _WAITING: Final = ("pending", "failed", "blocked")
 
 
 class RelayInfo(msgspec.Struct, frozen=True):
-    """A running relay and the number of slots that it owns."""
+    """A running relay with the targets and handlers that it serves, and its most slots for one."""
 
     host: str
     pid: int
     slots: int
+    targets: Sequence[str] = ()
 
 
 class OutboxStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,7 +65,10 @@ class OutboxRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OutboxAdmin:
-    """Available as ``OutboxTransport.admin``. Bulk changes run in chunks of 1,000 rows."""
+    """Available as ``OutboxTransport.admin``. Bulk changes run in chunks of 1,000 rows.
+
+    An empty ``ids`` selects no rows.
+    """
 
     def __init__(self, database: BackgroundDatabase, tables: Tables, writer: Writer) -> None:
         self._database = database
@@ -71,11 +78,9 @@ class OutboxAdmin:
     @unit_of_work
     async def status(self) -> OutboxStatus:
         """Count the rows and list the relays."""
-        outbox, relay, slot = self._tables.outbox, self._tables.relay, self._tables.slot
+        outbox = self._tables.outbox
         now = self._database.now()
         counts = sa.select(outbox.c.status, sa.func.count(), sa.func.min(outbox.c.id))
-        slots = sa.select(sa.func.count()).where(slot.c.owner == relay.c.id).scalar_subquery()
-        relays = sa.select(relay.c.host, relay.c.pid, slots).where(relay.c.expires_at > now)
         async with self._database.connect() as connection:
             groups = (await connection.execute(counts.group_by(outbox.c.status))).all()
             heads = [first for status, _, first in groups if status in _WAITING]
@@ -85,7 +90,7 @@ class OutboxAdmin:
                 **{status: count for status, count, _ in groups},
                 backlog=sum(count for status, count, _ in groups if status in _WAITING),
                 oldest_seconds=(current - (oldest or current)).total_seconds(),
-                relays=[RelayInfo(*row) for row in await connection.execute(relays)],
+                relays=await self._list_relays(connection),
             )
 
     @unit_of_work
@@ -93,7 +98,7 @@ class OutboxAdmin:
         self,
         status: str | None = None,
         *,
-        ids: Sequence[int] = (),
+        ids: Sequence[int] | None = None,
         event_type: str | None = None,
         after: int = 0,
         limit: int = 50,
@@ -131,7 +136,7 @@ class OutboxAdmin:
 
     async def requeue(
         self,
-        ids: Sequence[int] = (),
+        ids: Sequence[int] | None = None,
         *,
         status: Literal["dead", "failed"] = "dead",
         event_type: str | None = None,
@@ -153,7 +158,7 @@ class OutboxAdmin:
 
     async def purge(
         self,
-        ids: Sequence[int] = (),
+        ids: Sequence[int] | None = None,
         *,
         status: Literal["dead", "delayed", "completed"] = "dead",
         event_type: str | None = None,
@@ -177,7 +182,7 @@ class OutboxAdmin:
 
         With ``transport``, only the events that went to it are queued, and only for it.
         """
-        history, conditions = self._filter("completed", (), event_type)
+        history, conditions = self._filter("completed", None, event_type)
         conditions.append(history.c.completed_at >= as_utc(since))
         values = {}
         if transport is not None:
@@ -188,11 +193,30 @@ class OutboxAdmin:
             history, conditions, lambda chunk: [self._writer.copy(history, chunk, **values)]
         )
 
+    async def _list_relays(self, connection: AsyncConnection) -> list[RelayInfo]:
+        relay, slot, claim = self._tables.relay, self._tables.slot, self._tables.claim
+        slots = sa.select(sa.func.count()).where(slot.c.owner == relay.c.id).scalar_subquery()
+        query = sa.select(relay, slots.label("slots")).where(
+            relay.c.expires_at > self._database.now()
+        )
+        rows = (await connection.execute(query)).all()
+        held: dict[str, dict[str, int]] = {row.id: {} for row in rows if has_claims(row.id)}
+        if held:
+            active = claim.c.relay.in_(held), claim.c.role == "member", claim.c.slots != ""
+            for one in await connection.execute(sa.select(claim).where(*active)):
+                held[one.relay][one.name] = len(one.slots.split())
+        return [
+            RelayInfo(row.host, row.pid, row.slots)
+            if (own := held.get(row.id)) is None
+            else RelayInfo(row.host, row.pid, max(own.values(), default=0), sorted(own))
+            for row in rows
+        ]
+
     def _filter(
-        self, status: str | None, ids: Sequence[int], event_type: str | None
+        self, status: str | None, ids: Sequence[int] | None, event_type: str | None
     ) -> tuple[sa.Table, list[Any]]:
         table = self._tables.history if status == "completed" else self._tables.outbox
-        conditions: list[Any] = [table.c.id.in_(ids)] if ids else []
+        conditions: list[Any] = [] if ids is None else [table.c.id.in_(ids)]
         if status not in (None, "completed"):
             conditions.append(table.c.status == status)
         if event_type is not None:

@@ -1,11 +1,15 @@
-"""A relay's lease: its registration in the database and the slots that it owns.
+"""A relay's lease: its registration in the database and the claims that depend on it.
 
 The registration id is the fencing token. Slots change owner only when their owner releases them or
 its registration is deleted, and every write by a relay locks its registration first.
+
+Legacy relays (of the first release, or on a database that was not upgraded) have no claims. They
+lease a slot for all targets in the slot table, so the other relays reserve their slots there too.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import socket
@@ -13,13 +17,14 @@ import time
 import uuid
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
-from tidegate.backends.sql import TIMEOUT
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.events.sql.tables import RELAY_VERSION
+from tidegate.events.transports.outbox.claims import Claim, Holder
 from tidegate.events.transports.outbox.writer import SLOTS
 
 if TYPE_CHECKING:
@@ -29,14 +34,31 @@ if TYPE_CHECKING:
 
     from tidegate.events.sql.tables import Tables
 
-__all__ = ["Lease", "LeaseLost"]
+__all__ = ["Lease", "LeaseLost", "has_claims"]
 
+_LOG: Final = logging.getLogger("tidegate.events")
+_ALL: Final = frozenset(range(SLOTS))
+_NOTHING: Final = Holder(frozenset(), "", "")
+_WITH_CLAIMS: Final = "v1"
 _USABLE: Final = 0.8
 """No send starts after this fraction of the lease."""
+
+_Holders = dict[str, dict[str, Holder]]  # by name, then by relay
 
 
 class LeaseLost(Exception):
     """Another relay has taken over this relay's slots."""
+
+
+class _View(NamedTuple):
+    live: set[str]
+    owners: dict[int, str | None]  # the slot table
+    holders: _Holders
+
+
+def has_claims(relay_id: str) -> bool:
+    """Return whether a registration is not that of a legacy relay."""
+    return relay_id.startswith(_WITH_CLAIMS)
 
 
 class Lease:
@@ -44,17 +66,20 @@ class Lease:
 
     Attributes:
         id: the current registration; empty if there is none.
-        slots: the slots that this relay may send.
+        upgraded: whether the database has the claim table.
     """
 
-    def __init__(self, database: BackgroundDatabase, tables: Tables, seconds: float) -> None:
+    def __init__(
+        self, database: BackgroundDatabase, tables: Tables, seconds: float, *, upgraded: bool
+    ) -> None:
         self.id = ""
-        self.slots: list[int] = []
         self.seconds = seconds
+        self.upgraded = upgraded
         self._database = database
+        self._tables = tables
         self._relay = tables.relay
-        self._slot = tables.slot
-        self._usable_until = 0.0
+        self._claims: dict[str, Claim] = {}
+        self._usable_until = self._lenient_until = 0.0
         self._pid_namespace = _pid_namespace()
 
     @property
@@ -73,59 +98,143 @@ class Lease:
         if lease_id == self.id:
             self._usable_until = asked + self.seconds * _USABLE if held else 0.0
 
+    def join(self, name: str, **options: bool) -> Claim:
+        """Offer to work for ``name`` from the next `rebalance`. See `Claim` for the options."""
+        claim = self._claims[name] = Claim(name, **options)
+        return claim
+
+    def leave(self, claim: Claim) -> None:
+        """Release a claim at the next `rebalance`. It must have no work in flight."""
+        claim.assign(frozenset())
+        if self._claims.get(claim.name) is claim:
+            del self._claims[claim.name]
+
     @asynccontextmanager
-    async def fenced(self) -> AsyncIterator[AsyncConnection]:
-        """Run a transaction during which no takeover is possible, or raise `LeaseLost`."""
-        own = sa.select(self._relay.c.id).where(self._relay.c.id == self.id)
+    async def fenced(self, lease_id: str | None = None) -> AsyncIterator[AsyncConnection]:
+        """Run a transaction during which no takeover is possible, or raise `LeaseLost`.
+
+        ``lease_id`` is the registration under which the work started; by default the current one.
+        """
+        own = sa.select(self._relay.c.id).where(self._relay.c.id == (lease_id or self.id))
         async with self._transaction() as connection:
             if await connection.scalar(own.with_for_update(read=True, key_share=True)) is None:
                 raise LeaseLost
             yield connection
 
-    @unit_of_work
-    async def rebalance(self) -> bool:
-        """Claim or release slots until this relay has its share. No send may be in flight.
-
-        Returns:
-            Whether it claimed slots of a relay that crashed.
-        """
-        relay, slot = self._relay, self._slot
-        self.slots = []  # unknown if anything below fails
-        live = await self._remove_dead_relays()
-        if self.id not in live:
+    async def rebalance(self) -> None:
+        """Take or release slots until each claim has its share. Calls must not overlap."""
+        if self.id and not self.usable:
+            # If the database was unavailable, the other relays could not renew either.
+            self._lenient_until = time.monotonic() + self.seconds / 2
+        view = await self._read()
+        if self.id not in view.live:
+            if self.id:
+                _LOG.warning("The outbox relay lost its lease and registers again.")
+            for claim in self._claims.values():
+                claim.assign(frozenset())
             await self._register()
-            live.append(self.id)
-        share = math.ceil(SLOTS / len(live))
-        everything = sa.select(slot).order_by(slot.c.slot)
-        async with self._database.connect() as connection:
-            rows = (await connection.execute(everything)).all()
-        own = [row.slot for row in rows if row.owner == self.id]
-        free = [row.slot for row in rows if row.owner not in live][: max(0, share - len(own))]
-        if free or own[share:]:
-            async with self.fenced() as connection:
-                await connection.execute(self._free(slot.c.slot.in_(own[share:])))
-                for owner in {row.owner for row in rows if row.slot in free}:
-                    claim = slot.update().where(
-                        slot.c.slot.in_(free),
-                        slot.c.owner == owner,
-                        ~sa.exists().where(relay.c.id == owner),
-                    )
-                    await connection.execute(claim.values(owner=self.id))
-                claimed = (await connection.execute(everything)).all()
-            own = [row.slot for row in claimed if row.owner == self.id]
-        self.slots = own
-        return any(row.slot in own and row.owner not in (None, self.id) for row in rows)
+            view = await self._read()
+        share = SLOTS if all(map(has_claims, view.live)) else math.ceil(SLOTS / len(view.live))
+        await self._reserve_slots(view, share)
+        if self.upgraded:
+            reserved = (_owned(view, one)[:share] for one in view.live if has_claims(one))
+            await self._update_claims(
+                view, _ALL if share == SLOTS else frozenset().union(*reserved)
+            )
+        else:
+            for claim in self._claims.values():
+                claim.assign(frozenset(_owned(view, self.id)[:share]))
+        surplus = set(_owned(view, self.id)[share:])
+        for claim in self._claims.values():
+            if claim.outbox:
+                holders = view.holders.get(claim.name, {}).items()
+                surplus.difference_update(
+                    claim.busy(), *(one.slots for relay, one in holders if relay in view.live)
+                )
+        if surplus:
+            await self._move_slots(sorted(surplus), self.id, None)
 
     @unit_of_work
     async def release(self) -> None:
         """Free all slots and unregister."""
+        slot, claim = self._tables.slot, self._tables.claim
+        self._usable_until = 0.0
         async with self._transaction() as connection:
             await connection.execute(self._relay.delete().where(self._relay.c.id == self.id))
-            await connection.execute(self._free())
+            await connection.execute(
+                slot.update().where(slot.c.owner == self.id).values(owner=None)
+            )
+            if self.upgraded:
+                await connection.execute(claim.delete().where(claim.c.relay == self.id))
 
-    def _free(self, *conditions: sa.ColumnElement[bool]) -> sa.Update:
-        slot = self._slot
-        return slot.update().where(slot.c.owner == self.id, *conditions).values(owner=None)
+    async def _reserve_slots(self, view: _View, share: int) -> None:
+        free = [slot for slot, owner in view.owners.items() if owner not in view.live]
+        free = free[: max(0, share - len(_owned(view, self.id)))]
+        for owner in {view.owners[slot] for slot in free}:
+            view.owners.update(await self._move_slots(free, owner, self.id))
+            if owner is not None and not has_claims(owner):
+                for claim in self._claims.values():
+                    claim.after_crash |= claim.outbox
+
+    async def _update_claims(self, view: _View, reserved: frozenset[int]) -> None:
+        wanted, changes = {}, {}
+        for name, holders in view.holders.items():
+            if self.id in holders and name not in self._claims:
+                changes[name] = _NOTHING
+        for name, claim in list(self._claims.items()):
+            holders = view.holders.setdefault(name, {})
+            stored = holders.get(self.id, _NOTHING)
+            others = [holders[one] for one in view.live if one in holders and one != self.id]
+            plan = claim.plan(stored.slots, reserved if claim.outbox else _ALL, others)
+            claim.assign(plan.slots & stored.slots)
+            wanted[claim] = plan.slots
+            plan = plan._replace(slots=plan.slots | stored.slots.intersection(claim.busy()))
+            if plan != stored:
+                changes[name] = plan
+        if not changes:
+            return
+        granted = await self._write_claims(view, changes)
+        for claim, slots in wanted.items():
+            if claim.name in granted and self._claims.get(claim.name) is claim:
+                claim.after_crash |= granted[claim.name]
+                claim.assign(slots)
+        if granted.keys() != changes.keys() and self.id in (view := await self._read()).live:
+            await self._update_claims(view, reserved)
+
+    @unit_of_work
+    async def _write_claims(self, view: _View, changes: dict[str, Holder]) -> dict[str, bool]:
+        """Store the claims whose view still holds; return for each whether it follows a crash."""
+        table, granted, rows = self._tables.claim, {}, []
+        async with self.fenced() as connection:
+            await connection.execute(sa.select(self._tables.relay_version).with_for_update())
+            current = await self._read_holders(connection)
+            for name, own in changes.items():
+                if (holders := current.get(name, {})) != view.holders[name]:
+                    continue
+                dead = {relay: one for relay, one in holders.items() if relay not in view.live}
+                granted[name] = any(one.slots & own.slots for one in dead.values())
+                if self.id in holders or dead:
+                    replaced = table.c.relay.in_([self.id, *dead])
+                    await connection.execute(table.delete().where(table.c.name == name, replaced))
+                # A dead relay's claim stays until its slots have new owners, to tell them.
+                for relay, one in dead.items():
+                    if left := one.slots - own.slots:
+                        rows.append(_claim_row(relay, name, one._replace(slots=left)))
+                if own is not _NOTHING:
+                    rows.append(_claim_row(self.id, name, own))
+            if rows:
+                await connection.execute(table.insert(), rows)
+        return granted
+
+    @unit_of_work
+    async def _move_slots(
+        self, slots: list[int], old: str | None, new: str | None
+    ) -> dict[int, str | None]:
+        slot = self._tables.slot
+        move = slot.update().where(slot.c.slot.in_(slots), slot.c.owner == old).values(owner=new)
+        async with self.fenced() as connection:
+            await connection.execute(move)
+            return await self._read_owners(connection)
 
     @asynccontextmanager
     async def _transaction(self) -> AsyncIterator[AsyncConnection]:
@@ -133,21 +242,19 @@ class Lease:
             if self._database.dialect == "postgresql":
                 # A frozen relay must not hold the lock on its registration forever.
                 await connection.exec_driver_sql(
-                    f"SET LOCAL idle_in_transaction_session_timeout = '{TIMEOUT:.0f}s'"
+                    f"SET LOCAL idle_in_transaction_session_timeout = '{max(self.seconds, 5):.0f}s'"
                 )
             yield connection
 
+    @unit_of_work
     async def _register(self) -> None:
-        self.id, asked = uuid.uuid4().hex, time.monotonic()
-        self._usable_until = 0.0
+        self._usable_until, asked = 0.0, time.monotonic()
+        self.id = (_WITH_CLAIMS * self.upgraded + uuid.uuid4().hex)[:32]
         async with self._transaction() as connection:
-            if self._database.dialect == "postgresql":
-                insert: sa.Insert = postgresql.insert(self._slot).on_conflict_do_nothing()
-            else:
-                ignore = "IGNORE" if self._database.dialect == "mysql" else "OR IGNORE"
-                insert = self._slot.insert().prefix_with(ignore)
-            if missing := set(range(SLOTS)) - set(await connection.scalars(sa.select(self._slot))):
-                await connection.execute(insert.values([{"slot": n} for n in sorted(missing)]))
+            await self._insert_missing(connection, self._tables.slot, _ALL)
+            if self.upgraded:  # the application's own migration leaves the table empty
+                version = frozenset([RELAY_VERSION])
+                await self._insert_missing(connection, self._tables.relay_version, version)
             await connection.execute(
                 self._relay.insert().values(
                     id=self.id,
@@ -159,24 +266,58 @@ class Lease:
             )
         self._usable_until = asked + self.seconds * _USABLE
 
-    async def _remove_dead_relays(self) -> list[str]:
-        """Unregister relays whose lease expired or whose process exited; return the others."""
+    async def _insert_missing(
+        self, connection: AsyncConnection, table: sa.Table, keys: frozenset[int]
+    ) -> None:
+        if self._database.dialect == "postgresql":
+            insert: sa.Insert = postgresql.insert(table).on_conflict_do_nothing()
+        else:
+            ignore = "IGNORE" if self._database.dialect == "mysql" else "OR IGNORE"
+            insert = table.insert().prefix_with(ignore)
+        if missing := keys.difference(await connection.scalars(sa.select(table))):
+            await connection.execute(insert.values([{table.c[0].name: n} for n in sorted(missing)]))
+
+    @unit_of_work
+    async def _read(self) -> _View:
+        """Also unregister the relays whose lease has expired or whose process has exited."""
         relay = self._relay
         expired = relay.c.expires_at < self._database.now()
         async with self._database.connect() as connection:
+            owners = await self._read_owners(connection)
+            holders = await self._read_holders(connection) if self.upgraded else {}
+            # Last, so that an owner which is missing here has really left.
             rows = (await connection.execute(sa.select(relay, expired.label("expired")))).all()
-        live = []
+        live, strict = set(), time.monotonic() >= self._lenient_until
         for row in rows:
             exited = row.pid_namespace == self._pid_namespace and not _is_running(row.pid)
-            if exited or (row.expired and row.id != self.id):
+            if exited or (row.expired and strict and row.id != self.id):
                 delete = relay.delete().where(
                     relay.c.id == row.id, sa.true() if exited else expired
                 )
                 async with self._transaction() as connection:
                     if (await connection.execute(delete)).rowcount:
                         continue
-            live.append(row.id)
-        return live
+            live.add(row.id)
+        return _View(live, owners, holders)
+
+    async def _read_owners(self, connection: AsyncConnection) -> dict[int, str | None]:
+        rows = await connection.execute(sa.select(self._tables.slot).order_by("slot"))
+        return {row.slot: row.owner for row in rows}
+
+    async def _read_holders(self, connection: AsyncConnection) -> _Holders:
+        holders: _Holders = {}
+        for relay, name, slots, *rest in await connection.execute(sa.select(self._tables.claim)):
+            holders.setdefault(name, {})[relay] = Holder(frozenset(map(int, slots.split())), *rest)
+        return holders
+
+
+def _owned(view: _View, relay: str) -> list[int]:
+    return [slot for slot, owner in view.owners.items() if owner == relay]
+
+
+def _claim_row(relay: str, name: str, holder: Holder) -> dict[str, Any]:
+    slots = " ".join(map(str, sorted(holder.slots)))
+    return holder._asdict() | {"relay": relay, "name": name, "slots": slots}
 
 
 def _pid_namespace() -> str:

@@ -3,30 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY
 
 from tidegate.backends.sql import TIMEOUT
+from tidegate.events.transports.outbox.journal import JournalWrite
 from tidegate.events.transports.outbox.lease import LeaseLost
-from tidegate.events.transports.outbox.store import Row, Store
+from tidegate.events.transports.outbox.store import SAMPLE_ROWS, Store
 from tidegate.events.transports.outbox.writer import NOTIFY_CHANNEL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.backends.sql import Database
+    from tidegate.events.transports.outbox.sender import Item
+    from tidegate.events.transports.outbox.store import Effect
 
 __all__ = ["Listener", "PostgresStore"]
 
-_SAMPLE_ROWS: Final = 1000
-"""The floor is worth raising once reads start this many ids before their first row."""
-_SAMPLE_INTERVAL: Final = 0.05
-_RESCAN_INTERVAL: Final = 30.0
 _TRANSACTION_IDS: Final = sa.text(
     "SELECT pg_current_xact_id()::text, pg_snapshot_xmin(pg_current_snapshot())::text"
 )
@@ -39,58 +37,33 @@ _SETTINGS: Final = (
 
 
 class PostgresStore(Store):
-    """Starts each read at a floor, because deleted rows stay in the index until they are vacuumed.
-
-    Ids can commit out of order, so the floor passes an id only when every transaction that could
-    hold a lower one has ended. Those are older than a transaction id that we get after seeing it.
-    """
+    """Reads and completes a batch with one statement each, on a connection of its own."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        outbox, relay = self._outbox, self._tables.relay
-        fence = (
-            sa.select(relay.c.id)
-            .where(relay.c.id == sa.bindparam("lease"))
-            .with_for_update(read=True, key_share=True)
-        )
-        matches = outbox.c.id == sa.any_(sa.bindparam("ids", type_=ARRAY(sa.BigInteger)))
-        delete = outbox.delete().where(matches, fence.exists())
-        done = delete.returning(*outbox.c if self._history else [outbox.c.id]).cte("done")
-        self._complete = sa.select(sa.func.count()).select_from(done)
-        if self._history:
-            self._complete = self._complete.add_cte(self._archive(done).cte("archived"))
+        ids, floor = self._outbox.c.id, sa.bindparam("floor", type_=sa.BigInteger)
+        self._last_id = sa.select(ids).where(ids > floor).order_by(ids.desc()).limit(1)
+        self._complete: dict[bool, sa.Select[Any]] = {}
         self._connection: AsyncConnection | None = None
         self._driver: Any = None
         self._prepared: dict[sa.ClauseElement, Any] | None = None  # None behind a pooler
         self._compiled: dict[sa.ClauseElement, Any] = {}
-        self._sampled_at = 0.0
-        self.rewind()
 
-    def rewind(self) -> None:
-        """Start the next read at the beginning of the index."""
-        self._floor = 0  # no pending row of our slots has an id up to this one
-        self._settled = 0  # no open transaction holds an id up to this one
-        self._seen = 0
-        self._candidate: tuple[int, int] | None = None  # a seen id and a later transaction id
-        self._rewound_at = time.monotonic()
-
-    async def read_pending(self, limit: int) -> list[Row]:
-        """Return the oldest pending rows, and raise the floor."""
-        now = time.monotonic()
-        if now > self._rewound_at + _RESCAN_INTERVAL:
-            self.rewind()  # ids restart after a restore, which a connection pooler can hide
-        if self._seen - self._settled > _SAMPLE_ROWS and now > self._sampled_at + _SAMPLE_INTERVAL:
-            self._sampled_at = now
-            await self._settle()
-        rows = await self._read(self._pending, limit)
-        self._floor = min(self._settled, rows[0].id - 1) if rows else self._settled
-        if rows:
-            self._seen = max(self._seen, rows[-1].id)
-        return rows
-
-    async def complete(self, ids: list[int]) -> None:
-        """Finish a batch in one fenced statement."""
-        if not (await self._fetch(self._complete, ids=ids, lease=self._lease.id))[0][0]:
+    async def record(
+        self,
+        items: Sequence[Item],
+        effect: Effect | None = None,
+        new_rows: Sequence[dict[str, Any]] = (),
+    ) -> None:
+        """Use one fenced statement if the batch only completes rows."""
+        done, changed = self._split(items)
+        if changed or new_rows or not done or not isinstance(effect, JournalWrite | None):
+            await super().record(items, effect, new_rows)
+            return
+        if bool(effect) not in self._complete:
+            self._complete[bool(effect)] = self._build_completion(effect)
+        statement, values = self._complete[bool(effect)], effect.values if effect else {}
+        if not (await self._fetch(statement, ids=done, lease=self.lease_id, **values))[0][0]:
             raise LeaseLost
 
     async def aclose(self) -> None:
@@ -99,16 +72,32 @@ class PostgresStore(Store):
         if connection is not None:
             await _discard(connection)
 
+    def _build_completion(self, journal: JournalWrite | None) -> sa.Select[Any]:
+        outbox, relay, steps = self._outbox, self._tables.relay, []
+        fence = sa.select(relay.c.id).where(relay.c.id == sa.bindparam("lease"))
+        allowed = fence.with_for_update(read=True, key_share=True).exists()
+        if journal is not None:
+            advanced = journal.advance.where(allowed).returning(sa.true()).cte("advanced")
+            allowed = sa.select(advanced).exists()
+            steps.append(journal.insert(allowed).cte("journaled"))
+        matches = outbox.c.id == sa.any_(sa.bindparam("ids", type_=ARRAY(sa.BigInteger)))
+        delete = outbox.delete().where(matches, allowed)
+        done = delete.returning(*outbox.c if self._history else [outbox.c.id]).cte("done")
+        if self._history:
+            steps.append(self._archive(done).cte("archived"))
+        return sa.select(sa.func.count()).select_from(done).add_cte(*steps)
+
     async def _settle(self) -> None:
+        """Writers of ids below a seen one are older than a transaction id that we get later."""
+        for (last,) in await self._fetch(self._last_id, floor=self._seen):
+            self._seen = last
+        if self._seen - self._settled <= SAMPLE_ROWS:
+            return
         own, oldest = map(int, (await self._fetch(_TRANSACTION_IDS))[0])
         if self._candidate is not None and oldest > self._candidate[1]:
             self._settled, self._candidate = self._candidate[0], None
         if self._candidate is None:
             self._candidate = self._seen, own
-
-    async def _read(self, query: sa.Select[*tuple[Any, ...]], limit: int) -> list[Row]:
-        rows = await self._fetch(query, limit=limit, slots=self._lease.slots, floor=self._floor)
-        return [Row(*row) for row in rows]
 
     async def _fetch(self, statement: sa.ClauseElement, **values: Any) -> Any:
         """Run a statement on a dedicated asyncpg connection, in one round trip where possible."""
@@ -144,13 +133,13 @@ class PostgresStore(Store):
         if self._prepared is not None:
             await self._driver.execute("; ".join(f"SET {setting}" for setting in _SETTINGS))
 
-    def _select_pending(self) -> sa.Select[*tuple[Any, ...]]:
+    def _above_floor(self) -> sa.ColumnElement[bool]:
         # "pending" sorts after every other status. With `status = 'pending'` the planner could
         # walk the primary key instead, through all delayed and blocked rows.
         start = sa.tuple_(sa.literal("pending"), sa.bindparam("floor", type_=sa.BigInteger))
-        return self._select(sa.tuple_(*self._outbox.c["status", "id"]) > start, "status")
+        return sa.tuple_(*self._outbox.c["status", "id"]) > start
 
-    def _owned(self) -> sa.ColumnElement[bool]:
+    def _in_slots(self) -> sa.ColumnElement[bool]:
         slots = sa.bindparam("slots", type_=ARRAY(sa.SmallInteger))
         return sa.func.array_position(slots, self._outbox.c.slot).is_not(None)
 

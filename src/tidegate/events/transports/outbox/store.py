@@ -1,55 +1,57 @@
-"""The relay's statements on the outbox table.
+"""One lane's statements on the outbox table.
 
-Only ``pending`` rows are in the index range that the relay scans. A ``delayed`` row is appended to
-the queue when it is due. A ``failed`` row waits for its retry, and later rows of its key are
-``blocked`` until it is completed or ``dead``.
+Only ``pending`` rows are in the index range that a lane scans. That range also holds the backlog of
+other targets and, on PostgreSQL, deleted rows. So each read starts at a floor. Ids can commit out
+of order, and the floor passes an id only when no open transaction can hold a lower one.
 """
 
 from __future__ import annotations
 
-from datetime import timedelta
+import time
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.events.transports.outbox.row import MIXED, Row, State, has_status, mixed_key, needs
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.outbox.lease import Lease
+    from tidegate.events.transports.outbox.sender import Item
     from tidegate.events.transports.outbox.writer import Writer
 
-__all__ = ["CHUNK", "Row", "Store"]
+    Effect = Callable[[AsyncConnection], Awaitable[object]]
+    """More statements for the transaction that records a batch."""
+
+__all__ = ["CHUNK", "MAX_BATCH_BYTES", "SAMPLE_ROWS", "Store"]
 
 CHUNK: Final = 1000
 """The most rows that one maintenance statement changes."""
 
-_MAX_BATCH_BYTES: Final = 8 * 1024 * 1024
+MAX_BATCH_BYTES: Final = 8 * 1024 * 1024
+SAMPLE_ROWS: Final = 1000
+"""The floor is worth raising once it is this many ids behind."""
 
-
-class Row(msgspec.Struct, gc=False):
-    """An outbox row in a relay's batch."""
-
-    id: int
-    status: str
-    event_key: bytes | None
-    frame: bytes
-    targets: str
-    channels: str
-    attempts: int
-    delivered: str | None
-    last_error: str | None
-    key_failed: int
-    """Non-zero if a row of this key is waiting for a retry."""
+_RESCAN_INTERVAL: Final = 30.0
+_INSERT_SECONDS: Final = 5.0
+"""The longest that MySQL is assumed to take from assigning an id to writing the row."""
 
 
 class Store:
-    """Reads and updates the rows in a lease's slots. Writes raise `LeaseLost` after a takeover."""
+    """Reads and updates a target's rows. Writes raise `LeaseLost` after a takeover.
+
+    Attributes:
+        slots: the slots to read.
+        lease_id: the registration under which they are held.
+    """
 
     def __init__(
         self,
@@ -58,132 +60,205 @@ class Store:
         writer: Writer,
         lease: Lease,
         *,
+        target: str,
         history: bool,
     ) -> None:
+        self.target = target
+        self.slots: list[int] = []
+        self.lease_id = ""
         self._database = database
         self._tables = tables
         self._writer = writer
         self._lease = lease
         self._history = history
         self._outbox = outbox = tables.outbox
-        self._pending = self._select_pending()
-        self._due = self._select(outbox.c.due_at <= database.now(), "due_at")
+        self._metadata = outbox.c[Row.__struct_fields__[:-1]]
+        self._own = self._in_slots() & needs(outbox, target)
+        self._own_pending = self._own & has_status(outbox, target, "pending")
+        self._pending = self._select_batch(
+            self._above_floor() & self._own_pending, "tidegate_outbox_status"
+        )
+        self._failed = self._select_aside("failed")
+        self._aside = self._select_aside("failed", "blocked")
+        self._sampled_at = 0.0
+        self.rewind()
 
     def rewind(self) -> None:
-        """Note that pending rows may have appeared before the ones already read."""
+        """Start the next read at the beginning of the index."""
+        self._floor = 0  # no pending row of ours has an id up to this one
+        self._settled = 0  # no open transaction holds an id up to this one
+        self._seen = 0
+        self._candidate: tuple[int, float] | None = None  # an id, and when it was seen
+        self._rewound_at = time.monotonic()
 
     async def aclose(self) -> None:
         """Release connections that are held between batches."""
 
     async def read_pending(self, limit: int) -> list[Row]:
-        """Return the oldest pending rows."""
-        return await self._read(self._pending, limit)
+        """Return the oldest pending rows, and raise the floor."""
+        now = time.monotonic()
+        if now > self._rewound_at + _RESCAN_INTERVAL:
+            self.rewind()  # ids restart after a restore, which a connection pooler can hide
+        if now > self._sampled_at + (0.05 if self._seen - self._settled > SAMPLE_ROWS else 1.0):
+            self._sampled_at = now
+            await self._settle()
+        found = await self._fetch(self._pending, limit=limit, slots=self.slots, floor=self._floor)
+        rows = [Row(*row) for row in found]
+        self._floor = min(self._settled, rows[0].id - 1) if rows else self._settled
+        if rows:
+            self._seen = max(self._seen, rows[-1].id)
+        return rows
 
-    async def read_due(self, limit: int) -> list[Row]:
-        """Return the delayed and failed rows whose time has come."""
-        return await self._read(self._due, limit)
+    async def read_failed(self, ids: list[int]) -> list[Row]:
+        """Return as many of some failed rows as fit in a batch."""
+        failed = self._own & has_status(self._outbox, self.target, "failed")
+        query = self._select_batch(self._outbox.c.id.in_(ids) & failed, "PRIMARY")
+        return [Row(*row) for row in await self._query(query, limit=len(ids), slots=self.slots)]
 
-    @unit_of_work
-    async def complete(self, ids: list[int]) -> None:
-        """Delete delivered rows, or move them to the history."""
-        outbox = self._outbox
-        async with self._lease.fenced() as connection:
-            if self._history:
-                await connection.execute(self._archive(outbox, outbox.c.id.in_(ids)))
-            await connection.execute(self._writer.delete(outbox, ids))
-
-    @unit_of_work
-    async def enqueue_delayed(self, ids: list[int]) -> None:
-        """Move due rows to the end of the queue."""
-        outbox = self._outbox
-        async with self._lease.fenced() as connection:
-            await connection.execute(self._writer.copy(outbox, ids, outbox.c.due_at))
-            await connection.execute(self._writer.delete(outbox, ids))
-
-    @unit_of_work
-    async def block(self, ids: list[int]) -> None:
-        """Set rows aside until the failed row of their key is finished."""
-        outbox = self._outbox
-        update = outbox.update().values(status="blocked", blocked_key=outbox.c.event_key)
-        async with self._lease.fenced() as connection:
-            await connection.execute(update.where(outbox.c.id.in_(ids)))
+    async def read_aside(self, after: int, *, blocked: bool) -> tuple[list[Row], float]:
+        """Return a page of failed (and blocked) rows without payloads, and the database's time."""
+        query = self._aside if blocked else self._failed
+        found = await self._query(query, after=after, key=mixed_key(after), slots=self.slots)
+        return [Row(*row[1:]) for row in found], as_utc(found[0][0]).timestamp() if found else 0.0
 
     @unit_of_work
-    async def unblock(self, keys: list[bytes]) -> None:
-        """Return the blocked rows of some keys to the queue.
-
-        Call it before finishing the failed rows, which block them again after a crash in between.
-        """
-        outbox = self._outbox
-        blocked = sa.select(outbox.c.id).where(outbox.c.blocked_key.in_(keys)).limit(CHUNK)
-        update = outbox.update().values(status="pending", blocked_key=None)
-        while True:
-            async with self._lease.fenced() as connection:
-                ids = (await connection.scalars(blocked)).all()
-                if ids:
-                    self.rewind()
-                    await connection.execute(update.where(outbox.c.id.in_(ids)))
-            if len(ids) < CHUNK:
-                return
-
-    @unit_of_work
-    async def save(
-        self, rows: Sequence[tuple[Row, float]], new_rows: Sequence[dict[str, Any]] = ()
+    async def record(
+        self,
+        items: Sequence[Item],
+        effect: Effect | None = None,
+        new_rows: Sequence[dict[str, Any]] = (),
     ) -> None:
-        """Store the state of rows, each with its retry delay, and add rows in one transaction."""
+        """Store the states of items, complete the rows that no target needs, and add rows."""
         outbox = self._outbox
-        async with self._lease.fenced() as connection:
-            now = as_utc((await connection.execute(sa.select(self._database.now()))).scalar_one())
-            await connection.execute(
-                outbox.update().where(outbox.c.id == sa.bindparam("row_id")),
-                [
-                    {
-                        "row_id": row.id,
-                        "status": row.status,
-                        "attempts": row.attempts,
-                        "delivered": row.delivered,
-                        "last_error": row.last_error,
-                        "failed_key": row.event_key if row.status == "failed" else None,
-                        "due_at": now + timedelta(0, delay) if row.status == "failed" else None,
-                    }
-                    for row, delay in rows
-                ],
-            )
+        done, changed = self._split(items)
+        async with self._lease.fenced(self.lease_id) as connection:
+            if effect is not None:
+                await effect(connection)
+            if changed:
+                done += await self._update(connection, changed)
+            if done:
+                if self._history:
+                    await connection.execute(self._archive(outbox, outbox.c.id.in_(done)))
+                await connection.execute(self._writer.delete(outbox, done))
             if new_rows:
                 await connection.execute(self._writer.insert, new_rows)
 
+    def _split(self, items: Sequence[Item]) -> tuple[list[int], dict[int, Item]]:
+        """Return the ids of rows that only this target needed and has completed, and the rest."""
+        done, changed = [], {}
+        for item in items:
+            row = item.row
+            if item.status == "completed" and (row.targets == self.target or len(row.states()) < 2):
+                done.append(row.id)
+            else:
+                changed[row.id] = item
+        return done, changed
+
+    async def _update(self, connection: AsyncConnection, items: dict[int, Item]) -> list[int]:
+        """Merge states with those that other lanes have stored; return the rows to complete."""
+        outbox, done = self._outbox, []
+        locked = (
+            sa.select(self._database.now(), *self._metadata)
+            .with_hint(outbox, "FORCE INDEX (PRIMARY)", "mysql")
+            .where(outbox.c.id.in_(items))
+            .order_by(outbox.c.id)
+            .with_for_update()
+        )
+        groups = defaultdict(list)
+        for now, *columns in await connection.execute(locked):
+            row = Row(*columns)
+            item = items[row.id]
+            due = as_utc(now).timestamp() + item.delay if item.status == "failed" else 0.0
+            values = row.changed(self.target, State(item.status, item.attempts, due), item.accepted)
+            if values is None:
+                done.append(row.id)
+            else:
+                groups[*values.items(), ("last_error", item.note or row.last_error)].append(row.id)
+            if item.status == "pending":
+                self._floor = min(self._floor, row.id - 1)
+        single = []
+        for group, ids in groups.items():
+            if len(ids) > 10:
+                await connection.execute(outbox.update().where(outbox.c.id.in_(ids)), dict(group))
+            else:
+                single += [dict(group, row_id=row_id) for row_id in ids]
+        if single:
+            update = outbox.update().where(outbox.c.id == sa.bindparam("row_id"))
+            await connection.execute(update, single)
+        return done
+
     @unit_of_work
-    async def _read(self, query: sa.Select[*tuple[Any, ...]], limit: int) -> list[Row]:
+    async def _settle(self) -> None:
+        """Raise `_settled`."""
+        outbox, candidate = self._outbox, self._candidate
+        if candidate is not None and time.monotonic() < candidate[1] + _INSERT_SECONDS:
+            return
         async with self._database.connect() as connection:
-            rows = await connection.execute(query, {"limit": limit, "slots": self._lease.slots})
-            return [Row(*row) for row in rows]
+            if candidate is not None:
+                await connection.execution_options(isolation_level="READ UNCOMMITTED")
+                query = sa.select(outbox.c.id).where(outbox.c.id > self._settled, self._own_pending)
+                query = query.with_hint(outbox, "FORCE INDEX (PRIMARY)").order_by("id").limit(1)
+                first = await connection.scalar(query, {"slots": self.slots})
+                self._settled = candidate[0] if first is None else min(candidate[0], first - 1)
+            last = await connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
+        self._seen, self._candidate = last, None
+        if last - self._settled > SAMPLE_ROWS:
+            if self._database.dialect == "sqlite":  # it has one writer at a time
+                self._settled = last
+            else:
+                self._candidate = last, time.monotonic()
 
-    def _select_pending(self) -> sa.Select[*tuple[Any, ...]]:
-        return self._select(self._outbox.c.status == "pending", "status")
+    @unit_of_work
+    async def _query(self, statement: Any, **values: Any) -> Any:
+        async with self._database.connect() as connection:
+            return (await connection.execute(statement, values)).all()
 
-    def _owned(self) -> sa.ColumnElement[bool]:
+    _fetch = _query  # for statements that run with every batch
+
+    def _above_floor(self) -> sa.ColumnElement[bool]:
+        return (self._outbox.c.status == "pending") & (self._outbox.c.id > sa.bindparam("floor"))
+
+    def _in_slots(self) -> sa.ColumnElement[bool]:
         return self._outbox.c.slot.in_(sa.bindparam("slots", expanding=True))
 
-    def _select(self, condition: sa.ColumnElement[bool], index: str) -> sa.Select[*tuple[Any, ...]]:
+    def _select_batch(
+        self, condition: sa.ColumnElement[bool], index: str
+    ) -> sa.Select[*tuple[Any, ...]]:
         """Build the query for one batch in index order, limited in rows and in bytes."""
-        outbox, names = self._outbox, Row.__struct_fields__[:-1]
+        outbox, names = self._outbox, Row.__struct_fields__
+        order = ("id",) if index == "PRIMARY" else ("status", "id")
         first = (
-            sa.select(*outbox.c[*names, "due_at"])
-            .with_hint(outbox, f"FORCE INDEX (tidegate_outbox_{index})", "mysql")
-            .where(condition, self._owned())
-            .order_by(outbox.c[index], outbox.c.id)
+            sa.select(*outbox.c[names])
+            .with_hint(outbox, f"FORCE INDEX ({index})", "mysql")
+            .where(condition)
+            .order_by(*outbox.c[order])
             .limit(sa.bindparam("limit", type_=sa.Integer))
             .subquery()
         )
         size = sa.func.length(first.c.frame)
-        before = sa.func.sum(size).over(order_by=(first.c[index], first.c.id)) - size
+        before = sa.func.sum(size).over(order_by=tuple(first.c[order])) - size
         batch = sa.select(first, before.label("bytes_before")).subquery()
-        failed = sa.select(sa.func.count()).where(outbox.c.failed_key == batch.c.event_key)
         return (
-            sa.select(*batch.c[names], failed.scalar_subquery())
-            .where(batch.c.bytes_before < _MAX_BATCH_BYTES)
-            .order_by(batch.c[index], batch.c.id)
+            sa.select(*batch.c[names])
+            .where(batch.c.bytes_before < MAX_BATCH_BYTES)
+            .order_by(*batch.c[order])
         )
+
+    def _select_aside(self, *statuses: str) -> sa.Select[*tuple[Any, ...]]:
+        """Merge the index range of each status with that of the rows whose targets differ."""
+        outbox = self._outbox
+        rows = sa.select(*self._metadata).where(self._own).limit(CHUNK)
+        uniform = rows.where(
+            sa.func.coalesce(outbox.c.blocked_key, b"") < MIXED, outbox.c.id > sa.bindparam("after")
+        )
+        mixed = rows.where(
+            outbox.c.blocked_key > sa.bindparam("key"),
+            sa.or_(*(has_status(outbox, self.target, status) for status in statuses)),
+        )
+        ranges = [uniform.where(outbox.c.status == one).order_by(outbox.c.id) for one in statuses]
+        ranges.append(mixed.order_by(outbox.c.blocked_key))
+        merged = sa.union_all(*(sa.select(one.subquery()) for one in ranges)).subquery()
+        return sa.select(self._database.now(), merged).order_by(merged.c.id).limit(CHUNK)
 
     def _archive(self, source: sa.FromClause, *conditions: sa.ColumnElement[bool]) -> sa.Insert:
         names = (*EVENT_COLUMNS, "created_at")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import sqlalchemy as sa
@@ -14,25 +14,22 @@ from tidegate.config import load_config
 from tidegate.errors import (
     BusStopped,
     ConfigError,
-    DatabaseUnavailable,
     InvalidConfig,
-    SchemaMismatch,
     SubscribeUnsupported,
 )
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
-from tidegate.events.sql.migrations import check_schema
+from tidegate.events.sql.migrations import check_schema, is_upgraded
 from tidegate.events.sql.tables import Tables
-from tidegate.events.transports.base import Capabilities
+from tidegate.events.transports.base import Capabilities, PreparesRelay
 from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxStatus
 from tidegate.events.transports.outbox.dead_letters import OutboxDeadLetters
-from tidegate.events.transports.outbox.lease import Lease
-from tidegate.events.transports.outbox.postgres import Listener, PostgresStore
-from tidegate.events.transports.outbox.relay import Relay, retry_policy
-from tidegate.events.transports.outbox.store import Store
+from tidegate.events.transports.outbox.lane import retry_policy
+from tidegate.events.transports.outbox.periodic import PeriodicJobs
+from tidegate.events.transports.outbox.relay import Relay, lease_seconds
 from tidegate.events.transports.outbox.writer import Writer, build_row
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
     from tidegate.config.events import EventsConfig
     from tidegate.events.transports.base import (
@@ -47,9 +44,13 @@ __all__ = ["OutboxTransport"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _STATUS_INTERVAL: Final = 2.0
+_RESTART_TIMEOUT: Final = 20.0
+_COUNTERS: Final = (
+    *("outbox_resent", "outbox_unrecoverable", "outbox_target_resets", "outbox_database_rewinds"),
+)
 
 
-class OutboxTransport:
+class OutboxTransport(PreparesRelay):
     """Stores events in the application's database; a relay forwards them after the commit.
 
     Args:
@@ -88,12 +89,11 @@ class OutboxTransport:
         self._writer = Writer(database, tables.outbox, notify=config.notify == "on")
         self.admin = OutboxAdmin(database, tables, self._writer)
         self.dead_letters = OutboxDeadLetters(self.admin)
-        seconds = max(config.min_lease, config.relay_interval * config.lease_multiplier)
-        self._lease = Lease(database, tables, seconds)
         self._context: BusContext | None = None
-        self._running = False
-        self._relay: tuple[Relay, asyncio.Task[None]] | None = None
-        self._tasks: list[asyncio.Task[None]] = []
+        self._running = self._upgraded = False
+        self._relay: Relay | None = None
+        self._jobs = PeriodicJobs()
+        self._counts: Counter[tuple[str, str]] = Counter()
         self._status: OutboxStatus | None = None
 
     @classmethod
@@ -111,7 +111,7 @@ class OutboxTransport:
         """The most seconds between the first and last attempt, outages excluded."""
         timeout = 0.0 if self._context is None else self._context.config.events.publish_timeout
         sends = self._config.max_retries * timeout
-        return retry_policy(self._config).longest() + sends + self._lease.seconds
+        return retry_policy(self._config).longest() + sends + lease_seconds(self._config)
 
     def bind(self, context: BusContext) -> None:
         """Attach the transport to its bus."""
@@ -121,47 +121,42 @@ class OutboxTransport:
         """Check that the database is reachable and has the tables."""
         try:
             await self._database.run(check_schema(self._database))
+            self._upgraded = await self._database.run(is_upgraded(self._database, self._tables))
         except BaseException:
             await self._database.close()
             raise
         self._running = True
 
-    def start_relay(self) -> None:
-        """Start the relay, unless `runs_relay` is off."""
+    async def prepare_relay(self) -> None:
+        """Register the relay, unless `runs_relay` is off."""
         if not self.runs_relay or self._context is None:
             return
-        config, database, lease = self._config, self._database, self._lease
-        postgres = database.dialect == "postgresql"
-        store = (PostgresStore if postgres else Store)(
-            database, self._tables, self._writer, lease, history=config.completed_ttl > 0
-        )
-        relay = Relay(store, lease, self._context, config)
-        self._relay = relay, asyncio.create_task(relay.run(), name="tidegate outbox relay")
-        self._repeat("lease renewal", lease.renew, min(lease.seconds / 4, 5.0))
-        self._repeat("cleanup", self._clean_up, config.cleanup_interval)
-        self._repeat("status query", self._refresh_status, _STATUS_INTERVAL)
-        if postgres and config.notify == "on":
-            listener = Listener(database, relay.wake)
-            relay.notified = lambda: listener.active
-            self._repeat("LISTEN connection", listener.run, 1.0)
+        parts = self._database, self._tables, self._writer, self._context, self._config
+        self._relay = Relay(*parts, upgraded=self._upgraded)
+        self._relay.add_lanes(self._counts, None)
+        await self._relay.register()
+
+    def start_relay(self) -> None:
+        """Start the relay that `prepare_relay` has registered."""
+        if self._relay is None:
+            return
+        self._relay.start()
+        self._jobs.repeat("cleanup", self._clean_up, self._config.cleanup_interval)
+        self._jobs.repeat("status query", self._refresh_status, _STATUS_INTERVAL)
+        if not self._upgraded:
+            _LOG.warning(
+                "The outbox tables in %s are from an earlier release. Run `tidegate db upgrade` "
+                "to get order per channel, repair after a broker failover and durable handlers.",
+                self._database,
+            )
+            self._jobs.repeat("schema check", self._follow_upgrade, _STATUS_INTERVAL)
 
     async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         """Finish the sends in flight and release the slots. Unsent rows stay in the table."""
-        if self._relay is None:
-            return
-        (relay, task), self._relay = self._relay, None
-        tasks, self._tasks = [task, *self._tasks], []
-        relay.stop()
-        try:
-            await asyncio.wait([task], timeout=timeout / 2)
-        finally:
-            for one in tasks:
-                one.cancel()
-        # If the release fails, the lease expires.
-        with contextlib.suppress(TimeoutError, DatabaseUnavailable, SchemaMismatch):
-            async with asyncio.timeout(timeout / 4):
-                await asyncio.wait(tasks)
-                await self._lease.release()
+        jobs = self._jobs.cancel()
+        await self._stop_relay(timeout)
+        if jobs:
+            await asyncio.wait(jobs, timeout=timeout / 4)
 
     async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
         """Stop the relay and close all connections."""
@@ -191,17 +186,19 @@ class OutboxTransport:
         """Raise `SubscribeUnsupported`; handlers subscribe to the relay's targets."""
         raise SubscribeUnsupported(self.name)
 
-    def readings(self) -> dict[str, int]:
-        """Return the backlog metrics, for ``gateway.metrics(outbox.readings)``."""
-        status = self._status
-        if status is None:
-            return {"outbox_up": 0}
-        return {
-            "outbox_up": 1,
-            "outbox_backlog": status.backlog,
-            "outbox_oldest_age_seconds": round(status.oldest_seconds),
-            "outbox_dead": status.dead,
+    def readings(self) -> dict[str, Any]:
+        """Return the backlog and repair metrics, for ``gateway.metrics(outbox.readings)``."""
+        status, relay = self._status, self._relay
+        lanes = {} if relay is None else relay.lanes.copy()
+        found: dict[str, Any] = {
+            name: {(target,): self._counts[name, target] for target in lanes} for name in _COUNTERS
         }
+        found["outbox_up"] = int(status is not None)
+        if status is not None:
+            found["outbox_backlog"] = status.backlog
+            found["outbox_oldest_age_seconds"] = round(status.oldest_seconds)
+            found["outbox_dead"] = status.dead
+        return found
 
     @unit_of_work
     async def _insert(self, rows: list[dict[str, Any]]) -> None:
@@ -216,27 +213,31 @@ class OutboxTransport:
         return rows
 
     def _wake(self) -> None:
-        running = self._relay
-        if running is not None and not running[0].notified():
-            with contextlib.suppress(RuntimeError):  # the loop closed while this thread published
-                running[1].get_loop().call_soon_threadsafe(running[0].wake)
+        if (relay := self._relay) is not None:
+            relay.note_insert()
 
-    def _repeat(self, what: str, job: Callable[[], Awaitable[None]], interval: float) -> None:
-        async def repeat() -> None:
-            failing = False
-            while task in self._tasks:  # a driver can turn a cancellation into another error
-                try:
-                    await job()
-                    failing = False
-                except Exception as error:  # noqa: BLE001 - tried again after the interval
-                    if not failing:
-                        _LOG.warning("The outbox %s failed: %s", what, error)
-                    failing = True
-                if task in self._tasks:
-                    await asyncio.sleep(interval)
+    async def _stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
+        relay, self._relay = self._relay, None
+        if relay is not None:
+            try:
+                await relay.stop_lanes(timeout / 2)
+            finally:
+                await relay.close(timeout / 4)
 
-        task = asyncio.create_task(repeat(), name=f"tidegate outbox {what}")
-        self._tasks.append(task)
+    async def _follow_upgrade(self) -> None:
+        if self._upgraded or not await self._database.run(
+            is_upgraded(self._database, self._tables)
+        ):
+            return
+        await self._stop_relay(_RESTART_TIMEOUT)
+        self._upgraded = True
+        try:
+            await self.prepare_relay()
+        except Exception:
+            self._upgraded = False
+            raise
+        if self._relay is not None:
+            self._relay.start()
 
     async def _clean_up(self) -> None:
         await self.admin.purge(status="completed", older_than=self._config.completed_ttl)

@@ -1,0 +1,326 @@
+"""Sends batches with checkpoints, and resends those that a failover or restore has lost."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+import zlib
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from tidegate.errors import Permanent, TransportUnavailable
+from tidegate.events.transports.outbox.journal import Batch, Partition, Progress, Sent
+from tidegate.events.transports.outbox.partitions import Partitions, Position
+from tidegate.events.transports.outbox.row import Row
+from tidegate.events.transports.outbox.sender import UNAVAILABLE, Item, NotSent, Sender, decode_row
+from tidegate.events.transports.outbox.store import MAX_BATCH_BYTES
+from tidegate.events.transports.relay_target import Entry
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+    from tidegate.checkpoints import Checkpoint
+    from tidegate.events.transports.base import BusContext, Frame
+    from tidegate.events.transports.outbox.claims import Claim
+    from tidegate.events.transports.outbox.journal import Journal
+    from tidegate.events.transports.outbox.sender import Results
+    from tidegate.events.transports.outbox.store import Effect
+    from tidegate.events.transports.relay_target import RelayTarget
+
+__all__ = ["Appender"]
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_VERIFY_INTERVAL: Final = 1.0
+_REPAIR_ENTRIES: Final = 500
+
+
+class Appender(Sender):
+    """The sender for a `RelayTarget`.
+
+    Args:
+        claim: names the target.
+        context: the bus.
+        transport: the target.
+        journal: ``None`` on a database that was not upgraded, which rules out checkpoints.
+        history: whether completed rows are kept.
+        counts: by metric name and target.
+    """
+
+    def __init__(
+        self,
+        claim: Claim,
+        context: BusContext,
+        transport: RelayTarget,
+        journal: Journal | None,
+        *,
+        history: bool,
+        counts: Counter[tuple[str, str]],
+    ) -> None:
+        super().__init__(claim.name, context)
+        self.has_channels = transport.has_channels
+        self._claim = claim
+        self._transport = transport
+        self._journal = journal
+        self._history = history
+        self._counts = counts
+        self._timeout = context.config.events.publish_timeout
+        self._progress = Progress("", "", 0, {})
+        self._partitions = Partitions(transport, "outbox", self._timeout)
+        self._repair_limit = _REPAIR_ENTRIES
+        self.reset("")
+
+    @property
+    def partly_available(self) -> bool:
+        """Whether the last read reached only some partitions, and no append has failed since."""
+        checkpoints = self._partitions.checkpoints
+        return not self._partitions.failed and any(checkpoints) and not all(checkpoints)
+
+    def reset(self, lease_id: str) -> None:
+        """Make the next `verify` start from the database."""
+        self._lease_id, self._verified, self._verify_at = lease_id, False, 0.0
+
+    async def verify(self) -> None:
+        """Compare the checkpoints with the journal after a failure and every second."""
+        started, journal = time.monotonic(), self._journal
+        if journal is None or (started < self._verify_at and not self._partitions.failed):
+            return
+        verified, self._verified, self._verify_at = self._verified, False, 0.0
+        if not verified or await self._partitions.read() != self._partitions.checkpoints:
+            await self._load(journal)
+            if behind := await self._compare(journal):
+                await self._resend(journal, behind)
+        self._verified, self._partitions.failed = True, False
+        now = time.monotonic()  # a silent partition makes each read slow
+        self._verify_at = now + _VERIFY_INTERVAL + min(2 * (now - started), self._timeout)
+
+    async def send(self, items: list[Item], frames: list[Frame]) -> Results:
+        """Append events to the channels that do not have them yet."""
+        return await self._through_middleware(items, frames, self._deliver)
+
+    async def mark_gaps(self, items: list[Item]) -> Results:
+        """Append gaps to the channels that have not accepted these events."""
+        results: dict[Item, BaseException | None] = dict.fromkeys(items)
+        gaps = {
+            Sent(item.row.id, "", zlib.crc32(item.row.frame), 0, channel): item
+            for item in (items if self.has_channels else ())
+            for channel in item.row.channels.split()
+            if channel not in item.accepted
+        }
+        if gaps:
+            await self.verify()
+            answers = await self._append_gaps(list(gaps), self._progress.batch + 1)
+            for item, error in zip(gaps.values(), answers, strict=True):
+                results[item] = _decisive(results[item], error)
+        return list(results.values())
+
+    def take_effect(self) -> Effect | None:
+        """Return the journal entry for what was accepted."""
+        progress, batch = self._progress, self._partitions.batch
+        if self._journal is None or not batch.entries:
+            return None
+        self._partitions.batch = Batch()
+        progress.batch += 1
+        for index in batch.entries:
+            partition = progress.partitions[index]
+            batch.previous[index] = partition.batch
+            partition.batch, partition.digest = progress.batch, self._partitions.digests[index]
+        return self._journal.write(progress, batch)
+
+    async def _deliver(
+        self, items: list[Item], frames: Sequence[Frame], repair: Mapping[Item, Sent] | None = None
+    ) -> Results:
+        entries, records, owners = [], [], []
+        journaled = bool(self._partitions.checkpoints)
+        for place, (item, frame) in enumerate(zip(items, frames, strict=True)):
+            for channel in (self.has_channels and frame.channels) or ("",):
+                if channel in item.accepted or (repair and repair[item].channel != channel):
+                    continue
+                entries.append(Entry(frame, channel))
+                owners.append(place)
+                if journaled:
+                    row, event_id = item.row, frame.envelope.id if self._history else ""
+                    checksum = zlib.crc32(row.frame)
+                    records.append(Sent(row.id, event_id, checksum, len(row.frame), channel))
+        results: list[BaseException | None] = [None] * len(items)
+        number = None if repair else self._progress.batch + 1
+        answers = await self._partitions.append(entries, records, number) if entries else []
+        for place, entry, error in zip(owners, entries, answers, strict=True):
+            if error is None:
+                items[place].accepted.append(entry.channel)
+            else:
+                results[place] = _decisive(results[place], error)
+        return results
+
+    async def _append_gaps(self, gaps: list[Sent], number: int | None) -> Results:
+        entries = [Entry(None, one.channel, f"gap-{one.fingerprint().hex()}") for one in gaps]
+        async with asyncio.timeout(self._timeout):
+            return await self._partitions.append(entries, gaps, number)
+
+    async def _load(self, journal: Journal) -> None:
+        progress, claim = await journal.load(self._lease_id), self._claim
+        if self._progress.source and claim.is_foreign(progress.destination):
+            # Another gateway had the events meanwhile, perhaps without this one noticing.
+            self._transport.stand_by("Another gateway has relayed the outbox.")
+            self._transport.stand_by(None)
+        if progress.destination != claim.destination:
+            progress.destination = claim.destination
+            await journal.save(self._lease_id, progress)
+        self._progress = progress
+        self._partitions = Partitions(self._transport, progress.source, self._timeout)
+
+    async def _compare(self, journal: Journal) -> dict[int, Position]:
+        """Adopt the target's checkpoints, and return the partitions that are behind."""
+        progress, partitions = self._progress, self._partitions
+        before = msgspec.msgpack.encode(progress)
+        partitions.checkpoints = await partitions.read()
+        found: dict[int, Checkpoint] = {i: c for i, c in enumerate(partitions.checkpoints) if c}
+        positions = {i: Position.parse(c.completed) for i, c in found.items() if c.completed}
+        newest = max((one.batch for one in positions.values()), default=0)
+        if restored := newest > progress.batch + 1:
+            progress.batch = newest
+        behind, new, emptied = {}, {}, []
+        for index, checkpoint in found.items():
+            recorded, position = progress.partitions.get(index), positions.get(index)
+            if recorded is None or (recorded.store != checkpoint.store and position is None):
+                if recorded is not None and recorded.batch > recorded.base:
+                    emptied.append(recorded.base)
+                new[index] = last = progress.batch
+                progress.partitions[index] = Partition(checkpoint.store, last, last)
+                continue
+            position = position or Position(recorded.base)
+            recorded.store, recorded.base = checkpoint.store, min(recorded.base, position.batch)
+            partitions.stored[index] = position.listed()
+            if not position.includes(recorded.batch, recorded.digest):
+                behind[index] = position
+        if emptied:
+            await self._report_empty(journal, min(emptied))
+        if msgspec.msgpack.encode(progress) != before:
+            await journal.save(self._lease_id, progress)
+        if restored:
+            self._counts["outbox_database_rewinds", self._target] += 1
+            _LOG.error(
+                "%s has events that the database does not remember sending, so the database was "
+                "restored or failed over. Clients and handlers may have seen changes that it lost.",
+                self._target,
+            )
+        if new:
+            await partitions.advance(new)
+        return behind
+
+    async def _report_empty(self, journal: Journal, base: int) -> None:
+        first = await journal.read(base + 1, 1)
+        self._counts["outbox_target_resets", self._target] += 1
+        _LOG.error(
+            "The broker behind %s, or one of its shards, is new or was emptied. Its events are not "
+            "sent again automatically. To resend those that the outbox still has, run: "
+            "tidegate outbox replay --since %s --transport %s",
+            self._target,
+            f"{first[0][1]:%Y-%m-%dT%H:%M:%SZ}" if first else "1970-01-01",
+            self._target,
+        )
+
+    async def _resend(self, journal: Journal, behind: dict[int, Position]) -> None:
+        """Bring partitions up to the journal's last batch, a page at a time."""
+        _LOG.warning("%s has lost events that it had accepted. Sending them again.", self._target)
+        recorded, start = self._progress.partitions, min(one.batch for one in behind.values())
+        reached, expired = {index: one.batch for index, one in behind.items()}, False
+        while start <= self._progress.batch and (page := await journal.read(start)):
+            entries: list[Sent] = []
+            for number, _, body in page:
+                start, batch = number + 1, msgspec.msgpack.decode(body, type=Batch)
+                for index in batch.entries.keys() & behind.keys():
+                    own, stored = batch.entries[index], self._partitions.stored[index]
+                    if not behind[index].includes(number, Position.of(number, own).digest):
+                        entries += [one for one in own if one.fingerprint() not in stored]
+                        expired |= batch.previous[index] > max(reached[index], recorded[index].base)
+                        reached[index] = number
+                if len(entries) >= _REPAIR_ENTRIES:
+                    break
+            while entries:
+                entries = await self._resend_some(journal, entries, page[0][1])
+            await self._partitions.advance(
+                {i: start - 1 for i in behind if behind[i].batch < start}
+            )
+        await self._partitions.advance(dict.fromkeys(behind, self._progress.batch))
+        if expired or any(recorded[i].batch > max(reached[i], recorded[i].base) for i in behind):
+            self._counts["outbox_target_resets", self._target] += 1
+            _LOG.error(
+                "%s was restored from a backup that is older than the outbox's journal, so some "
+                "events are lost. Keep completed_ttl longer than the age of your backups.",
+                self._target,
+            )
+
+    async def _resend_some(
+        self, journal: Journal, entries: list[Sent], since: datetime
+    ) -> list[Sent]:
+        """Resend the first entries, with gaps for rows that are gone; return what is left."""
+        if not self.may_send():
+            raise TransportUnavailable("the repair was interrupted")
+        size = count = 0
+        while count < min(len(entries), self._repair_limit) and size < MAX_BATCH_BYTES:
+            size, count = size + entries[count].size, count + 1
+        rows = await journal.find_rows(entries[:count], since)
+        items, gaps, later, used = {}, {}, [], set()
+        waiting: set[str] = set()
+        for one in entries[:count]:
+            gone = not one.size or one.row not in rows
+            if one.channel in waiting or (gone and self.has_channels and one.channel in used):
+                waiting.add(one.channel)  # gaps are sent first, so this one needs another round
+                later.append(one)
+            elif gone:
+                gaps[one.channel] = msgspec.structs.replace(one, size=0)
+                self._counts["outbox_unrecoverable", self._target] += bool(one.size)
+            else:
+                key, channels, frame = rows[one.row]
+                items[Item(Row(one.row, 0, "pending", key, "", channels, frame=frame))] = one
+                used.add(one.channel)
+        if gaps and not self.has_channels:
+            _LOG.error(
+                "%s has lost events that the outbox no longer has. Raise completed_ttl.",
+                self._target,
+            )
+        elif gaps and (
+            error := next(filter(None, await self._append_gaps([*gaps.values()], None)), None)
+        ):
+            raise error
+        return await self._resend_events(items) + later + entries[count:]
+
+    async def _resend_events(self, items: dict[Item, Sent]) -> list[Sent]:
+        """Return the entries that need another round, as gaps where the target now refuses them."""
+        if not items:
+            return []
+        frames = [decode_row(item.row) for item in items]
+        deliver = partial(self._deliver, repair=items)
+        results = await self._through_middleware(list(items), frames, deliver)
+        self._counts["outbox_resent", self._target] += results.count(None)
+        left, failed = [], set()
+        for one, error in zip(items.values(), results, strict=True):
+            if error is None:
+                continue
+            if one.channel in failed or isinstance(error, NotSent):
+                left.append(one)
+            elif isinstance(error, UNAVAILABLE) or not (
+                self.has_channels or isinstance(error, Permanent)
+            ):
+                self._repair_limit = max(1, self._repair_limit // 2)
+                raise error
+            else:
+                self._counts["outbox_unrecoverable", self._target] += 1
+                left.append(msgspec.structs.replace(one, size=0))
+            failed.add(one.channel)
+        self._repair_limit = min(2 * self._repair_limit, _REPAIR_ENTRIES)
+        return left
+
+
+def _decisive(first: BaseException | None, second: BaseException | None) -> BaseException | None:
+    """Combine the results of two channels. One that can still succeed keeps the row alive."""
+    if second is None or not (
+        isinstance(second, UNAVAILABLE) or isinstance(first, Permanent | None)
+    ):
+        return first
+    return second

@@ -1,0 +1,95 @@
+"""Decides which relay works on which slots of a target or handler. No I/O."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+__all__ = ["Claim", "Holder"]
+
+
+class Holder(NamedTuple):
+    """A relay's stored claim."""
+
+    slots: frozenset[int]
+    role: str
+    destination: str
+
+
+class Claim:
+    """This relay's share of the work for one target or handler.
+
+    Args:
+        name: the same in all processes that can do this work.
+        exclusive: one relay gets all slots; otherwise they get equal shares.
+        spare: take the work only while no other relay offers to do it.
+        outbox: the work is on outbox rows, whose slots relays of the first release also lease.
+
+    Attributes:
+        slots: the slots in which work may start.
+        busy: returns the slots with work in flight. They are not released.
+        changed: called after ``slots`` has changed.
+        after_crash: set when slots of a relay that crashed are taken over. The user clears it.
+        destinations: the recent ids of this process's broker, the current one last.
+        rival: the id of another broker that gets the events instead; empty if there is none.
+        resigned_until: until this monotonic time, another relay is preferred.
+    """
+
+    def __init__(
+        self, name: str, *, exclusive: bool = False, spare: bool = False, outbox: bool = False
+    ) -> None:
+        self.name = name
+        self.exclusive = exclusive or spare
+        self.spare = spare
+        self.outbox = outbox
+        self.slots: frozenset[int] = frozenset()
+        self.busy: Callable[[], Iterable[int]] = tuple
+        self.changed: Callable[[], None] = lambda: None
+        self.after_crash = False
+        self.destinations: deque[str] = deque(maxlen=16)
+        self.rival = ""
+        self.resigned_until = 0.0
+
+    @property
+    def destination(self) -> str:
+        """The id of this process's broker; empty if unknown."""
+        return self.destinations[-1] if self.destinations else ""
+
+    def assign(self, slots: frozenset[int]) -> None:
+        """Set `slots`."""
+        if slots != self.slots:
+            self.slots = slots
+            self.changed()
+
+    def is_foreign(self, destination: str) -> bool:
+        """Return whether an id is known to be that of another broker."""
+        return bool(destination and self.destinations) and destination not in self.destinations
+
+    def plan(
+        self, held: frozenset[int], allowed: frozenset[int], others: Sequence[Holder]
+    ) -> Holder:
+        """Return what to hold, given the other running relays, and update `rival`."""
+        owners = [one for one in others if one.slots]
+        members = [one for one in others if one.role == "member"]
+        # Between two owners, the broker stays the one that the remaining members use.
+        leaders = [] if held else [one.destination for one in owners or members]
+        self.rival = leaders[0] if leaders and all(map(self.is_foreign, leaders)) else ""
+        if not self.exclusive:
+            free = allowed.difference(held, *(one.slots for one in owners))
+            share = math.ceil(len(allowed) / (len(members) + 1))
+            slots = frozenset((sorted(held & allowed) + sorted(free))[:share])
+        elif owners or self.rival or self._defers_to(members):
+            slots = frozenset()
+        else:
+            slots = allowed
+        role = "spare" if self.spare else "standby" if self.rival else "member"
+        return Holder(slots, role, self.destination)
+
+    def _defers_to(self, members: Sequence[Holder]) -> bool:
+        willing = self.spare or time.monotonic() < self.resigned_until
+        return willing and any(not self.is_foreign(one.destination) for one in members)

@@ -1,0 +1,351 @@
+"""A lane: forwards committed outbox rows to one target, whatever happens to the others."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+import time
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final, Literal
+
+from tidegate.errors import Permanent, TidegateError, UnknownPayload
+from tidegate.events.dlq import dead_letter, format_error, is_dead_letter, scrub
+from tidegate.events.retry import Retry
+from tidegate.events.transports.base import Frame
+from tidegate.events.transports.outbox.holds import Holds
+from tidegate.events.transports.outbox.lease import LeaseLost
+from tidegate.events.transports.outbox.sender import (
+    UNAVAILABLE,
+    Item,
+    NotSent,
+    decode_row,
+    order_keys,
+)
+from tidegate.events.transports.outbox.writer import SLOTS, build_row
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Sequence
+
+    from tidegate.config.events import OutboxTransportConfig
+    from tidegate.events.transports.base import BusContext
+    from tidegate.events.transports.outbox.claims import Claim
+    from tidegate.events.transports.outbox.lease import Lease
+    from tidegate.events.transports.outbox.row import Row
+    from tidegate.events.transports.outbox.sender import Results, Sender
+    from tidegate.events.transports.outbox.store import Store
+
+    _Failure = tuple[Item, Frame | None, BaseException]
+
+__all__ = ["Lane", "retry_policy"]
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_MIN_POLL: Final = 0.005
+_MAX_POLL: Final = 0.1
+_MAX_POLL_NOTIFIED: Final = 0.5
+_SPARE_POLL: Final = 1.0
+_MAX_PAUSE: Final = 2.0
+_LONG_OUTAGE: Final = 10.0
+"""After this many seconds, other rows and other relays get a turn."""
+
+
+def retry_policy(config: OutboxTransportConfig) -> Retry:
+    """Return the relay's backoff: 2, 4, 8 ... seconds with jitter, up to one hour."""
+    return Retry(attempts=config.max_retries, base=2.0, on=BaseException)
+
+
+class Lane:
+    """One task that alternates between reading a batch, sending it and recording the results.
+
+    Attributes:
+        notified: returns whether the database reports commits, which allows slower polling.
+        problem: why the lane makes no progress; ``None`` while it does.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        sender: Sender,
+        *,
+        lease: Lease,
+        claim: Claim,
+        context: BusContext,
+        config: OutboxTransportConfig,
+    ) -> None:
+        self.notified: Callable[[], bool] = lambda: False
+        self.problem: str | None = None
+        self._store = store
+        self._sender = sender
+        self._lease = lease
+        self._claim = claim
+        self._context = context
+        self._config = config
+        self._retry = retry_policy(config)
+        self._wakeup = asyncio.Event()
+        self._stop = asyncio.Event()
+        self._poll = _MIN_POLL
+        self._limit = config.batch_size
+        self._suspects = 0  # rows still to be sent one by one after a takeover
+        self._failing_since = self._assigned_at = 0.0
+        self._outdated = True
+        self._working: frozenset[int] = frozenset()
+        claim.busy = lambda: self._working
+        claim.changed = self._reassigned
+        sender.may_send = self._may_send
+
+    def wake(self) -> None:
+        """Look for new rows now, and again soon in case their transaction is still open."""
+        if self._claim.slots and not self._claim.spare:
+            self._poll = _MIN_POLL
+            self._wakeup.set()
+
+    def stop(self) -> None:
+        """Make `run` return after recording the sends in flight."""
+        self._stop.set()
+        self._wakeup.set()
+
+    async def run(self) -> None:
+        """Relay rows until `stop`. Rows stay in the table while anything is unavailable."""
+        async with contextlib.aclosing(self._store):
+            while not self._stop.is_set():
+                self._wakeup.clear()
+                started, outcome = time.monotonic(), "stalled"
+                self._working = self._claim.slots
+                try:
+                    outcome = await self._step()
+                except LeaseLost:
+                    self._outdated = True
+                except Exception as error:  # noqa: BLE001 - the lane outlives every failure
+                    self._outdated |= not isinstance(error, UNAVAILABLE)
+                    self._report_outage(error)
+                self._working = frozenset()
+                if outcome == "busy":
+                    self._poll = _MIN_POLL
+                elif outcome == "stalled":
+                    await _wait(self._stop, min(_MAX_PAUSE, 0.1 + self._outage_seconds() / 2))
+                else:
+                    await _wait(self._wakeup, self._idle_seconds(time.monotonic() - started))
+
+    def _reassigned(self) -> None:
+        self._outdated, self._assigned_at = True, time.monotonic()
+        self._wakeup.set()
+
+    def _may_send(self) -> bool:
+        return self._lease.usable and not self._outdated and not self._stop.is_set()
+
+    def _idle_seconds(self, cost: float) -> float:
+        delay, self._poll = self._poll, min(self._poll * 2, _MAX_POLL)
+        if self._claim.spare or not self._claim.slots:
+            delay = _SPARE_POLL + 20 * cost
+        elif self.notified():
+            delay = _MAX_POLL_NOTIFIED
+        return min(delay, self._config.relay_interval) * random.uniform(0.8, 1)  # noqa: S311
+
+    async def _step(self) -> Literal["busy", "idle", "stalled"]:
+        """Process a batch of retries and one of pending rows."""
+        store, claim = self._store, self._claim
+        if not claim.slots:
+            self.problem = None
+            await store.aclose()
+            return "idle"
+        if self._outdated:
+            self._outdated = False
+            store.slots, store.lease_id = sorted(claim.slots), self._lease.id
+            store.rewind()
+            self._sender.reset(store.lease_id)
+            # A legacy relay would never release rows that are blocked for their channel.
+            alone = self._lease.upgraded and len(claim.slots) == SLOTS
+            self._holds = Holds(store, by_channel=self._sender.has_channels and alone)
+        if claim.after_crash:
+            claim.after_crash, self._suspects = False, self._config.batch_size
+        if not self._may_send():
+            return "idle"
+        await self._sender.verify()
+        due = await self._holds.take_due(self._batch_limit())
+        busy = await self._process(due, retrying=True)
+        pending = [] if self._holds.full else await store.read_pending(self._batch_limit())
+        if not due and not pending:
+            self._suspects = 0
+            if not self._holds.waiting:
+                self._report_recovery()
+        if await self._process(pending, retrying=False) or busy:
+            return "busy"
+        return "stalled" if pending else "idle"
+
+    def _batch_limit(self) -> int:
+        return 1 if self._suspects else self._limit
+
+    async def _process(self, rows: list[Row], *, retrying: bool) -> bool:
+        """Send rows and record the results; return whether the lane made progress."""
+        if not rows or not self._may_send():
+            return False
+        changed, items, frames = [], [], []
+        dead: list[_Failure] = []
+        for row in rows:
+            item, frame = Item.load(row, self._store.target), None
+            if not retrying and self._holds.blocks(row):
+                item.status = "blocked"
+                changed.append(item)
+                continue
+            try:
+                frame = decode_row(row)
+                if item.attempts < self._config.max_retries:
+                    items.append(item)
+                    frames.append(frame)
+                    continue
+                error: BaseException = Permanent(row.last_error or "no attempts are left")
+            except UnknownPayload as unreadable:
+                error = unreadable
+            if not items:  # otherwise it is read again, so that its gap follows those events
+                dead.append((item, frame, error))
+            break
+        progress = bool(changed or dead)
+        if items:
+            counted = await self._count_suspect(items[0])
+            started = time.monotonic()
+            results = await self._sender.send(items, frames)
+            available = self._observe(results, time.monotonic() - started)
+            progress |= available
+            dead = self._apply(items, frames, results, available=available)
+            changed += [
+                i for i in items if i.status != "pending" or i.note or i.accepted or counted
+            ]
+        await self._record(changed)
+        if dead:
+            await self._give_up(dead)
+        return progress
+
+    async def _count_suspect(self, item: Item) -> bool:
+        """Count the attempt beforehand if this row may have killed the last relay."""
+        if not self._suspects:
+            return False
+        self._suspects -= 1
+        note = "The relay stopped while it was sending this event."
+        await self._record([Item(item.row, item.status, item.attempts + 1, item.accepted, 0, note)])
+        return True
+
+    def _observe(self, results: Results, seconds: float) -> bool:
+        """Adapt the batch size, and return whether the target is at least partly available."""
+        first = results[0]
+        if first is None or not all(isinstance(one, UNAVAILABLE) for one in results):
+            if seconds < self._context.config.events.publish_timeout / 4:
+                self._limit = min(self._limit * 2, self._config.batch_size)
+            self._report_recovery()
+            return True
+        if self._sender.partly_available:
+            return True
+        self._limit = max(1, self._limit // 2)  # it may be too slow or too full for a whole batch
+        if not isinstance(first, NotSent):
+            self._report_outage(first)
+        return False
+
+    def _apply(
+        self, items: list[Item], frames: list[Frame], results: Results, *, available: bool
+    ) -> list[_Failure]:
+        """Set the state of each item, and return those that have failed for the last time."""
+        dead: list[_Failure] = []
+        held: set[Hashable] = set()
+        for item, frame, error in zip(items, frames, results, strict=True):
+            if error is None:
+                item.status = "completed"
+                continue
+            keys = order_keys(item.row, by_channel=self._sender.has_channels)
+            first = held.isdisjoint(keys) and not isinstance(error, NotSent)
+            held.update(keys)
+            if not first:
+                continue
+            item.note = _describe(error)
+            if isinstance(error, UNAVAILABLE):
+                # During a short outage the queue stays as it is. Otherwise the row steps aside,
+                # so that rows for other shards can pass.
+                if available or item.status == "failed" or self._outage_seconds() > _LONG_OUTAGE:
+                    self._defer(item, min(_LONG_OUTAGE, 0.5 + self._outage_seconds() / 4))
+            elif (delay := self._retry.delay(error, item.attempts + 1, random.random())) is None:  # noqa: S311
+                dead.append((item, frame, error))
+            else:
+                item.attempts += 1
+                self._defer(item, delay)
+        return dead
+
+    def _defer(self, item: Item, delay: float) -> None:
+        item.status, item.delay = "failed", delay
+        self._holds.add_failed(item.row)
+
+    async def _give_up(self, failures: list[_Failure]) -> None:
+        """Mark rows dead. A row keeps holding back its channels until their gaps are stored."""
+        items, letters = [item for item, _, _ in failures], []
+        results = await self._sender.mark_gaps(items)
+        for (item, frame, error), problem in zip(failures, results, strict=True):
+            item.note = _describe(error)
+            if problem is not None and not isinstance(problem, Permanent):
+                self._defer(item, _MAX_PAUSE)
+            elif frame is not None and is_dead_letter(frame.envelope):
+                item.status = "completed"  # the dead row that it reports is still there
+            else:
+                item.status = "dead"
+                item.attempts += item.attempts < self._config.max_retries
+                letters += [] if frame is None else self._dead_letters(item, frame, error)
+                if problem is not None:
+                    _LOG.error("Clients get no resync for dead row %d: %s", item.row.id, problem)
+        await self._record(items, letters)
+        for item, frame, error in failures:
+            if item.status != "dead":
+                continue
+            if frame is None:
+                _LOG.error(
+                    "Outbox row %d is unreadable and was marked dead: %s", item.row.id, error
+                )
+            else:
+                self._context.report(error, frame)
+
+    def _dead_letters(
+        self, item: Item, frame: Frame, error: BaseException
+    ) -> list[dict[str, object]]:
+        """Return the row that notifies subscribers of ``tidegate-dlq.TYPE``, if any can exist."""
+        target = self._context.router.way(frame.envelope.type).subscribe
+        now = datetime.now(UTC)
+        letter = dead_letter(frame.envelope, error, attempts=item.attempts, group=None, now=now)
+        if letter is None or target is None:
+            return []
+        return [build_row(Frame(letter, frame.body), [target]) | {"event_key": None}]
+
+    async def _record(self, items: list[Item], rows: Sequence[dict[str, object]] = ()) -> None:
+        effect = self._sender.take_effect()
+        if items or effect is not None:
+            try:
+                await self._store.record(items, effect, rows)
+            except BaseException:
+                self._outdated = True
+                raise
+            self._sender.recorded()
+
+    def _outage_seconds(self) -> float:
+        return 0.0 if self.problem is None else time.monotonic() - self._failing_since
+
+    def _report_outage(self, error: BaseException) -> None:
+        now, problem = time.monotonic(), _describe(error)
+        if self.problem is None:
+            self._failing_since = now
+        if problem != self.problem:
+            trace = None if isinstance(error, (TidegateError, *UNAVAILABLE)) else error
+            target = self._store.target
+            _LOG.warning("Outbox rows are waiting for %s: %s", target, problem, exc_info=trace)
+        self.problem = problem
+        if now - max(self._failing_since, self._assigned_at) > _LONG_OUTAGE:
+            self._claim.resigned_until = now + _MAX_PAUSE
+
+    def _report_recovery(self) -> None:
+        if self.problem is not None:
+            self.problem = None
+            _LOG.info("%s accepts outbox rows again.", self._store.target)
+
+
+def _describe(error: BaseException) -> str:
+    return scrub(format_error(error)).replace("\0", " ")
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
