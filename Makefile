@@ -116,8 +116,8 @@ fuzz: venv ## fuzz each parser for 3 minutes (FUZZERS=sse ARGS=-max_total_time=1
 	for name in $(FUZZERS); do $(PY) -m tests.fuzz $$name $(ARGS) || exit; done
 
 .PHONY: chaos
-chaos: venv-brokers ## inject faults into real nodes, Redis and NATS (ARGS="--seed 2")
-	$(PY) -m tests.chaos.cluster_chaos $(ARGS)
+chaos: venv-brokers ## check the guarantee from commit to client under faults (ARGS=--help)
+	$(PY) -m tests.chaos.run $(ARGS)
 
 .PHONY: storm
 storm: venv ## measure 5,000 clients reconnecting at once

@@ -123,6 +123,12 @@ class RedisServer:
             pipeline = client.pipeline(transaction=False)
             _wait(lambda: pipeline.publish("sync", "").wait(1, 200).execute()[1], "replication")
 
+    def stop_replication_to(self, replica: RedisServer) -> None:
+        """Let the replica catch up, then disconnect it until its ``masterauth`` is cleared."""
+        self.wait_for_replica()
+        replica.command("CONFIG", "SET", "masterauth", "wrong")
+        replica.command("CLIENT", "KILL", "TYPE", "master")
+
 
 @contextmanager
 def redis_server(*config: str, sentinel: bool = False) -> Iterator[RedisServer]:
@@ -188,9 +194,7 @@ class RedisSentinel(_Deployment):
 
     def stop_replication(self) -> None:
         """Make the next `failover` lose everything written from now on."""
-        self.primary.wait_for_replica()
-        self.replica.command("CONFIG", "SET", "masterauth", "wrong")
-        self.replica.command("CLIENT", "KILL", "TYPE", "master")
+        self.primary.stop_replication_to(self.replica)
 
     def promote(self) -> None:
         """Have Sentinel promote the replica, and leave the old primary as it is."""
@@ -200,11 +204,12 @@ class RedisSentinel(_Deployment):
         self.primaries, self.replica = [self.replica], self.primary
         self.primary.command("CONFIG", "SET", "masterauth", "")
 
-    def failover(self, *, kill: bool = True) -> None:
+    def failover(self, *, kill: bool = True, after_promotion: Callable[[], object] = bool) -> None:
         """Kill the primary, promote the replica, and make the old primary its replica."""
         if kill:
             self.primary.kill()
         self.promote()
+        after_promotion()
         if kill:
             self.replica.start()
         self.replica.command("CONFIG", "SET", "masterauth", "")

@@ -1,0 +1,77 @@
+"""Runs rounds of faults under load, and gives the oracle everything that the processes saw."""
+
+import time
+from collections import Counter
+from contextlib import contextmanager
+
+from tests.chaos.deployment import DIRECT, RELAYED, SUBSCRIPTIONS
+from tests.chaos.oracle import Oracle, Violation
+from tests.chaos.processes import start
+
+NEW_CHANGES = "SELECT id FROM changes WHERE channel = :channel AND number > :known ORDER BY number"
+
+
+class Checker:
+    """Starts a deployment and raises `Violation` in the first round that breaks the guarantee."""
+
+    def __init__(self, deployment, rng, *, timeout=90):
+        self.deployment, self.rng, self.timeout = deployment, rng, timeout
+        self.oracle = Oracle(SUBSCRIPTIONS, deployment.groups, DIRECT)
+        self.active_relays = Counter()
+        deployment.start()
+        self._settle(final=True)
+
+    @contextmanager
+    def round(self, loss):
+        """Run the block under load, with a third of the clients and one consumer group offline."""
+        deployment = self.deployment
+        first = self.rng.randrange(0, len(SUBSCRIPTIONS), 3)
+        offline = range(first, first + 3)
+        (worker,) = deployment.groups["audit"]
+        nodes = {node: node.popen for node in deployment.nodes}
+        if relay := deployment.find_active_relay():
+            self.active_relays[relay.name.rpartition("-")[0]] += 1
+        deployment.set_offline(offline)
+        deployment.set_load(busy=True, touch=True)
+        worker.stop()
+        yield
+        deployment.set_offline([])
+        start(worker)
+        stopped = [node.name for node, popen in nodes.items() if node.popen is not popen]
+        self.oracle.start_round(loss, offline, stopped)
+        # Recovery must not need a later event.
+        self._settle(final=False)
+        # One more event per channel keeps late resyncs and duplicates out of the next round.
+        self._settle(final=True)
+
+    def _settle(self, *, final):
+        deployment, oracle = self.deployment, self.oracle
+        deployment.set_load(busy=False, touch=final)
+        for channel in RELAYED:
+            known = len(oracle.numbers[channel])
+            for (event_id,) in deployment.query(NEW_CHANGES, channel=channel, known=known):
+                oracle.expect(channel, event_id)
+        for acknowledgement in deployment.publisher.read_records():
+            oracle.expect(*acknowledgement)
+        deadline = time.monotonic() + self.timeout
+        while True:
+            self._check_records()
+            if not (outstanding := list(oracle.find_outstanding(final=final))):
+                return
+            if time.monotonic() > deadline:
+                raise Violation("\n".join(outstanding))
+            time.sleep(0.1)
+
+    def _check_records(self):
+        for process in self.deployment.processes:
+            process.check_alive()
+        checks = {"event": self.oracle.check_event, "resync": self.oracle.check_resync}
+        for client, frames, problems in self.deployment.clients.read_records():
+            if problems:
+                raise Violation(f"broken continuity: client {client}: {problems[0]}")
+            for kind, *fields in frames:
+                checks[kind](client, *fields)
+        for group, workers in self.deployment.groups.items():
+            for worker in workers:
+                for event_id in worker.read_records():
+                    self.oracle.check_handled(group, event_id)

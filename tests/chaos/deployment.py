@@ -1,0 +1,180 @@
+"""The processes of one application: writers, relays, nodes, workers and clients."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from sqlalchemy import create_engine, text
+from sqlalchemy.exc import DBAPIError
+
+import tidegate
+from tests.chaos.network import Network
+from tests.chaos.processes import TIMEOUT, Process, start
+from tests.databases import postgres_server
+from tests.redis_servers import HOST, free_port
+
+SOURCE = Path(tidegate.__file__).parents[1]
+# The last channel of each list is quiet: it gets events only when the checker asks for them.
+RELAYED = [f"room:{n}" for n in range(5)]
+DIRECT = [f"direct:{n}" for n in range(3)]
+# Each third of the clients covers all channels, with one to four per stream.
+SUBSCRIPTIONS = [
+    *(RELAYED[4:], RELAYED[:2] + DIRECT[:2], RELAYED[2:4] + DIRECT[2:]),
+    *(RELAYED[:3] + DIRECT[:1], RELAYED[3:] + DIRECT[1:2], DIRECT[2:]),
+    *(RELAYED[:1] + DIRECT[1:], RELAYED[4:], RELAYED[1:4] + DIRECT[:1]),
+]
+# The only tuned settings. Their defaults would add up to 90 s to a fault.
+TIMERS = {
+    "server.drain_seconds": 0.5,
+    "events.transports.redis_stream.claim_idle": "5s",
+    "events.transports.redis_stream.claim_interval": "1s",
+    "events.transports.jetstream.claim_idle": "5s",
+}
+ACTIVE_RELAY = """
+SELECT pid FROM tidegate_outbox_claim JOIN tidegate_outbox_relay ON relay = id
+WHERE name = 'live' AND slots <> ''
+"""
+
+
+class Deployment:
+    """Runs on PostgreSQL with a shared broker, or entirely on SQLite with in-process handlers.
+
+    Args:
+        stack: stops everything when it closes.
+        folder: receives each process's configuration, log and records.
+        broker: a running broker.
+        source: the directory that the processes import Tidegate from.
+        without: a key of `programs.defects.DEFECTS`.
+        live: ``"http"`` or ``"broker"`` to run only standalone relays of that kind.
+    """
+
+    def __init__(self, stack, folder, broker, *, source=SOURCE, without=None, live=None):
+        self.stack, self.folder, self.broker, self.source = stack, folder, broker, source
+        self.program = ["tests.chaos.programs.defects", without] if without else ["tidegate"]
+        self.processes = []
+        shared = not broker.url.startswith("sqlite")
+        if shared:
+            self.transport = "jetstream" if broker.url.startswith("nats") else "redis_stream"
+            self.database = stack.enter_context(postgres_server())
+            self.url = self.database.create_database().replace(":", "+psycopg:", 1)
+        else:
+            self.transport, self.url = "memory", f"sqlite:///{folder}/shop.db"
+        self.engine = create_engine(self.url, pool_pre_ping=True)
+        stack.callback(self.engine.dispose)
+        self.network = stack.enter_context(Network())
+
+        self.urls = {f"node-{n}": f"http://{HOST}:{free_port()}" for n in range(1 + shared)}
+        self.nodes = [self._add_node(name, relay=not live) for name in self.urls]
+        kinds = [live, live] if live else ["http", "broker"] if shared else ["http"]
+        self.relays = [self._add_relay(n, kind) for n, kind in enumerate(kinds)]
+        self.groups = {
+            group: [self._add_worker(group, n) for n in range(size)]
+            for group, size in {"billing": 2, "audit": 1}.items()
+        }
+        self.workers = [worker for group in self.groups.values() for worker in group]
+        self.services = [*self.nodes, *self.relays, *self.workers]
+        self.writers = [self._add_program(f"writer-{n}", self.url) for n in range(2)]
+        for writer in self.writers:
+            self._configure(writer, relay=False)
+        urls = json.dumps(self.urls)
+        self.publisher = self._add_program("publisher", urls)
+        self.clients = self._add_program("clients", urls, json.dumps(SUBSCRIPTIONS))
+
+    def _add(self, name, arguments, **options):
+        process = Process(self.folder / name, self.source, arguments, **options)
+        self.stack.callback(process.kill)
+        self.processes.append(process)
+        return process
+
+    def _add_program(self, name, *arguments):
+        return self._add(name, [f"tests.chaos.programs.{name.partition('-')[0]}", *arguments])
+
+    def _add_node(self, name, *, relay):
+        url = self.urls[name]
+        node = self._add(name, [*self.program, "serve", "--dev"], banner="Tidegate serves")
+        node.arguments += ["--config", node.config, "--port", url.rpartition(":")[2]]
+        node.arguments += ["--pid-file", self.folder / f"{name}.pid"]
+        self._configure(node, relay=relay)
+        return node
+
+    def _add_relay(self, index, kind):
+        arguments = [*self.program, "relay", "--config"]
+        relay = self._add(f"relay-{kind}-{index}", arguments, banner="The outbox relay is running")
+        relay.arguments.append(relay.config)
+        url = self.urls[f"node-{index}"] if kind == "http" else self.broker.url
+        self._configure(relay, relay=True, live_url=url)
+        return relay
+
+    def _add_worker(self, group, index):
+        arguments = [*self.program, "worker", "tests.chaos.programs.application:build_worker"]
+        worker = self._add(
+            f"worker-{group}-{index}", arguments, banner="The worker is running", CHAOS_GROUP=group
+        )
+        self._configure(worker, relay=self.transport == "memory", live_url=self.urls["node-0"])
+        return worker
+
+    def _configure(self, process, *, relay, live_url=None):
+        def route(link, url):
+            return self.network.route((process, link), url) if relay else url
+
+        broker = route("broker", self.broker.url)
+        settings = TIMERS | {
+            "gateway.broker": broker,
+            "events.database.url": route("database", self.url),
+            "events.transports.outbox.enabled": True,
+            "events.transports.outbox.relay": relay,
+            "events.transports.live.enabled": True,
+        }
+        if live_url:
+            settings["events.transports.live.url"] = route("broker", live_url)
+        if self.transport != "memory":
+            settings[f"events.transports.{self.transport}.enabled"] = True
+            settings[f"events.{'nats' if self.transport == 'jetstream' else 'redis'}.url"] = broker
+        lines = [f"{key} = {json.dumps(value)}" for key, value in settings.items()]
+        targets = ["outbox", "live", self.transport]
+        lines.append(f"events.routing = [{{ pattern = 'shop.*', transports = {targets} }}]")
+        process.config.write_text("\n".join(lines))
+
+    def start(self):
+        if self.transport == "memory":
+            self.query("PRAGMA journal_mode = WAL")
+        self.query("CREATE TABLE counters (channel TEXT PRIMARY KEY, number INT)")
+        self.query(
+            "CREATE TABLE changes (channel TEXT, number INT, id TEXT, UNIQUE (channel, number))"
+        )
+        for channel in RELAYED:
+            self.query("INSERT INTO counters VALUES (:channel, 0)", channel=channel)
+        self.run_command("db", "upgrade")
+        start(*self.processes)
+
+    def query(self, statement, **parameters):
+        with self.engine.begin() as connection:
+            result = connection.execute(text(statement), parameters)
+            return result.all() if result.returns_rows else None
+
+    def run_command(self, *arguments):
+        command = [sys.executable, "-m", "tidegate", *arguments, "--config", self.writers[0].config]
+        env = {**os.environ, "PYTHONPATH": self.source}
+        subprocess.run(command, env=env, stdout=subprocess.DEVNULL, timeout=TIMEOUT, check=True)
+
+    def find_active_relay(self):
+        """Return the process that relays to ``live``, if any."""
+        with suppress(DBAPIError):  # The table is missing before `db upgrade`.
+            pids = {pid for (pid,) in self.query(ACTIVE_RELAY)}
+            return next((p for p in self.services if p.popen and p.popen.pid in pids), None)
+
+    def set_load(self, *, busy, touch=False):
+        """Run or pause the load. ``touch`` first sends to every channel, quiet ones included."""
+        senders = {self.publisher: DIRECT} | dict.fromkeys(self.writers, RELAYED)
+        for sender, channels in senders.items():
+            once = touch and sender is not self.writers[1]
+            sender.send(once=channels if once else [], busy=channels[:-1] if busy else [])
+        for sender in senders:
+            sender.wait_until_ready()
+
+    def set_offline(self, clients):
+        self.clients.send(offline=list(clients))
+        self.clients.wait_until_ready()

@@ -1,0 +1,127 @@
+"""Inject faults into a whole deployment, and check the guarantee from commit to client.
+
+The seed fixes the sequence of faults; the load and the timing vary. A leg stops at its first
+violation and keeps its logs.
+"""
+
+# ruff: noqa: T201
+
+import argparse
+import random
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack
+from multiprocessing import get_context
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.chaos.checker import Checker
+from tests.chaos.deployment import Deployment
+from tests.chaos.faults import LEGS
+from tests.chaos.oracle import Loss
+from tests.chaos.programs.defects import DEFECTS
+
+FULL_SIZE = {"sentinel": 100, "cluster": 100, "nats": 100, "sqlite": 30}
+
+
+class Round(NamedTuple):
+    """Faults that follow each other without time to recover. See `Faults.quiet`."""
+
+    faults: list[str]
+    quiet: bool = False
+
+
+def plan_rounds(leg, count, seed, only=None):
+    """Deal every kind of fault once, and then by weight.
+
+    Up to three lossless faults share a round. Some follow a lost tail, to interrupt its repair.
+    """
+    rng, members = (
+        random.Random(f"{seed} {leg}"),
+        {n: getattr(LEGS[leg], n) for n in dir(LEGS[leg])},
+    )
+    kinds = only or [name for name, member in members.items() if hasattr(member, "weight")]
+    deck = [name for name in kinds for _ in range(members[name].weight)]
+    names = rng.sample(kinds, len(kinds))
+    while len(names) < count:
+        names += rng.sample(deck, len(deck))
+    rounds, room = [], 0
+    for name in names[:count]:
+        loss = members[name].loss
+        if room and not loss:
+            rounds[-1].faults.append(name)
+            room -= 1
+        else:
+            rounds.append(Round([name], quiet=loss is Loss.TAIL and rng.random() < 0.4))
+            room = {Loss.NONE: 2, Loss.TAIL: rng.choice([0, 0, 1]), Loss.ANY: 0}[loss]
+    return rounds
+
+
+def run_rounds(leg, rounds, folder, *, seed=0, without=None):
+    """Return the checker with its totals, or raise `Violation`."""
+    rng = random.Random(seed)
+    with LEGS[leg].run_broker() as broker, ExitStack() as stack:
+        deployment = Deployment(stack, folder, broker, without=without)
+        faults = LEGS[leg](deployment, rng)
+        checker = Checker(deployment, rng)
+        for number, (names, faults.quiet) in enumerate(rounds, 1):
+            title = f"{leg} {number}/{len(rounds)}: {', '.join(names)}{' (quiet)' * faults.quiet}"
+            print(time.strftime("%X"), title, flush=True)
+            with checker.round(max(getattr(faults, name).loss for name in names)):
+                for name in names:
+                    time.sleep(rng.uniform(0, 0.4))
+                    getattr(faults, name)()
+        return checker
+
+
+def describe(counts):
+    return ", ".join(f"{count:,} {name}" for name, count in sorted(counts.items())) or "none"
+
+
+def run_leg(leg, options):
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the servers too.
+    count = options.faults or FULL_SIZE.get(leg, 100)
+    rounds = plan_rounds(leg, count, options.seed, options.fault)
+    folder, started = Path(tempfile.mkdtemp(prefix=f"chaos-{leg}-")), time.monotonic()
+    try:
+        checker = run_rounds(leg, rounds, folder, seed=options.seed, without=options.without)
+    except Exception:
+        print(f"{leg} FAILED. Logs and records: {folder}", flush=True)
+        raise
+    shutil.rmtree(folder)
+    print(
+        f"{leg} passed: {count} faults in {time.monotonic() - started:.0f} s\n"
+        f"  faults: {describe(Counter(name for each in rounds for name in each.faults))}\n"
+        f"  rounds by active relay: {describe(checker.active_relays)}\n"
+        f"  events: {describe(checker.oracle.totals)}\n"
+        f"  resyncs, all after lost data: {describe(checker.oracle.resyncs)}"
+    )
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--faults", type=int, help="per leg; by default 100, and 30 on SQLite")
+    parser.add_argument("--only", choices=LEGS, action="append", help="run these legs")
+    parser.add_argument("--fault", action="append", help="inject only these faults")
+    parser.add_argument("--without", choices=DEFECTS, help="disable a feature; the run must fail")
+    options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    legs = [
+        get_context("fork").Process(target=run_leg, args=(leg, options), name=leg, daemon=True)
+        for leg in options.only or FULL_SIZE
+    ]
+    for leg in legs:
+        leg.start()
+    for leg in legs:
+        leg.join()
+    print(", ".join(f"{leg.name} {'FAILED' if leg.exitcode else 'passed'}" for leg in legs))
+    return any(leg.exitcode for leg in legs)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,43 @@
+"""Short runs of the end-to-end checker, and proof that it finds defects."""
+
+import pytest
+
+from tests.chaos.faults import LEGS
+from tests.chaos.oracle import Violation
+from tests.chaos.run import Round, plan_rounds, run_rounds
+
+pytestmark = [pytest.mark.backends, pytest.mark.timeout(900)]
+
+SHORT_RUNS = {
+    "sentinel": [
+        Round(["kill_relay", "drop_pubsub", "restart_database"]),
+        Round(["old_primary_survives"]),
+        Round(["fail_over"], quiet=True),
+    ],
+    "sqlite": [Round(["restore_backup"], quiet=True), Round(["stop_relay"])],
+}
+
+
+@pytest.mark.parametrize("leg", SHORT_RUNS)
+def test_committed_events_reach_clients_and_workers(leg, tmp_path):
+    run_rounds(leg, SHORT_RUNS[leg], tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("leg", LEGS)
+def test_every_kind_of_fault(leg, tmp_path):
+    run_rounds(leg, plan_rounds(leg, 25, seed=0), tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("without", "fault", "violation"),
+    [
+        ("repair", "restore_backup", "silent gap|resync instead of repair"),
+        ("replay", "kill_node", "needless resync"),
+        ("continuity-check", "freeze_node", "broken continuity"),
+    ],
+)
+def test_a_defect_is_found(without, fault, violation, tmp_path):
+    with pytest.raises(Violation, match=violation):
+        run_rounds("redis", [Round([fault])] * 20, tmp_path, without=without)
