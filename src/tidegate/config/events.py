@@ -189,6 +189,12 @@ class JetStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unknow
     """The time allowed for connecting and for each request to the server."""
     start_id: Annotated[str, string('"0" or "$"', r"[0$]")] = "0"
     """Where a new group starts: at the oldest event or at the next one."""
+    max_age: Annotated[float, duration(zero=True)] = 0.0
+    """The age at which events that every group has acknowledged are trimmed; 0 for no limit."""
+    idle_group_retention: Annotated[float, duration(zero=True)] = 0.0
+    """The time without workers after which a group is removed; 0 never removes it."""
+    idle_group_sweep_interval: Annotated[float, duration()] = 600.0
+    """The interval between scans for idle groups."""
 
 
 class LiveTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
