@@ -63,6 +63,7 @@ test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster
 
 .PHONY: test-long
 test-long: venv-backends ## run the full-size randomized, load and soak tests
+	@scripts/bootstrap.sh mysql
 	$(PY) $(PYTEST) -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
 
 .PHONY: test-minimum

@@ -8,6 +8,7 @@
 #   curl        curl
 #   databases   PostgreSQL and Redis
 #   backends    MariaDB and PgBouncer
+#   mysql       MySQL 8 from conda-forge, installed into .tools with micromamba, mamba or conda
 #   nats        nats-server 2.12 or later from the PATH, otherwise built into .tools with Go
 #   proxies     nginx and Caddy
 #   npm         the npm packages pinned in js/ and tests/interop/
@@ -126,6 +127,16 @@ need_nats() {
     say "building $NATS_MODULE into .tools"
     CGO_ENABLED=0 GOBIN="$(pwd -P)/.tools" go install "$NATS_MODULE" >&2 ||
         die "go could not build nats-server (see above)"
+}
+
+# Debian packages only MariaDB.
+need_mysql() {
+    [ -x .tools/mysql/bin/mysqld ] && return 0
+    conda=$(command -v micromamba || command -v mamba || command -v conda) ||
+        die "missing: MySQL 8; install micromamba, or link its mysqld as .tools/mysql/bin/mysqld"
+    say "installing MySQL 8 into .tools/mysql"
+    "$conda" create -q -y -p "$(pwd -P)/.tools/mysql" --override-channels -c conda-forge mysql-server=8.4 >&2 ||
+        die "$conda could not install mysql-server (see above)"
 }
 
 # nchan is only a comparison, so the benchmarks also run without it.
@@ -287,6 +298,7 @@ for need in "$@"; do
         curl) need_curl ;;
         databases) need_servers initdb:postgresql redis-server:redis-server ;;
         backends) need_servers mariadbd:mariadb-server pgbouncer:pgbouncer ;;
+        mysql) need_mysql ;;
         nats) need_nats ;;
         proxies) need_servers nginx:nginx caddy:caddy ;;
         npm) NPM=1 ;;

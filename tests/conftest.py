@@ -74,6 +74,15 @@ def mariadb():
         yield server
 
 
+@pytest.fixture(scope="session")
+def mysql():
+    """A shared MySQL 8 server, for tests marked `long`."""
+    from tests.databases import mysql_server
+
+    with mysql_server() as server:
+        yield server
+
+
 @pytest.fixture
 def postgres_url(postgres):
     """The URL of an empty PostgreSQL database."""
@@ -81,13 +90,18 @@ def postgres_url(postgres):
 
 
 @pytest.fixture(
-    params=["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.backends)]
+    params=[
+        "sqlite",
+        "postgresql",
+        pytest.param("mariadb", marks=pytest.mark.backends),
+        pytest.param("mysql", marks=pytest.mark.long),
+    ]
 )
 def database_url(request, tmp_path):
     """The URL of an empty database of each kind. Parametrize indirectly to select kinds."""
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'database.db'}"
-    server = {"postgresql": "postgres", "mariadb": "mariadb"}[request.param]
+    server = "postgres" if request.param == "postgresql" else request.param
     return request.getfixturevalue(server).create_database()
 
 

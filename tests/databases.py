@@ -1,4 +1,4 @@
-"""Throwaway PostgreSQL, MariaDB and PgBouncer servers for tests and benchmarks.
+"""Throwaway PostgreSQL, MariaDB, MySQL and PgBouncer servers for tests and benchmarks.
 
 Each listens on its own loopback port, keeps its files in a temporary directory and needs no
 password. PostgreSQL and PgBouncer refuse to run as root, so under root all run as `nobody`.
@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 import psycopg
 import pymysql
 
-__all__ = ["DatabaseServer", "mariadb_server", "pgbouncer", "postgres_server"]
+__all__ = ["DatabaseServer", "mariadb_server", "mysql_server", "pgbouncer", "postgres_server"]
 
 TIMEOUT = 120
 
@@ -65,7 +65,9 @@ class DatabaseServer(ABC):
         log = self._directory / "server.log"
         with log.open("ab") as output:
             self._process = subprocess.Popen(
-                self._command, stdout=output, **_build_process_options(self._directory)
+                self._command,
+                stdout=output,
+                **_build_process_options(self._command, self._directory),
             )
         try:
             deadline = time.monotonic() + TIMEOUT
@@ -170,6 +172,22 @@ def mariadb_server() -> Iterator[DatabaseServer]:
 
 
 @contextmanager
+def mysql_server() -> Iterator[DatabaseServer]:
+    """Run the MySQL 8 that `scripts/bootstrap.sh mysql` installs."""
+    program = Path(__file__).parents[1] / ".tools/mysql/bin/mysqld"
+    with _create_directory() as directory:
+        command = [str(program), "--no-defaults", f"--datadir={directory / 'data'}"]
+        command += [f"--tmpdir={directory}", "--innodb-flush-log-at-trx-commit=2", "--skip-log-bin"]
+        if os.geteuid() == 0:
+            command.append("--user=nobody")
+        _run([*command, "--initialize-insecure"], directory)
+        port = _find_free_port()
+        command += [f"--port={port}", "--bind-address=127.0.0.1", "--socket=server.sock"]
+        with _MariaDB([*command, "--mysqlx=OFF"], port, directory) as server:
+            yield server
+
+
+@contextmanager
 def pgbouncer(url: str) -> Iterator[str]:
     """Run PgBouncer in transaction mode in front of `url`, and yield the pooled URL."""
     target = urlsplit(url)
@@ -222,16 +240,17 @@ def _create_directory() -> Iterator[Path]:
         yield Path(directory)
 
 
-def _build_process_options(directory: Path) -> dict[str, Any]:
+def _build_process_options(command: list[str], directory: Path) -> dict[str, Any]:
     options = {"cwd": directory, "stdin": subprocess.DEVNULL, "stderr": subprocess.STDOUT}
-    if os.geteuid() == 0:
+    # MySQL changes its user itself, because the checkout may be closed to `nobody`.
+    if os.geteuid() == 0 and "--user=nobody" not in command:
         account = pwd.getpwnam("nobody")
         options |= {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": []}
     return options
 
 
 def _run(command: list[str], directory: Path) -> None:
-    options = _build_process_options(directory)
+    options = _build_process_options(command, directory)
     result = subprocess.run(
         command, stdout=subprocess.PIPE, text=True, timeout=TIMEOUT, check=False, **options
     )

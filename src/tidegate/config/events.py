@@ -258,7 +258,9 @@ class MiddlewareConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields
 class DatabaseConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events.database]``: the database of the outbox and inbox."""
 
-    url: Annotated[str | None, _url("postgresql|postgres|mysql|mariadb|sqlite")] = None
+    url: Annotated[str | None, _url("postgresql|postgres|mysql|mariadb|sqlite|postgis|mysql2")] = (
+        None
+    )
     """Its URL, with or without a driver name."""
     schema: Annotated[str | None, string("a schema name", r"[A-Za-z0-9_-]{1,63}")] = None
     """The PostgreSQL schema of the tables; by default the search path decides."""

@@ -181,8 +181,13 @@ class Senders:
     ) -> Callable[[Sequence[Frame]], Awaitable[Answers]]:
         async def ask(frames: Sequence[Frame]) -> Answers:
             if timed:
-                async with asyncio.timeout(self._timeout):
-                    answers = await publish(frames)
+                try:
+                    async with asyncio.timeout(self._timeout) as limit:
+                        answers = await publish(frames)
+                except TimeoutError as error:
+                    if limit.expired():
+                        error.args = (f"{name} exceeded publish_timeout ({self._timeout:g} s)",)
+                    raise
             else:
                 answers = await publish(frames)
             if not fitting(answers, frames):
