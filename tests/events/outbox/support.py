@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+from contextlib import suppress
 
 import sqlalchemy as sa
 
 from tidegate import EventBus
+from tidegate.errors import BrokerUnavailable
 from tidegate.events import RawEvent, Route
 from tidegate.events.transports import Capabilities, OutboxTransport
 
@@ -42,11 +44,12 @@ class Sink:
         return errors
 
 
-def make_bus(url, *sinks, routes=None, **settings):
+def make_bus(url, *sinks, routes=None, middlewares=(), **settings):
     sinks = sinks or [Sink()]
     bus = EventBus.from_config(
         {"events": {"publish_timeout": settings.pop("publish_timeout", 30)}},
         transports=[OutboxTransport(url, **settings), *sinks],
+        middlewares=middlewares,
         routes=routes or [Route("*", ["outbox", *(sink.name for sink in sinks)])],
     )
     bus.admin = bus.transports["outbox"].admin
@@ -83,3 +86,25 @@ async def until_status(bus, condition=lambda _: True, **counts):
             return status
         assert asyncio.get_running_loop().time() < deadline, status
         await asyncio.sleep(0.02)
+
+
+def to_channels(n, *channels, text=""):
+    """An event for the routes of `live_bus`, in channel ``a`` by default."""
+    channels = channels or ("a",)
+    return RawEvent("item", {"n": n, "first": channels[0], "last": channels[-1], "text": text})
+
+
+def live_bus(url, live, *others, **settings):
+    route = Route("*", ["outbox", "live", *(one.name for one in others)], ["{first}", "{last}"])
+    return make_bus(url, live, *others, routes=[route], **settings)
+
+
+async def until_history(gateway, expected, channel="a"):
+    """Wait until a channel has stored exactly these numbers and ``"gap"`` marks."""
+    deadline, found = asyncio.get_running_loop().time() + 40, None
+    while found != expected and asyncio.get_running_loop().time() < deadline:
+        await asyncio.sleep(0.02)
+        with suppress(BrokerUnavailable):
+            events = (await gateway.history(channel, limit=1000)).publications
+            found = [json.loads(one.payload)["data"].get("n", "gap") for one in events]
+    assert found == expected

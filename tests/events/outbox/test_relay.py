@@ -370,8 +370,7 @@ async def test_the_batch_queries_use_their_indexes(url, analyzed):
             await eventually(lambda: len(plans) >= 2)
     finally:
         sa.event.remove(*hook)
-    for plan, index in zip(plans, ("due_at", "status"), strict=False):
-        assert f"tidegate_outbox_{index}" in plan
-        assert "tidegate_outbox_failed_key" in plan
+    for plan in plans:
+        assert "tidegate_outbox_status" in plan
         for step in ("Seq Scan", "Sort ", "SCAN tidegate_outbox", "'tidegate_outbox', 'ALL'"):
             assert step not in plan

@@ -1,0 +1,178 @@
+"""Order per channel, independent targets, and how relays share them."""
+
+import asyncio
+
+import httpx
+import pytest
+import sqlalchemy as sa
+
+from tests.events.outbox.support import (
+    Sink,
+    item,
+    live_bus,
+    make_bus,
+    sql,
+    to_channels,
+    until_history,
+    until_status,
+)
+from tests.servers import eventually
+from tidegate import Gateway
+from tidegate.events import Permanent, TransportUnavailable
+from tidegate.events.middleware import Middleware
+from tidegate.events.sql import schema_sql
+from tidegate.events.sql.tables import Tables
+from tidegate.events.transports import LiveTransport
+from tidegate.gateway import Namespace
+
+sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+
+
+class Calls(Middleware):
+    """Records the size of each batch for `live`, and raises `error` if it is set."""
+
+    def __init__(self, error=None):
+        self.sizes, self.error = [], error
+
+    async def around_send(self, transport, frames, send):
+        if transport == "live":
+            self.sizes.append(len(frames))
+            if self.error:
+                raise self.error
+        return await send(frames)
+
+
+async def test_a_channel_keeps_its_order_across_keys_and_relays(url):
+    gateway, calls = Gateway(), Calls()
+    first, second = (live_bus(url, LiveTransport(gateway), middlewares=[calls]) for _ in "12")
+    async with gateway, first, second:
+        await second.publish_batch(map(to_channels, range(50)), key="k")
+        await until_status(second, backlog=0)
+        assert calls.sizes == [50]
+        for n in range(50, 90):
+            await second.publish(to_channels(n), key=[None, "k", str(n)][n % 3])
+            if n == 70:
+                await first.stop()
+        await until_history(gateway, list(range(90)))
+
+
+async def test_a_failed_row_holds_its_channels_until_its_gap_is_stored(url):
+    """Event 1 also goes to a namespace that the gateway lacks."""
+    gateway = Gateway(namespaces=[Namespace(name="n")])
+    async with gateway, live_bus(url, LiveTransport(), relay=False) as writer:
+        async with live_bus(url, LiveTransport(gateway)):
+            await writer.publish(to_channels(1, "n:a", "unknown:x"))
+            await until_status(writer, failed=1)
+        await writer.publish(to_channels(2, "n:a", "n:b"))
+        await writer.publish_batch([to_channels(3, "n:b"), to_channels(4, "n:c")])
+        async with live_bus(url, LiveTransport(gateway)):
+            await until_status(writer, failed=1, blocked=2, pending=0)
+            await until_history(gateway, [4], "n:c")
+        async with live_bus(url, LiveTransport(gateway), max_retries=1):
+            await writer.admin.requeue(status="failed")
+            await until_status(writer, dead=1, backlog=0)
+        await until_history(gateway, [1, 2], "n:a")
+        await until_history(gateway, [2, 3], "n:b")
+
+
+@sqlite_only
+async def test_oversized_and_unreadable_rows_leave_gaps_in_their_place(url):
+    async with live_bus(url, LiveTransport(), relay=False) as writer:
+        await writer.publish_batch(to_channels(n, text="x" * 3000 * (n % 2)) for n in range(6))
+    await sql(url, "UPDATE tidegate_outbox SET frame = x'00' WHERE id = 4")
+    gateway = Gateway(max_event_bytes=2000)
+    async with gateway, live_bus(url, LiveTransport(gateway)) as bus:
+        await until_status(bus, dead=3, backlog=0)
+        await until_history(gateway, [0, "gap", 2, "gap", 4, "gap"])
+        assert await bus.admin.purge([]) == await bus.admin.requeue([]) == 0
+
+
+async def test_targets_that_hang_fail_or_give_up_do_not_affect_each_other(url):
+    good, hung = Sink("good"), Sink("hung")
+    failing = Sink("failing", {1: OSError("no")}.get)
+    refusing = Sink("refusing", {1: Permanent("no"), 2: TransportUnavailable("no")}.get)
+    hung.gate.clear()
+    async with make_bus(url, good, hung, failing, refusing) as bus:
+        await bus.publish_batch(map(item, range(5)), key="k")
+        await eventually(lambda: len(good.data) == 5 and [2] in refusing.calls)
+        refusing.reject = lambda _: None
+        await eventually(lambda: refusing.data == [0, 2, 3, 4] and [1] in failing.calls)
+        failing.reject = lambda _: None
+        await eventually(lambda: len(failing.data) == 5)
+        hung.gate.set()
+        await until_status(bus, backlog=0, dead=1)
+        await bus.admin.requeue()
+        await until_status(bus, backlog=0, dead=0)
+    assert good.data == hung.data == failing.data == list(range(5))
+    assert refusing.data == [0, 2, 3, 4, 1]
+
+
+async def test_a_relay_without_a_transport_leaves_its_rows_to_one_that_has_it(url):
+    one, two = Sink("sink"), Sink("SINK")
+    async with make_bus(url, one, max_retries=1), make_bus(url, one, two, relay=False) as writer:
+        await writer.publish_batch(map(item, range(20)))
+        await eventually(lambda: len(one.data) == 20)
+        async with make_bus(url, two):
+            await until_status(writer, backlog=0, dead=0)
+    assert one.data == two.data == list(range(20))
+
+
+@sqlite_only
+async def test_a_relay_that_cannot_reach_its_target_hands_it_over(url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.transports.outbox.lane._LONG_OUTAGE", 0.3)
+    gateway, cut_off = Gateway(), Calls(TransportUnavailable("no route"))
+    first = live_bus(url, LiveTransport(gateway), middlewares=[cut_off])
+    async with gateway, first, live_bus(url, LiveTransport(gateway)):
+        await first.publish_batch(map(to_channels, range(3)))
+        await until_history(gateway, [0, 1, 2])
+    assert cut_off.sizes
+
+
+async def stream_status(gateway):
+    """Return 503 if the gateway refuses streams, and 200 if it opens one."""
+    transport = httpx.ASGITransport(gateway)
+    async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as http:
+        request = asyncio.create_task(http.get("/v1/stream?channel=probe"))
+        await eventually(lambda: request.done() or any(c.subscribers for c in gateway.channels()))
+        if request.done():
+            return request.result().status_code
+        request.cancel()
+        await asyncio.wait([request])
+        return 200
+
+
+@sqlite_only
+@pytest.mark.parametrize("kind", ["memory", "redis"])
+async def test_a_gateway_with_another_broker_stands_by_until_the_first_stops(
+    url, redis_url, kind, caplog
+):
+    brokers = ["memory:" if kind == "memory" else f"{redis_url}?prefix=p{n}" for n in "12"]
+    one, two = (Gateway(broker, allow_unauthenticated=True, drain_seconds=0) for broker in brokers)
+    first, second = live_bus(url, LiveTransport(one)), live_bus(url, LiveTransport(two))
+    async with one, two, first, second:
+        assert (await stream_status(one), await stream_status(two)) == (200, 503)
+        assert "--broker" in caplog.text
+        await second.publish_batch(map(to_channels, range(20)))
+        await until_history(one, list(range(20)))
+        await first.stop()
+        await second.publish(to_channels(20))
+        await until_history(two, [20])
+        assert await stream_status(two) == 200
+
+
+async def test_a_database_without_the_new_tables_works_and_can_be_upgraded_live(url, caplog):
+    for table in Tables(sa.MetaData()).added:
+        await sql(url, f"DROP TABLE {table.name}")
+    gateway = Gateway()
+    first, second = (live_bus(url, LiveTransport(gateway)) for _ in "12")
+    async with gateway, first, second:
+        await until_status(first, lambda s: [r.slots for r in s.relays] == [32, 32])
+        await first.publish_batch(map(to_channels, range(10)), key="k")
+        await until_history(gateway, list(range(10)))
+        for statement in schema_sql(url.split(":")[0], upgrade=True).split(";")[:-1]:
+            await sql(url, statement)
+        await until_status(first, lambda s: sorted(r.slots for r in s.relays) == [0, 64])
+        await until_status(first, lambda s: any(r.slots == 64 and r.targets for r in s.relays))
+        await first.publish_batch(map(to_channels, range(10, 30)))
+        await until_history(gateway, list(range(30)))
+    assert caplog.text.count("tidegate db upgrade") == 2

@@ -1,0 +1,213 @@
+"""The relay resends what a broker lost, and only that."""
+
+import asyncio
+import re
+import shutil
+import sqlite3
+from contextlib import AsyncExitStack, closing
+
+import pytest
+from msgspec.structs import replace
+
+from tests.events.outbox.support import (
+    Sink,
+    item,
+    live_bus,
+    make_bus,
+    sql,
+    to_channels,
+    until_history,
+    until_status,
+)
+from tests.redis_servers import redis_server
+from tests.servers import eventually, serve_app
+from tidegate import Gateway
+from tidegate.cli.app import run
+from tidegate.events import TransportUnavailable
+from tidegate.events.middleware import Middleware
+from tidegate.events.transports import LiveTransport, RedisStreamTransport
+
+sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+
+
+@pytest.fixture
+def server():
+    with redis_server() as server:
+        yield server
+
+
+@pytest.fixture
+async def gateway(server):
+    async with Gateway(server.url, drain_seconds=0, max_event_bytes=2000) as gateway:
+        yield gateway
+
+
+async def send(bus, *numbers):
+    await bus.publish_batch(map(to_channels, numbers))
+    await until_status(bus, backlog=0)
+
+
+def count(bus, name):
+    return sum(bus.transports["outbox"].readings()[f"outbox_{name}"].values())
+
+
+def expire_idempotency_keys(server):
+    server.command("DEL", *server.command("KEYS", "*idempotency*"))
+
+
+@pytest.mark.parametrize("mode", ["in process", "broker", "http"])
+async def test_lost_events_are_resent_before_newer_ones(url, server, gateway, mode):
+    async with AsyncExitStack() as stack:
+        live = LiveTransport(gateway) if mode == "in process" else LiveTransport(url=server.url)
+        if mode == "http":
+            node = Gateway(server.url, allow_unauthenticated=True, drain_seconds=0)
+            live = LiveTransport(url=stack.enter_context(serve_app(node)))
+        bus = await stack.enter_async_context(live_bus(url, live))
+        await send(bus, 0, 1)
+        expire_idempotency_keys(server)
+        server.command("SAVE")
+        await send(bus, *range(2, 700))
+        for n in 700, 701:  # the second restart also loses the repair
+            server.restart()
+            await send(bus, n)
+            await until_history(gateway, list(range(n + 1)))
+        assert count(bus, "resent") >= 698
+
+
+@sqlite_only
+async def test_a_snapshot_from_before_the_first_relay_is_repaired_by_the_next(url, server, gateway):
+    server.command("SAVE")
+    async with live_bus(url, LiveTransport(gateway)) as bus:
+        await send(bus, 1)
+    server.restart()
+    async with live_bus(url, LiveTransport(gateway)):
+        await until_history(gateway, [1])
+
+
+@sqlite_only
+async def test_a_restored_history_file_is_repaired(url, tmp_path):
+    for n in range(3):
+        gateway = Gateway(f"sqlite:///{tmp_path}/history")
+        async with gateway, live_bus(url, LiveTransport(gateway)) as bus:
+            await send(bus, n)
+            await until_history(gateway, list(range(n + 1)))
+        files = tmp_path / "backup", tmp_path / "history"
+        shutil.copy(*(files if n else reversed(files)))
+
+
+async def test_rows_that_another_target_still_needs_are_resent(url, server, gateway):
+    down = Sink(reject=lambda _: TransportUnavailable("down"))
+    server.command("SAVE")
+    async with live_bus(url, LiveTransport(gateway), down, completed_ttl=0) as bus:
+        await bus.publish_batch(map(to_channels, [1, 2]))
+        await until_history(gateway, [1, 2])
+        server.restart()
+        await until_history(gateway, [1, 2])
+
+
+@sqlite_only
+async def test_purged_and_dead_rows_come_back_as_gaps_in_their_place(url, server, gateway):
+    server.command("SAVE")
+    async with live_bus(url, LiveTransport(gateway)) as bus:
+        await send(bus, 1, 2, 3)
+        await bus.publish(to_channels(4, text="x" * 3000))
+        await send(bus, 5)
+        await bus.admin.purge([2], status="completed")
+        server.restart()
+        await until_history(gateway, [1, "gap", 3, "gap", 5])
+
+
+@sqlite_only
+async def test_without_history_only_a_real_loss_leaves_a_gap(url, server, gateway):
+    async with live_bus(url, LiveTransport(gateway), completed_ttl=0) as bus:
+        await send(bus, 1)
+        server.command("SAVE")
+        server.restart()
+        await send(bus, 2, 3)
+        await until_history(gateway, [1, 2, 3])
+        server.restart()
+        await until_history(gateway, [1, "gap"])
+        assert count(bus, "unrecoverable") == 2
+
+
+@sqlite_only
+async def test_a_backup_older_than_the_journal_is_reported(url, server, gateway, caplog):
+    server.command("SAVE")
+    async with live_bus(url, LiveTransport(gateway)) as bus:
+        await send(bus, 1)
+        await sql(url, "UPDATE tidegate_outbox_journal SET sent_at = '2000-01-01 00:00:00.000000'")
+        await send(bus, 2)
+    async with live_bus(url, LiveTransport(gateway)):
+        while len(await sql(url, "SELECT batch FROM tidegate_outbox_journal")) > 1:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        server.restart()
+        await eventually(lambda: "older than the outbox's journal" in caplog.text)
+
+
+@sqlite_only
+async def test_a_stream_is_repaired_but_an_empty_one_waits_for_the_operator(url, server, caplog):
+    def length():
+        return server.command("XLEN", "tidegate:events:item")
+
+    async with make_bus(url, RedisStreamTransport(server.url)) as bus:
+        await send(bus, 1)
+        server.command("SAVE")
+        await send(bus, 2)
+        server.restart()
+        await eventually(lambda: length() == 2)
+        server.command("FLUSHALL")
+        await bus.publish(item(3))
+        await until_status(bus, backlog=0)
+        assert (length(), count(bus, "target_resets")) == (1, 1)
+        command = re.search(r"tidegate (outbox replay .*)", caplog.text)[1].split()
+        assert await asyncio.to_thread(run, [*command, "--url", url]) == 0
+        await eventually(lambda: length() == 4)
+
+
+@sqlite_only
+async def test_a_batch_that_was_stored_but_not_recorded_is_not_repeated(url, server, gateway):
+    class Stall(Middleware):
+        async def around_send(self, transport, frames, send):
+            await send(frames)
+            if transport == "live":
+                await asyncio.Event().wait()
+
+    async with live_bus(url, LiveTransport(gateway), middlewares=[Stall()]) as bus:
+        await bus.publish_batch(map(to_channels, [1, 2, 3]))
+        await until_history(gateway, [1, 2, 3])
+        await bus.stop(2)
+    expire_idempotency_keys(server)
+    async with live_bus(url, LiveTransport(gateway), batch_size=2) as bus:
+        await send(bus, 4)
+        await until_history(gateway, [1, 2, 3, 4])
+
+
+@sqlite_only
+async def test_a_restored_database_is_reported_and_its_ids_can_be_reused(url, gateway):
+    database = sqlite3.connect(url.removeprefix("sqlite:///"), timeout=30)
+    with closing(database), closing(sqlite3.connect(":memory:")) as backup:
+        async with live_bus(url, LiveTransport(gateway)) as bus:
+            await send(bus, 1)
+            database.backup(backup)
+            await send(bus, 2)
+            await send(bus, 3)
+            backup.backup(database)
+            await send(bus, 4, 5)
+            await until_history(gateway, [1, 2, 3, 4, 5])
+            assert count(bus, "database_rewinds") == 1
+
+
+@sqlite_only
+async def test_resent_events_pass_through_the_middleware(url, server, gateway):
+    class Redact(Middleware):
+        async def around_send(self, transport, frames, send):
+            if transport != "live":
+                return await send(frames)
+            redacted = [replace(one, body=one.body.replace(b"7", b"0")) for one in frames]
+            return [(await send([one]))[0] for one in redacted]
+
+    server.command("SAVE")
+    async with live_bus(url, LiveTransport(gateway), middlewares=[Redact()]) as bus:
+        await send(bus, 17, 27)
+        server.restart()
+        await until_history(gateway, [10, 20])
