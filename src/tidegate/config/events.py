@@ -132,7 +132,7 @@ class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     completed_ttl: Annotated[float, duration(zero=True)] = 604800.0
     """How long relayed events are retained; 0 retains none."""
     notify: Annotated[Literal["on", "off"], choice("on", "off")] = "on"
-    """Whether an insert wakes the relays, where the database can do that."""
+    """Whether a commit wakes the relays, where the database can do that."""
 
 
 class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):

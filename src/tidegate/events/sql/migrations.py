@@ -9,6 +9,7 @@ import sqlalchemy as sa
 
 from tidegate.backends.sql import DIALECTS, Database
 from tidegate.errors import SchemaMismatch
+from tidegate.events.sql.publish_function import build_publish_function
 from tidegate.events.sql.tables import RELAY_VERSION, SCHEMA_VERSION, Tables
 
 if TYPE_CHECKING:
@@ -82,8 +83,16 @@ def _statements(tables: Tables, dialect: str, *, upgrade: bool) -> Iterator[sa.C
         yield sa.schema.CreateTable(table, if_not_exists=upgrade)
         for index in sorted(table.indexes, key=lambda i: str(i.name)):
             yield sa.schema.CreateIndex(index, if_not_exists=upgrade and dialect != "mysql")
+    if dialect == "postgresql":
+        yield _do(build_publish_function(tables.metadata.schema))
     if not upgrade:
         yield tables.version.insert().values(version=SCHEMA_VERSION)
+
+
+def _do(block: str) -> sa.DDL:
+    """Quote a PL/pgSQL block so that it survives tools that split scripts at semicolons."""
+    escapes = str.maketrans({"\\": r"\\", "'": "''", ";": r"\073", "%": r"\045"})
+    return sa.DDL(f"DO E'{block.translate(escapes)}'")
 
 
 def _upgrade(connection: sa.Connection, database: Database) -> None:
@@ -101,6 +110,8 @@ def _upgrade(connection: sa.Connection, database: Database) -> None:
         # MySQL commits each DDL statement, so an interrupted run can leave indexes missing.
         for index in table.indexes:
             index.create(connection, checkfirst=True)
+    if database.dialect == "postgresql":
+        connection.execute(_do(build_publish_function(database.schema)))
 
 
 def _read_version(

@@ -26,7 +26,7 @@ from tidegate.events.transports.outbox.sender import (
 from tidegate.events.transports.outbox.writer import SLOTS, build_row
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Sequence
+    from collections.abc import Hashable, Sequence
 
     from tidegate.config.events import OutboxTransportConfig
     from tidegate.events.transports.base import BusContext
@@ -43,7 +43,7 @@ __all__ = ["Lane", "retry_policy"]
 _LOG: Final = logging.getLogger("tidegate.events")
 _MIN_POLL: Final = 0.005
 _MAX_POLL: Final = 0.1
-_MAX_POLL_NOTIFIED: Final = 0.5
+_ACTIVE_SECONDS: Final = 10.0
 _SPARE_POLL: Final = 1.0
 _MAX_PAUSE: Final = 2.0
 _LONG_OUTAGE: Final = 10.0
@@ -59,7 +59,6 @@ class Lane:
     """One task that alternates between reading a batch, sending it and recording the results.
 
     Attributes:
-        notified: returns whether the database reports commits, which allows slower polling.
         problem: why the lane makes no progress; ``None`` while it does.
     """
 
@@ -73,7 +72,6 @@ class Lane:
         context: BusContext,
         config: OutboxTransportConfig,
     ) -> None:
-        self.notified: Callable[[], bool] = lambda: False
         self.problem: str | None = None
         self._store = store
         self._sender = sender
@@ -87,7 +85,7 @@ class Lane:
         self._poll = _MIN_POLL
         self._limit = config.batch_size
         self._suspects = 0  # rows still to be sent one by one after a takeover
-        self._failing_since = self._assigned_at = 0.0
+        self._failing_since = self._assigned_at = self._busy_at = 0.0
         self._outdated = True
         self._working: frozenset[int] = frozenset()
         claim.busy = lambda: self._working
@@ -121,7 +119,7 @@ class Lane:
                     self._report_outage(error)
                 self._working = frozenset()
                 if outcome == "busy":
-                    self._poll = _MIN_POLL
+                    self._poll, self._busy_at = _MIN_POLL, started
                 elif outcome == "stalled":
                     await _wait(self._stop, min(_MAX_PAUSE, 0.1 + self._outage_seconds() / 2))
                 else:
@@ -138,8 +136,8 @@ class Lane:
         delay, self._poll = self._poll, min(self._poll * 2, _MAX_POLL)
         if self._claim.spare or not self._claim.slots:
             delay = _SPARE_POLL + 20 * cost
-        elif self.notified():
-            delay = _MAX_POLL_NOTIFIED
+        elif time.monotonic() < self._busy_at + _ACTIVE_SECONDS:
+            delay = min(delay, self._store.active_poll)
         return min(delay, self._config.relay_interval) * random.uniform(0.8, 1)  # noqa: S311
 
     async def _step(self) -> Literal["busy", "idle", "stalled"]:

@@ -11,8 +11,8 @@ from sqlalchemy.dialects.postgresql import ARRAY
 from tidegate.backends.sql import TIMEOUT
 from tidegate.events.transports.outbox.journal import JournalWrite
 from tidegate.events.transports.outbox.lease import LeaseLost
+from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
 from tidegate.events.transports.outbox.store import SAMPLE_ROWS, Store
-from tidegate.events.transports.outbox.writer import NOTIFY_CHANNEL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -38,6 +38,8 @@ _SETTINGS: Final = (
 
 class PostgresStore(Store):
     """Reads and completes a batch with one statement each, on a connection of its own."""
+
+    active_poll = 0.025
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -148,7 +150,7 @@ class Listener:
     """Calls ``wake`` when a transaction that inserted outbox rows commits.
 
     Attributes:
-        active: whether notifications arrive; otherwise the relay polls more often.
+        active: whether notifications arrive; otherwise only polling finds new rows.
     """
 
     def __init__(self, database: Database, wake: Callable[[], None]) -> None:

@@ -126,7 +126,6 @@ class Relay:
             )
             own = replace(config, batch_size=limit)
             lane = Lane(store, sender, lease=self.lease, claim=claim, context=context, config=own)
-            lane.notified = lambda: self._listener.active
             self.lanes[name] = lane
             self._claims.append(claim)
         self._claims.append(self.lease.join("(delayed rows)", spare=True, outbox=True))

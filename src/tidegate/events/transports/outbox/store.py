@@ -51,7 +51,10 @@ class Store:
     Attributes:
         slots: the slots to read.
         lease_id: the registration under which they are held.
+        active_poll: the most seconds between reads while there have been rows lately.
     """
+
+    active_poll = 0.1
 
     def __init__(
         self,

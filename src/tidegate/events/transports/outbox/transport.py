@@ -204,6 +204,8 @@ class OutboxTransport(PreparesRelay):
     async def _insert(self, rows: list[dict[str, Any]]) -> None:
         async with self._database.begin() as connection:
             await connection.execute(self._writer.insert, rows)
+            if self._writer.notifier is not None and connection.sync_connection is not None:
+                self._writer.notifier.after_release(connection.sync_connection)
 
     def _rows(self, frames: Sequence[Frame]) -> list[dict[str, Any]]:
         rows = []

@@ -21,6 +21,7 @@ from sqlalchemy.util import await_only
 from tidegate.backends.sql import DIALECTS, Database, is_missing_table
 from tidegate.errors import DatabaseUnavailable, MissingExtra, SchemaMismatch, TxRequired
 from tidegate.events.codec import encode
+from tidegate.events.transports.outbox.notifier import Notifier
 from tidegate.events.transports.outbox.sessions import run_after_flush
 
 if TYPE_CHECKING:
@@ -28,12 +29,11 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Frame
 
-__all__ = ["EVENT_COLUMNS", "NOTIFY_CHANNEL", "SLOTS", "Writer", "build_row"]
+__all__ = ["EVENT_COLUMNS", "SLOTS", "Writer", "build_row"]
 
 SLOTS: Final = 64
 """Part of the stored format: changing it would move keys between slots and reorder them."""
 
-NOTIFY_CHANNEL: Final = "tidegate_outbox"
 EVENT_COLUMNS: Final = (
     *("slot", "event_id", "event_type", "event_key", "frame", "targets", "channels"),
 )
@@ -69,7 +69,7 @@ class Writer:
     def __init__(self, database: Database, table: sa.Table, *, notify: bool) -> None:
         self._database = database
         self._table = table
-        self._notify = notify
+        self.notifier = Notifier() if notify and database.dialect == "postgresql" else None
         names = (*EVENT_COLUMNS, "status", "due_at")
         values = {name: sa.bindparam(name, type_=table.c[name].type) for name in names}
         if database.dialect == "postgresql":
@@ -129,9 +129,6 @@ class Writer:
         if self._database.dialect == "postgresql":
             # The relay's read floor requires the transaction id to exist before the row id.
             rows = rows.where(sa.text("pg_current_xact_id() IS NOT NULL"))
-            if self._notify:
-                # In every statement, because a rolled-back savepoint discards its notification.
-                rows = rows.where(sa.text(f"pg_notify('{NOTIFY_CHANNEL}', '')::text IS NOT NULL"))
         names = [*rows.selected_columns.keys(), "created_at"]
         return self._table.insert().from_select(names, rows.add_columns(self._database.now()))
 
@@ -150,6 +147,8 @@ class Writer:
         if self._schema is None:
             found = connection.exec_driver_sql(_SCHEMAS).all()
             self._schema = self._choose_schema(found, rows, is_async=connection.dialect.is_async)
+        if self.notifier is not None:
+            self.notifier.after_release(connection)
         session = tx if isinstance(tx, Session) else None
         run_after_flush(session, connection, partial(self._execute, rows))
 
@@ -187,7 +186,8 @@ class Writer:
     ) -> str:
         """Return the PostgreSQL schema that the relay reads, given the caller's `_SCHEMAS`."""
         visible: dict[str, bool] = dict(r.values() if isinstance(r, dict) else r for r in found)
-        if visible.keys() - {"public"} or "search_path" in str(self._database.url.query):
+        query = str(self._database.url.query).lower()
+        if visible.keys() - {"public"} or "search_path" in query or "schema" in query:
             try:
                 if is_async:
                     visible = await_only(self._read_schemas())
@@ -249,6 +249,8 @@ class Writer:
                 if row["due_at"] is not None and dialect != "postgresql":
                     values["due_at"] = f"{row['due_at']:%Y-%m-%d %H:%M:%S.%f}"
                 cursor.execute(sql, values)
+        if self.notifier is not None and hasattr(tx, "in_atomic_block"):
+            self.notifier.after_django_commit(tx)
 
     def _check(
         self, rows: list[dict[str, Any]], dialect: str, name: str | None, *, autocommit: bool

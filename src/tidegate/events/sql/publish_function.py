@@ -1,0 +1,85 @@
+"""The PostgreSQL function ``tidegate_publish``, which inserts an outbox row."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate.channel.names import RESERVED_TYPES
+from tidegate.events.envelope import DLQ_PREFIX, MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_TYPE
+
+__all__ = ["build_publish_function"]
+
+_MAX_DATA: Final = MAX_BODY_BYTES - 128  # the gateway's default limit includes its metadata
+_RESERVED: Final = ", ".join(f"'{name}'" for name in sorted(RESERVED_TYPES | {"open", "error"}))
+_BODY: Final = f"""
+DECLARE
+  body text := coalesce(data::json::text, 'null');
+  key_bytes bytea := convert_to(coalesce(nullif(key, ''), channel), 'UTF8');
+  new_id text := gen_random_uuid();
+  stamp text := to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"');
+  crc bigint := 4294967295;
+  problem text := CASE
+    WHEN channel IS NULL OR channel IN ('.', '..')
+      OR channel COLLATE "C" !~ '^[A-Za-z0-9._~:@|+=-]+$' OR length(channel) > 200
+    THEN 'the channel ' || quote_nullable(left(channel, 80))
+      || ' is invalid or reserved. Use 1 to 200 characters from A-Z a-z 0-9 . _ ~ : @ | + = -'
+    WHEN type IS NULL OR type COLLATE "C" !~ '^[A-Za-z0-9._-]+$' OR length(type) > {MAX_TYPE}
+    THEN 'the event type ' || quote_nullable(left(type, 80))
+      || ' is invalid. Use 1 to {MAX_TYPE} characters from A-Z a-z 0-9 . _ -'
+    WHEN type IN ({_RESERVED}) OR starts_with(type, '{DLQ_PREFIX}')
+    THEN 'the event type ' || type || ' is reserved. Choose another type.'
+    WHEN octet_length(convert_to(body, 'UTF8')) > {_MAX_DATA}
+    THEN 'the event is too large. Its data may have {_MAX_DATA} bytes, so send an id instead.'
+    WHEN length(key_bytes) > {MAX_KEY_BYTES}
+    THEN 'the key is too long. Use at most {MAX_KEY_BYTES} bytes.'
+    WHEN coalesce(array_to_string(targets, ' ', ''), '') COLLATE "C" !~ '^[!-~]+( [!-~]+)*$'
+    THEN 'targets must list the names of transports, such as live.'
+  END;
+BEGIN
+  IF problem IS NOT NULL THEN
+    RAISE invalid_parameter_value USING MESSAGE = 'tidegate_publish: ' || problem;
+  END IF;
+  -- The slot is the CRC-32 of the key, modulo 64.
+  FOR i IN 0 .. length(key_bytes) - 1 LOOP
+    crc := crc # get_byte(key_bytes, i);
+    FOR j IN 1 .. 8 LOOP
+      crc := (crc >> 1) # (3988292384 * (crc & 1));
+    END LOOP;
+  END LOOP;
+  -- The relay requires the transaction id to exist before the row id.
+  PERFORM pg_current_xact_id();
+  INSERT INTO THE_SCHEMA.tidegate_outbox
+    (slot, event_id, event_type, event_key, frame, targets, channels, status, created_at)
+  VALUES (
+    (~crc) & 63, new_id, type, key_bytes,
+    convert_to(concat(
+      '{{"specversion":"1.0","id":"', new_id, '","type":"', type, '","source":"sql","time":"', stamp,
+      '","tidegatepublished":"', stamp, '","partitionkey":',
+      to_json(convert_from(key_bytes, 'UTF8')), ',"data":', body, '}}'), 'UTF8'),
+    array_to_string(targets, ' '), channel, 'pending', statement_timestamp());
+  RETURN new_id;
+END
+"""  # noqa: S608 - constants only
+
+
+def build_publish_function(schema: str | None) -> str:
+    """Return a PL/pgSQL block that installs the function beside the outbox table."""
+    prefix = "" if schema is None else '"' + schema.replace('"', '""').replace("'", "''") + '".'
+    # An untyped literal selects the overload for text.
+    return f"""
+DECLARE
+  home text := (
+    SELECT relnamespace::regnamespace FROM pg_class WHERE oid = '{prefix}tidegate_outbox'::regclass);
+  body text := replace($body${_BODY}$body$, 'THE_SCHEMA', home);
+  kind text;
+BEGIN
+  -- Replacing a function takes its owner, so leave current ones alone.
+  IF (SELECT count(*) FROM pg_proc WHERE proname = 'tidegate_publish' AND prosrc = body) < 3 THEN
+    FOREACH kind IN ARRAY ARRAY['json', 'jsonb', 'text'] LOOP
+      EXECUTE 'CREATE OR REPLACE FUNCTION ' || home || '.tidegate_publish(channel text, type text, '
+        || 'data ' || kind || ', key text DEFAULT NULL, targets text[] DEFAULT ARRAY[''live'']) '
+        || 'RETURNS text LANGUAGE plpgsql AS ' || quote_literal(body);
+    END LOOP;
+  END IF;
+END
+"""  # noqa: S608 - the schema is quoted
