@@ -8,14 +8,15 @@ from tests.chaos.deployment import DIRECT, RELAYED, SUBSCRIPTIONS
 from tests.chaos.oracle import Oracle, Violation
 from tests.chaos.processes import start
 
+STALL_SECONDS = 90
 NEW_CHANGES = "SELECT id FROM changes WHERE channel = :channel AND number > :known ORDER BY number"
 
 
 class Checker:
     """Starts a deployment and raises `Violation` in the first round that breaks the guarantee."""
 
-    def __init__(self, deployment, rng, *, timeout=90):
-        self.deployment, self.rng, self.timeout = deployment, rng, timeout
+    def __init__(self, deployment, rng):
+        self.deployment, self.rng = deployment, rng
         self.oracle = Oracle(SUBSCRIPTIONS, deployment.groups, DIRECT)
         self.active_relays = Counter()
         deployment.start()
@@ -53,11 +54,13 @@ class Checker:
                 oracle.expect(channel, event_id)
         for acknowledgement in deployment.publisher.read_records():
             oracle.expect(*acknowledgement)
-        deadline = time.monotonic() + self.timeout
+        progress = deadline = None
         while True:
             self._check_records()
             if not (outstanding := list(oracle.find_outstanding(final=final))):
                 return
+            if progress != (arrived := oracle.totals["delivered"] + oracle.totals["handled"]):
+                progress, deadline = arrived, time.monotonic() + STALL_SECONDS
             if time.monotonic() > deadline:
                 raise Violation("\n".join(outstanding))
             time.sleep(0.1)

@@ -11,7 +11,7 @@ class Loss(IntEnum):
     """No client may receive a resync."""
     TAIL = 1
     """The latest writes are lost. Every client must still receive every committed event, and one
-    that was offline throughout must do so without a resync."""
+    that was offline throughout must be able to resume from its cursor."""
     ANY = 2
     """Data is deleted. A resync may replace events."""
 
@@ -27,7 +27,7 @@ class Reader:
         self.last = 0
         self.highest = 0
         self.after_resync = False
-        self.resynced_in_round = False
+        self.moved_in_round = self.resynced_in_round = False
         self.skipped = set()
         self.places = {}
         self.rewound = set()
@@ -64,7 +64,7 @@ class Oracle:
         """
         self.loss, self.offline, self.stopped = loss, offline, stopped
         for reader in self._readers.values():
-            reader.resynced_in_round = False
+            reader.moved_in_round = reader.resynced_in_round = False
 
     def expect(self, channel, event_id, node=None):
         """Append an event to a channel's truth."""
@@ -77,12 +77,13 @@ class Oracle:
             self.totals["committed"] = len(self._committed)
 
     def check_resync(self, client, channel, reason, *place):
-        direct = channel in self.direct
-        repairable = self.loss is Loss.TAIL and client in self.offline and not direct
-        if self.loss is Loss.NONE or repairable:
+        reader, direct = self._readers[client, channel], channel in self.direct
+        # After it has resumed, a client can get lost events from a node's cache, and then a rewind.
+        may_be_ahead = reader.moved_in_round and reason == "history_rewound"
+        must_resume = client in self.offline and not may_be_ahead
+        if self.loss is Loss.NONE or (must_resume and not self._may_replace(channel)):
             raise Violation(f"needless resync: client {client}, {channel}: {reason} at {place}")
         self.resyncs[f"{reason} ({'direct' if direct else 'relayed'})"] += 1
-        reader = self._readers[client, channel]
         reader.after_resync = reader.resynced_in_round = True
         reader.skipped.clear()
         if reason in {"history_rewound", "epoch_reset"}:
@@ -120,7 +121,7 @@ class Oracle:
             if not reader.resynced_in_round:
                 reader.skipped.update(range(reader.last + 1, number))
         reader.last, reader.highest = number, max(number, reader.highest)
-        reader.after_resync = False
+        reader.after_resync, reader.moved_in_round = False, True
 
     def check_handled(self, group, event_id):
         if event_id not in self._committed:

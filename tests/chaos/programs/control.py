@@ -30,7 +30,7 @@ def generate_load(send):
     busy = []
     confirm()
     while True:
-        if select.select([sys.stdin], [], [], random.uniform(0, 0.3) if busy else None)[0]:
+        if select.select([sys.stdin], [], [], random.uniform(0, 0.6) if busy else None)[0]:
             command = json.loads(input())
             busy = command["busy"]
             for channel in command["once"]:
