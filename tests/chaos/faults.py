@@ -54,6 +54,16 @@ class Faults:
         time.sleep(self.rng.uniform(0.4, 0.8))
 
     @contextmanager
+    def _during_burst(self, *, direct=False):
+        """Have writes in flight when the block starts, which the light load rarely does."""
+        sender = self.deployment.publisher if direct else self.deployment.writers[0]
+        channels = [] if self.quiet else (DIRECT if direct else RELAYED)[:-1]
+        sender.send(once=channels * (50 if direct else 10), busy=channels)
+        time.sleep(0.02 if direct else self.rng.uniform(0.05, 0.25))
+        yield
+        sender.wait_until_ready()
+
+    @contextmanager
     def _killed(self, *processes):
         for process in processes:
             process.kill()
@@ -67,12 +77,12 @@ class Faults:
 
     @fault(2)
     def kill_relay(self):
-        with self._killed(self._find_relay()):
+        with self._during_burst(), self._killed(self._find_relay()):
             self._pause()
 
     @fault(1)
     def kill_worker(self):
-        with self._killed(self._shuffle_running(self.deployment.workers)[0]):
+        with self._during_burst(), self._killed(self._shuffle_running(self.deployment.workers)[0]):
             self._pause()
 
     @fault(1)
@@ -88,7 +98,7 @@ class Faults:
 
     @fault(1)
     def freeze_relay(self):
-        with self._find_relay().frozen():
+        with self._during_burst(), self._find_relay().frozen():
             self._pause(BEYOND_LEASE, 0.7)
 
     @fault(1)
@@ -148,9 +158,10 @@ class SqliteFaults(Faults):
 class SharedBrokerFaults(Faults):
     @fault(2)
     def restart_database(self):
-        self.deployment.database.stop()
-        self._pause()
-        self.deployment.database.start()
+        with self._during_burst():
+            self.deployment.database.stop()
+            self._pause()
+            self.deployment.database.start()
 
     @fault(1)
     def partition_from_database(self):
@@ -159,7 +170,8 @@ class SharedBrokerFaults(Faults):
 
     @fault(4)
     def drop_pubsub(self):
-        self.broker.drop_connections("pubsub")
+        with self._during_burst(direct=True):
+            self.broker.drop_connections("pubsub")
 
     @fault(3)
     def freeze_server(self):
@@ -199,7 +211,8 @@ class RedisFaults(SharedBrokerFaults):
 
     @fault(3)
     def drop_commands(self):
-        self.broker.drop_connections("normal")
+        with self._during_burst():
+            self.broker.drop_connections("normal")
 
     @fault(1)
     def flush_scripts(self):

@@ -35,9 +35,9 @@ def test_every_kind_of_fault(leg, tmp_path):
     [
         ("repair", "restore_backup", "silent gap|resync instead of repair"),
         ("replay", "kill_node", "needless resync"),
-        ("continuity-check", "freeze_node", "broken continuity"),
+        ("continuity-check", "drop_pubsub", "broken continuity"),
     ],
 )
 def test_a_defect_is_found(without, fault, violation, tmp_path):
     with pytest.raises(Violation, match=violation):
-        run_rounds("redis", [Round([fault])] * 20, tmp_path, without=without)
+        run_rounds("redis", [Round([fault])] * 50, tmp_path, without=without)
