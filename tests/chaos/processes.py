@@ -50,7 +50,7 @@ class Process:
         env.pop("PYTHONDONTWRITEBYTECODE", None)
         self._log.read()
         with self._log.path.open("ab") as log:
-            command = [sys.executable, "-u", "-m", *self.arguments]
+            command = [sys.executable, "-u", "-Xfaulthandler", "-m", *self.arguments]
             self.popen = subprocess.Popen(
                 command, bufsize=0, stdin=subprocess.PIPE, stdout=log, stderr=log, env=env
             )
@@ -68,7 +68,7 @@ class Process:
             time.sleep(0.02)
 
     def check_alive(self):
-        assert self.popen.poll() is None, self._describe("exited")
+        assert self.popen.poll() is None, self._describe(f"exited with {self.popen.returncode}")
 
     def _describe(self, problem):
         return f"{self.name} {problem}:\n{self._log.path.read_text()[-2000:]}"
