@@ -202,7 +202,7 @@ venv-brokers:
 	@scripts/bootstrap.sh databases nats
 
 venv-backends:
-	@scripts/bootstrap.sh compiler browser curl databases backends nats proxies npm
+	@scripts/bootstrap.sh compiler browser curl databases backends nats promtool proxies npm
 
 venv-proxies:
 	@scripts/bootstrap.sh proxies

@@ -10,6 +10,7 @@
 #   backends    MariaDB and PgBouncer
 #   mysql       MySQL 8 from conda-forge, installed into .tools with micromamba, mamba or conda
 #   nats        nats-server 2.12 or later from the PATH, otherwise built into .tools with Go
+#   promtool    Prometheus's rule checker
 #   proxies     nginx and Caddy
 #   npm         the npm packages pinned in js/ and tests/interop/
 #   bench       taskset, wrk, and where available iproute2 and nginx with nchan
@@ -300,6 +301,7 @@ for need in "$@"; do
         backends) need_servers mariadbd:mariadb-server pgbouncer:pgbouncer ;;
         mysql) need_mysql ;;
         nats) need_nats ;;
+        promtool) need_servers promtool:prometheus ;;
         proxies) need_servers nginx:nginx caddy:caddy ;;
         npm) NPM=1 ;;
         bench) need_bench ;;

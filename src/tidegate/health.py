@@ -82,19 +82,20 @@ class Health:
         """List the failing parts."""
         return [
             Fault(part, _CREDENTIALS.sub("***", problem)[:_MAX_REASON], _find_cause(problem))
-            for part, problem in self._read().items()
+            for part, problem in self.find_problems().items()
             if problem is not None
         ]
 
     def readings(self) -> dict[str, dict[tuple[str, ...], int]]:
         """Return the metrics; see `tidegate.metrics.Readings`."""
-        parts = self._read().items()
+        parts = self.find_problems().items()
         return {
             "part_up": {(part,): int(problem is None) for part, problem in parts},
             "fault": {(part, _find_cause(text)): 1 for part, text in parts if text is not None},
         }
 
-    def _read(self) -> Problems:
+    def find_problems(self) -> Problems:
+        """Return all parts. One that several sources report is failing if any of them says so."""
         found: dict[str, str | None] = {}
         for source in self.sources.copy():
             for part, problem in source().items():

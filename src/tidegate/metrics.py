@@ -7,6 +7,7 @@ or stream. There is no global registry: each gateway has its own collector.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Final, Literal, get_args
 
 import msgspec
@@ -120,6 +121,8 @@ METRICS: Final[Mapping[str, Metric]] = {
     "broker_up": Metric("gauge", "1 while the broker can be reached, else 0."),
     "broker_reconnects": Metric("counter", "Reconnections to the broker."),
     "drain_active": Metric("gauge", "1 once graceful shutdown has started, else 0."),
+    "part_up": Metric("gauge", "1 while a part of this process works, else 0.", ("part",)),
+    "fault": Metric("gauge", "1 for each failing part.", ("part", "cause")),
     "outbox_up": Metric("gauge", "1 while the relay can query the outbox, else 0."),
     "outbox_backlog": Metric("gauge", "Outbox rows that are due and not delivered yet."),
     "outbox_oldest_age_seconds": Metric("gauge", "Age of the oldest row in the outbox backlog."),
@@ -159,7 +162,14 @@ class Metrics:
 
     def __init__(self, *readings: Readings) -> None:
         self._readings = readings
-        self._registry: CollectorRegistry | None = None
+
+    @cached_property
+    def registry(self) -> CollectorRegistry:
+        """What `endpoint` serves: these metrics, the process's, and any that you register."""
+        registry = CollectorRegistry()
+        registry.register(self)
+        ProcessCollector(registry=registry)
+        return registry
 
     def describe(self) -> Iterator[Family]:
         """List the metrics for registration, without reading their values."""
@@ -179,12 +189,8 @@ class Metrics:
 
         Uses OpenMetrics if the ``Accept`` header in `accept` requests it.
         """
-        if self._registry is None:
-            self._registry = CollectorRegistry()
-            self._registry.register(self)
-            ProcessCollector(registry=self._registry)
         encode, media_type = choose_encoder(accept)
-        return encode(self._registry), media_type
+        return encode(self.registry), media_type
 
     async def endpoint(self, request: Request) -> Response:
         """Handle a scrape. Pass this to Starlette's or FastAPI's ``add_route``."""
@@ -198,7 +204,7 @@ def _family(name: str, metric: Metric, readings: Sequence[Reading]) -> Family:
         return _histogram(full, metric, [one for one in readings if isinstance(one, Histogram)])
     kind = CounterMetricFamily if metric.type == "counter" else GaugeMetricFamily
     family = kind(full, metric.help, labels=metric.labels)
-    values: dict[tuple[str, ...], int] = dict.fromkeys(metric.samples or [()], 0)
+    values: dict[tuple[str, ...], int] = dict.fromkeys(metric.samples if metric.labels else [()], 0)
     for reading in readings:
         if isinstance(reading, int):
             values[()] += reading

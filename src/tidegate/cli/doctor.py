@@ -49,7 +49,7 @@ def doctor(
         bool, typer.Option("--json", help="Print one JSON object per check.")
     ] = False,
 ) -> None:
-    """Check a deployment for buffering, compression, idle timeouts, HTTP/2, CORS and resume.
+    """Check a deployment for faults, buffering, compression, timeouts, HTTP/2, CORS and resume.
 
     Publishes two test events. Exits with 1 if a check fails.
     """
@@ -74,21 +74,27 @@ def doctor(
 async def _report(checks: DeploymentChecks, *, as_json: bool) -> Counter[str]:
     counts: Counter[str] = Counter()
     progress = Console(stderr=True)
+
+    def show(name: str, finding: Finding) -> None:
+        counts[finding.status] += 1
+        if as_json:
+            write_line(msgspec.json.encode({"check": name, **finding._asdict()}).decode())
+        else:
+            _print_finding(name, finding)
+
     async with checks.http:
+        for finding in await checks.find_faults():
+            show("health", finding)
         for name in checks.names:
             with progress.status(f"Checking {name}"):
                 finding = await checks.run(name)
-            counts[finding.status] += 1
-            if as_json:
-                write_line(msgspec.json.encode({"check": name, **finding._asdict()}).decode())
-            else:
-                _print_finding(name, finding)
+            show(name, finding)
     return counts
 
 
 def _print_finding(name: str, finding: Finding) -> None:
     status = typer.style(f"{finding.status:<4}", fg=_COLORS[finding.status], bold=True)
-    # The detail may quote the server, which must not control the terminal.
+    # Both texts may quote the server, which must not control the terminal.
     typer.echo(f"{status}  {name:<12} {finding.detail.encode('unicode_escape').decode()}")
     if finding.fix:
-        typer.echo(f"{'':19}Fix: {finding.fix}")
+        typer.echo(f"{'':19}Fix: {finding.fix.encode('unicode_escape').decode()}")

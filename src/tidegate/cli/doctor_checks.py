@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from urllib.parse import quote
 
 import httpx
+import msgspec
 
 from tidegate.sse import Decoder
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ["DeploymentChecks", "Finding"]
 
+_REPORT_SECONDS: Final = 3
 _CLIENT_STALL_SECONDS: Final = 45
 # Each check, in order, with the check that must pass before it.
 _PREREQUISITES: Final = {
@@ -65,6 +67,19 @@ class Finding(NamedTuple):
     fix: str = ""
 
 
+class _Fault(msgspec.Struct):
+    part: str
+    reason: str
+    node: str = ""
+    warning: bool = False
+    fix: str = "Remove the cause; the process's log has details. Delivery then resumes by itself."
+
+
+class _HealthReport(msgspec.Struct):
+    streams: bool
+    faults: list[_Fault]
+
+
 class _Failed(Exception):
     """The arguments are the detail, and a fix if the check's usual one does not apply."""
 
@@ -90,7 +105,7 @@ class _Stream:
 
 @dataclass
 class DeploymentChecks:
-    """Run each of `names` in order. Durations are in seconds."""
+    """Call `find_faults`, then run each of `names` in order. Durations are in seconds."""
 
     http: httpx.AsyncClient
     tls: ssl.SSLContext
@@ -100,8 +115,26 @@ class DeploymentChecks:
     origin: str | None
     _passed: set[str] = field(default_factory=set)
     _cursor: str = ""
+    _health: str = "Its health report needs an admin --token and `tidegate serve`."
+    names: tuple[str, ...] = tuple(_PREREQUISITES)
 
-    names = tuple(_PREREQUISITES)
+    async def find_faults(self) -> list[Finding]:
+        """Return the faults that the server reports. A relay or worker gets no other checks."""
+        try:
+            async with asyncio.timeout(self.timeout + _REPORT_SECONDS):
+                response = await self.http.get("v1/health", timeout=None)
+            report = msgspec.json.decode(response.content, type=_HealthReport)
+        except (httpx.HTTPError, OSError, msgspec.DecodeError, UnicodeError):
+            return []  # the connection check explains it
+        self._health = "" if report.faults else "It reports no faults."
+        findings = []
+        for one in report.faults:
+            detail = f"{one.part}{one.node and f' on {one.node}'}: {one.reason}"
+            findings.append(Finding("warn" if one.warning else "fail", detail, one.fix))
+        if report.streams:
+            return findings
+        self.names = ()
+        return findings or [Finding("ok", "The process reports no faults.")]
 
     async def run(self, name: str) -> Finding:
         """Run one check. Network errors become findings."""
@@ -124,7 +157,8 @@ class DeploymentChecks:
     async def _check_connection(self) -> Finding:
         response = await self.http.get(f"v1/channels/{quote(self.channel, safe='')}")
         await _check_response(response, "application/json")
-        return Finding("ok", "The server responds and allows access to the channel.")
+        detail = f"The server responds and allows access to the channel. {self._health}"
+        return Finding("ok", detail.strip())
 
     async def _check_buffering(self) -> Finding:
         async with self._open() as stream:

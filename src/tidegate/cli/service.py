@@ -6,7 +6,8 @@ import asyncio
 import logging
 import signal
 import threading
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, suppress
+from time import monotonic
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -14,8 +15,6 @@ import typer
 from tidegate.cli.console import CommandFailed, write_line
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from tidegate.events import EventBus
 
 __all__ = ["MetricsHostOption", "MetricsPortOption", "configure_logging", "run_service"]
@@ -39,12 +38,19 @@ def run_service(
 ) -> None:
     """Run until SIGINT or SIGTERM. A second signal cancels the running handlers."""
     running = threading.Event()
+    ticked = monotonic()
+
+    def tick() -> None:
+        nonlocal ticked
+        ticked = monotonic()
+        asyncio.get_running_loop().call_later(1, tick)
 
     async def run() -> None:
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - for the type checker
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+        tick()
         try:
             with suppress(asyncio.CancelledError):
                 await bus.start()
@@ -56,49 +62,14 @@ def run_service(
             running.clear()
             await bus.stop(shutdown_timeout)
 
-    with nullcontext() if port is None else _serve_probes(bus, host, port, running.is_set):
+    with ExitStack() as stack:
+        if port is not None:
+            from tidegate.cli.probes import serve_probes  # noqa: PLC0415 - needs an extra
+
+            stack.enter_context(
+                serve_probes(bus, host, port, running.is_set, lambda: monotonic() - ticked)
+            )
         try:
             asyncio.run(run())
         except asyncio.CancelledError:
             raise CommandFailed("A second signal cancelled the running handlers.", 130) from None
-
-
-@contextmanager
-def _serve_probes(
-    bus: EventBus, host: str, port: int, is_running: Callable[[], bool]
-) -> Iterator[None]:
-    from tidegate.metrics import Metrics  # noqa: PLC0415, I001 - names the missing extra
-    import socket  # noqa: PLC0415
-    from http.server import ThreadingHTTPServer  # noqa: PLC0415
-    from prometheus_client import REGISTRY, MetricsHandler  # noqa: PLC0415
-    from tidegate.events.standalone import collect_readings  # noqa: PLC0415
-    from tidegate.events.transports.hooks import is_healthy  # noqa: PLC0415
-
-    class Handler(MetricsHandler):
-        timeout = 10
-
-        def do_GET(self) -> None:  # noqa: N802
-            path = self.path.partition("?")[0]
-            if path in ("/", "/metrics"):
-                super().do_GET()
-                return
-            healthy = all(map(is_healthy, bus.transports.values()))
-            ready = 200 if is_running() and healthy else 503
-            self.send_response({"/healthz": 200, "/readyz": ready}.get(path, 404))
-            self.end_headers()
-
-    class Server(ThreadingHTTPServer):
-        address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-
-    try:
-        server = Server((host, port), Handler)
-    except OSError as error:
-        problem = f"Cannot listen on {host}:{port}: {error.strerror}. Change --metrics-port."
-        raise CommandFailed(problem, 1) from None
-    with server:
-        REGISTRY.register(Metrics(*collect_readings(bus)))
-        threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()
-        try:
-            yield
-        finally:
-            server.shutdown()

@@ -132,7 +132,7 @@ class EventBus:
         )
         for warning in self._router.warnings:
             _LOG.warning("%s", warning)
-        self.inspector = Inspector(self._router)
+        self.inspector = Inspector(self._router, self._transports.values())
         self.stream_inspector = StreamInspector(self._transports.values())
         self.dlq = DeadLetterQueue(self._transports)
         self._report = Reporter(log_error if error_sink is None else error_sink)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import random
 from contextlib import suppress
@@ -13,7 +12,6 @@ from typing import TYPE_CHECKING, Final, Protocol, cast, runtime_checkable
 
 from tidegate.errors import (
     BusStopped,
-    DatabaseUnavailable,
     HandlerCrashed,
     InboxInProgress,
     Permanent,
@@ -21,6 +19,7 @@ from tidegate.errors import (
 )
 from tidegate.events.dispatch import Dispatcher, finish
 from tidegate.events.dlq import dead_letter, describe_error
+from tidegate.events.handler_health import HandlerHealth, InboxUnavailable
 from tidegate.events.retry import Retry
 from tidegate.events.transports.base import Frame, Receipt, Transport
 
@@ -41,11 +40,6 @@ __all__ = [
 ]
 
 
-class InboxUnavailable(DatabaseUnavailable):
-    """The inbox could not claim an event, so the handler was not called."""
-
-
-_LOG: Final = logging.getLogger("tidegate.events")
 _NOT_AN_ATTEMPT: Final = (InboxInProgress, InboxUnavailable)
 _MAX_MESSAGES: Final = 1024
 _MAX_BYTES: Final = 16 * 1024 * 1024
@@ -57,7 +51,6 @@ _YIELD_INTERVAL: Final = 0.01
 _MAX_PAUSE: Final = 2.0
 _RECORD_TIMEOUT: Final = 30.0
 _UNDO_TIMEOUT: Final = 0.5
-_WARNING_INTERVAL: Final = 30.0
 
 
 @runtime_checkable
@@ -164,6 +157,7 @@ class Consumer:
     Attributes:
         free_messages: how many more messages fit in memory.
         free_bytes: likewise, in bytes.
+        warn: reports why the subscription cannot make progress.
     """
 
     def __init__(
@@ -185,6 +179,8 @@ class Consumer:
         self.free_messages = _MAX_MESSAGES + spec.concurrency
         self.free_bytes = _MAX_BYTES
         self.outcomes = outcomes
+        self.health = HandlerHealth(spec.name, handler_timeout)
+        self.warn = self.health.warn
         self._spec = spec
         self._deliver = deliver
         self._retry = spec.retry or Retry()
@@ -193,7 +189,7 @@ class Consumer:
         self._recording: set[asyncio.Future[None]] = set()
         self._isolation = asyncio.Semaphore()
         self._recent = 0.0  # completions, decaying over _PREFETCH_SECONDS
-        self._measured_at = self._yield_at = self._warn_at = monotonic()
+        self._measured_at = self._yield_at = monotonic()
 
     def demand(self) -> int:
         """Return how many messages to read. Slow handlers leave the backlog to other consumers."""
@@ -231,16 +227,11 @@ class Consumer:
         if self._recording:
             await asyncio.wait(self._recording, timeout=max(0, deadline - monotonic()))
 
-    def warn(self, error: BaseException) -> None:
-        """Log why the subscription cannot make progress, at most twice a minute."""
-        if monotonic() >= self._warn_at:
-            self._warn_at = monotonic() + _WARNING_INTERVAL
-            _LOG.warning("Handler %s is waiting: %s", self._spec.name, error)
-
     async def _process(self, frame: Frame, _call: int) -> None:
         message = cast("Message", frame.receipt)
         if message.due and (delay := message.due - monotonic()) > 0:
             raise _RetryLater(delay)
+        self.health.calls[message] = monotonic()
         try:
             if message.suspect:
                 await self._attempt_after_crash(frame, message)
@@ -252,6 +243,7 @@ class Consumer:
             self.warn(error)
             raise
         finally:
+            del self.health.calls[message]
             self._wake()
         if monotonic() >= self._yield_at:
             # Handlers that never suspend would starve acknowledgements and heartbeats.

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from tidegate.events.declaration import declaration_of
 from tidegate.events.envelope import check_type
+from tidegate.events.transports.hooks import find_problems
+from tidegate.health import Health
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -17,11 +20,16 @@ __all__ = ["Inspector", "StreamInspector"]
 
 
 class Inspector:
-    """Shows how an event type or declared class is routed. Works before the bus is started."""
+    """Shows how an event type or declared class is routed. Works before the bus is started.
 
-    __slots__ = ("_router",)
+    Attributes:
+        health: the state of the bus's transports, relay and handlers.
+    """
 
-    def __init__(self, router: Router) -> None:
+    __slots__ = ("_router", "health")
+
+    def __init__(self, router: Router, transports: Iterable[Transport] = ()) -> None:
+        self.health = Health(*(partial(find_problems, one) for one in transports))
         self._router = router
 
     @property

@@ -51,5 +51,6 @@ class GatewayMetrics:
             "history_reads": {("ring",): now.ring_reads, ("broker",): now.history_reads},
             "broker_up": int(self._node.healthy),
             "broker_reconnects": now.reconnects,
+            **self._node.health.readings(),
             "drain_active": int(self._drain.draining),
         }

@@ -24,6 +24,7 @@ from tidegate.gateway.losses import LossMonitor
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.snapshots import fetch_snapshot
 from tidegate.gateway.subscription import StreamRequest, Subscription
+from tidegate.health import Health, Problems, RecentError, describe_problem
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -111,6 +112,9 @@ class Node:
         self.losses = LossMonitor(broker, namespaces, clock, monotonic)
         self._loss_check: asyncio.Task[None] | None = None
         self.counts = NodeCounts(clock)
+        self.health = Health(self._find_problems)
+        self._write_error = RecentError()
+        self._outage: str | None = None
 
     # -- lifecycle -------------------------------------------------------------------------
 
@@ -163,6 +167,22 @@ class Node:
             and self._available
             and getattr(self.broker, "writable", True) is not False
         )
+
+    def report_write_error(self, error: BrokerUnavailable | str) -> None:
+        """Show a failed publish in `health`. The node stays ready if it can still read."""
+        if self._available and self._write_error.problem is None:
+            _log.warning("node %s: the broker rejects publishes: %s", self.name, error)
+        self._write_error.record(error)
+
+    def _find_problems(self) -> Problems:
+        problem = self._write_error.problem
+        if not self._available:
+            problem = self._outage or problem or "The broker is disconnected."
+        elif self.standby is not None:
+            problem = f"The node is standing by. {self.standby}"
+        elif not self.healthy:
+            problem = problem or "The broker is read-only. Check its disk and the log."
+        return {"broker": problem}
 
     def stand_by(self, reason: str | None) -> None:
         """End and refuse streams because events go to another broker. ``None`` resumes service."""
@@ -502,14 +522,14 @@ class Node:
             except Exception as error:  # noqa: BLE001 - any error means the broker is unavailable
                 if self._available:
                     _log.warning("node %s: the broker is unavailable: %r", self.name, error)
-                self._available = False
+                self._available, self._outage = False, describe_problem(error)
                 return
             self._mark_available()
             self._compare(batch, sent, heads)
 
     def _mark_available(self) -> None:
         if not self._available:
-            self._available = True
+            self._available, self._outage = True, None
             self.counts.reconnects += 1
             self.losses.suspect()
 

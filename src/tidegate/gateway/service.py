@@ -295,9 +295,17 @@ class GatewayService:
     ) -> list[PublishResult | PublishError]:
         """Publish requests from `encode` and return their results in order."""
         self._check_running()
-        results = await publish_all(
-            self._broker, requests, pacer=self._pacer, prepare=self.node.expecting(requests)
-        )
+        try:
+            results = await publish_all(
+                self._broker, requests, pacer=self._pacer, prepare=self.node.expecting(requests)
+            )
+        except BrokerUnavailable as error:
+            self.node.report_write_error(error)
+            raise
+        for result in results:
+            if isinstance(result, PublishError) and result.code == "broker_unavailable":
+                self.node.report_write_error(result.error)
+                break
         self.node.counts.published(results)
         self.node.losses.record(requests, results)
         return results

@@ -121,6 +121,7 @@ def create_app(settings: ServerSettings) -> Starlette:
     digest = EvictionDigest(lambda: gateway.node.statistics().evictions, sessions.evictions)
     events.connect(gateway)
     local_metrics = gateway.metrics(sessions.readings, *events.readings)
+    local_metrics.registry.register(events.registry)
     all_metrics = WorkerMetrics(local_metrics, settings.workers) if settings.workers > 1 else None
     metrics = Route(METRICS_PATH, (all_metrics or local_metrics).endpoint, methods=["GET"])
     session_routes = sessions.routes if settings.workers == 1 else _disable(sessions.routes)
@@ -145,7 +146,7 @@ def create_app(settings: ServerSettings) -> Starlette:
             *_routes(gateway, drain, token),
             metrics,
             *gateway.routes,
-            *build_event_routes(events.bus, access, gateway.namespaces),
+            *build_event_routes(events.bus, access, gateway),
             *session_routes,
             *dashboard.routes,
         ],

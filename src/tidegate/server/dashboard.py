@@ -17,6 +17,7 @@ from tidegate.channel import Channel
 from tidegate.errors import AccessDenied, BrokerUnavailable
 from tidegate.gateway.access.policy import AccessPolicy, denial_response
 from tidegate.gateway.cluster.stats import TOP_CHANNELS
+from tidegate.server.health_report import list_faults
 from tidegate.stream import EventStream
 from tidegate.stream.deliveries import DELIVERY_SECONDS
 from tidegate.stream.responses import json_response
@@ -95,8 +96,10 @@ class Dashboard:
         while await self._requested.wait():
             await asyncio.sleep(_SUBSCRIBE_DELAY)
             previous: dict[str, NodeStats] = {}
+            faults: list[dict[str, str]] = []
             while self._requested.is_set() or self._samples.statistics().subscribers:
                 self._requested.clear()
+                nodes: list[NodeStats] = []
                 try:
                     nodes, unreachable = await self._gateway.cluster.stats()
                     self._samples.publish("sample", _summarize(nodes, previous, unreachable))
@@ -106,6 +109,10 @@ class Dashboard:
                 except Exception:  # noqa: BLE001 - the sampler must keep running
                     _log.exception("the dashboard could not sample the cluster")
                     self._samples.publish("sample_failed", "Sampling failed; see the server log.")
+                # One more event after the last fault clears the list.
+                if (current := list_faults(self._gateway, nodes)) or faults:
+                    self._samples.publish("faults", current)
+                faults = current
                 await asyncio.sleep(_INTERVAL)
 
 
@@ -125,6 +132,8 @@ def _summarize(
             buckets = zip(latency, node.latency, before.latency, strict=True)
             latency = [total + new - old for total, new, old in buckets]
         state = "draining" if node.draining else "ready" if node.healthy else "unhealthy"
+        if state == "ready" and node.faults:
+            state = "degraded"
         fields = ("id", "name", "since", "streams", "channels", "totals")
         rows.append({key: getattr(node, key) for key in fields} | {"state": state, "rates": rates})
     return {

@@ -1,4 +1,4 @@
-"""Admin routes for dead letters and the outbox."""
+"""Admin routes for health, dead letters and the outbox."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from starlette.routing import Route
 from tidegate.errors import AccessDenied, EventBusError
 from tidegate.gateway.access.policy import AccessPolicy, denial_response
 from tidegate.gateway.http.admin_payloads import parse_streams_query
+from tidegate.server.health_report import build_health_report
 from tidegate.stream.requests import (
     BadInput,
     BodyError,
@@ -32,8 +33,8 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from tidegate.events import EventBus
+    from tidegate.gateway import Gateway
     from tidegate.gateway.access.access import Access
-    from tidegate.gateway.namespaces import Namespaces
 
     Endpoint = Callable[[EventBus | None, Request], Awaitable[Response]]
 
@@ -50,9 +51,9 @@ class _Selection(msgspec.Struct, forbid_unknown_fields=True):
     all: bool = False
 
 
-def build_event_routes(bus: EventBus | None, access: Access, namespaces: Namespaces) -> list[Route]:
+def build_event_routes(bus: EventBus | None, access: Access, gateway: Gateway) -> list[Route]:
     """Return the routes. Without a bus they report ``enabled: false``."""
-    policy = AccessPolicy(access, namespaces)
+    policy = AccessPolicy(access, gateway.namespaces)
 
     async def respond(endpoint: Endpoint, request: Request) -> Response:
         try:
@@ -73,15 +74,19 @@ def build_event_routes(bus: EventBus | None, access: Access, namespaces: Namespa
             reason = str(error) or f"not finished after {_TIMEOUT:g} s; repeat the request"
             return error_response(503, "event_streams_unavailable", reason, retry_after())
 
+    async def health(bus: EventBus | None, _: Request) -> Response:
+        return json_response(await build_health_report(gateway, bus))
+
     table: list[tuple[str, str, Endpoint]] = [
-        ("GET", "outbox", _outbox_status),
-        ("GET", "dlq", _list),
-        ("POST", "dlq/requeue", _requeue),
-        ("POST", "dlq/purge", _purge),
-        ("GET", "dlq/{id}", _show),
+        ("GET", "health", health),
+        ("GET", "events/outbox", _outbox_status),
+        ("GET", "events/dlq", _list),
+        ("POST", "events/dlq/requeue", _requeue),
+        ("POST", "events/dlq/purge", _purge),
+        ("GET", "events/dlq/{id}", _show),
     ]
     return [
-        Route(f"/v1/events/{path}", partial(respond, endpoint), methods=[method])
+        Route(f"/v1/{path}", partial(respond, endpoint), methods=[method])
         for method, path, endpoint in table
     ]
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
+from prometheus_client import CollectorRegistry
 
 from tidegate.config import Config
 
@@ -39,6 +40,7 @@ class ServerEvents:
         callbacks: the `Gateway` arguments that publish presence events.
         bus: created by `connect`.
         readings: the metrics of its transports.
+        registry: the histograms of the metrics middleware.
     """
 
     def __init__(self, settings: ServerSettings) -> None:
@@ -51,6 +53,7 @@ class ServerEvents:
         self._started = asyncio.Event()
         self.bus: EventBus | None = None
         self.readings: list[Readings] = []
+        self.registry = CollectorRegistry()
         self.callbacks: dict[str, Any] = {}
         routes = []
         for name, (event_type, field) in _PRESENCE_EVENTS.items():
@@ -66,14 +69,17 @@ class ServerEvents:
         """Create the bus."""
         if not self._enabled:
             return
-        from tidegate.events import EventBus, standalone, transports  # noqa: PLC0415
+        from tidegate.events import EventBus, middleware, standalone, transports  # noqa: PLC0415
 
         outbox, live = self._config.events.transports.outbox, self._config.events.transports.live
         local = [transports.LiveTransport(gateway)] if live.enabled and live.url is None else []
-        self.bus = EventBus.from_config(self._config, transports=local)
+        measured = self._config.events.middleware.metrics
+        recorder = middleware.PrometheusRecorder(self.registry) if measured else None
+        self.bus = EventBus.from_config(self._config, transports=local, recorder=recorder)
         if outbox.relay:
             standalone.check_standalone_relay(self.bus)
         self.readings = standalone.collect_readings(self.bus)
+        gateway.node.health.sources.append(self.bus.inspector.health.find_problems)
         gateway.stream_inspector = self.bus.stream_inspector
 
     @asynccontextmanager

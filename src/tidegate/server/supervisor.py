@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import mmap
 import multiprocessing
 import signal
 import time
@@ -25,6 +27,8 @@ _log = logging.getLogger("tidegate.server")
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 _POLL_SECONDS: Final = 0.1
 _START_SECONDS: Final = 60.0
+_HUNG_SECONDS: Final = 20.0
+_BEAT_SECONDS: Final = 2.0
 _RESTART_SECONDS: Final = 2.0
 """The minimum time between two starts of one worker, which limits a crash loop."""
 
@@ -34,7 +38,8 @@ class Supervisor:
 
     Args:
         run_worker: runs in each child and returns its exit status. It receives the worker's index
-            and a function to call once the worker accepts connections.
+            and a function to call in its event loop once it accepts connections. A worker is
+            replaced if that loop then stops running.
         count: the number of workers.
         stop_seconds: how long workers may drain before they are killed.
     """
@@ -111,13 +116,17 @@ class _Worker:
         self.ready = False
         self.failure: TidegateError | None = None
         self.started_at = time.monotonic()
+        self._silent_polls = 0
         context = multiprocessing.get_context("fork")
         # Blocked until the child has dropped the supervisor's handlers, which would swallow them.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
+            self._pulse = mmap.mmap(-1, 1)  # unlike a pipe, it can never block the worker
             self._reports, sender = context.Pipe(duplex=False)
             with sender:
-                self.process = context.Process(target=_run_child, args=(run, index, sender))
+                self.process = context.Process(
+                    target=_run_child, args=(run, index, sender, self._pulse)
+                )
                 self.process.start()
         except OSError as error:
             raise ServeError(f"cannot fork worker {index}: {error}; lower --workers") from None
@@ -138,20 +147,36 @@ class _Worker:
         if not self.ready and time.monotonic() > self.started_at + _START_SECONDS:
             self.failure = ServeError(f"{name} did not start within {_START_SECONDS:g} s")
             self.process.kill()
+        # Polls are counted, not seconds, so that resuming a paused container kills no worker.
+        self._silent_polls += 1
+        if self._pulse[0] or not self.ready:
+            self._pulse[0] = self._silent_polls = 0
+        elif self._silent_polls * _POLL_SECONDS > _HUNG_SECONDS:
+            self.failure = ServeError(f"{name} did not respond for {_HUNG_SECONDS:g} s")
+            self.process.kill()
         return None
 
     def close(self) -> None:
         self.process.kill()
         self.process.join(1)
         self._reports.close()
+        self._pulse.close()
 
 
-def _run_child(run: RunWorker, index: int, reports: Connection) -> None:
+def _run_child(run: RunWorker, index: int, reports: Connection, pulse: mmap.mmap) -> None:
+    def beat() -> None:
+        pulse[0] = 1
+        asyncio.get_running_loop().call_later(_BEAT_SECONDS, beat)
+
+    def on_started() -> None:
+        beat()
+        reports.send(None)
+
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
     try:
-        status = run(index, lambda: reports.send(None))
+        status = run(index, on_started)
     except TidegateError as error:
         reports.send(error)
         status = 1

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.events.consumer import ConsumerTransport
 from tidegate.events.transports.relay_target import RelayTarget
+from tidegate.health import Monitored, Problems
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -18,7 +19,13 @@ if TYPE_CHECKING:
     from tidegate.events.dlq_admin import DeadLetterStore
     from tidegate.events.transports.base import BusContext, Frame, Transport
 
-__all__ = ["find_bind", "find_channel_resolver", "find_dead_letters", "find_readings", "is_healthy"]
+__all__ = [
+    "find_bind",
+    "find_channel_resolver",
+    "find_dead_letters",
+    "find_problems",
+    "find_readings",
+]
 
 _CONTEXT_NAMES: Final = ("context", "ctx", "bus_context")
 
@@ -55,9 +62,13 @@ def find_readings(transport: Transport) -> Callable[[], Any] | None:
     return readings if callable(readings) else None
 
 
-def is_healthy(transport: Transport) -> bool:
-    """Return false if a relay, relay target or consumer reports a fault."""
-    return not _is_monitored(transport) or _get(transport, "healthy") is not False
+def find_problems(transport: Transport) -> Problems:
+    """Return the state of a transport's parts."""
+    if isinstance(transport, Monitored):
+        return transport.find_problems()
+    if _is_monitored(transport) and isinstance(healthy := _get(transport, "healthy"), bool):
+        return {transport.name: None if healthy else "The transport is unavailable."}
+    return {}
 
 
 def _is_monitored(transport: Transport) -> bool:

@@ -135,9 +135,11 @@ class Coordinator:
             pause = _BATCH_SECONDS if self._shared else 0.0
             self._tasks.repeat("presence update", self._tracker.write_changes, pause)
             self._tasks.repeat("presence callbacks", self._tracker.run_callback)
+        self._node.health.sources.append(self._tasks.find_problems)
         try:
             yield
         finally:
+            self._node.health.sources.remove(self._tasks.find_problems)
             await self._leave()
 
     async def nodes(self) -> list[NodeInfo]:

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate.health import Fault  # noqa: TC001 - msgspec reads the hints
+
 if TYPE_CHECKING:
     from tidegate.gateway.node import Node
 
@@ -37,6 +39,7 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
     totals: dict[str, int]
     latency: list[int]
     top_channels: dict[str, int]
+    faults: tuple[Fault, ...] = ()
 
 
 def read_stats(
@@ -52,6 +55,7 @@ def read_stats(
         clock=time.monotonic(),
         draining=draining,
         healthy=node.healthy,
+        faults=tuple(node.health.faults()),
         streams=streams,
         channels=len(channels),
         totals={

@@ -7,6 +7,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.errors import BrokerUnavailable
+from tidegate.health import Problems, RecentError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -23,6 +24,11 @@ class Tasks:
 
     def __init__(self) -> None:
         self.running: set[asyncio.Task[None]] = set()
+        self._error = RecentError()
+
+    def find_problems(self) -> Problems:
+        """Return a recent failure of any repeated step."""
+        return {"cluster state": self._error.problem}
 
     def spawn(self, name: str, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work`` once."""
@@ -44,6 +50,7 @@ class Tasks:
                     if not failing:
                         unexpected = not isinstance(error, BrokerUnavailable)
                         _log.warning("%s failed, retrying: %s", name, error, exc_info=unexpected)
+                    self._error.record(error)
                     failing = True
 
         self.spawn(name, run())

@@ -18,6 +18,7 @@ const nodes = new Table("nodes", {
   "Publishes/s": "number",
   "Deliveries/s": "number",
 });
+const faults = new Table("faults", { Node: "", Part: "", Reason: "text" });
 const channels = new Table("channel-list", {
   Channel: "text",
   Subscribers: "number",
@@ -93,6 +94,11 @@ function showSample(sample) {
   });
 }
 
+function showFaults(list) {
+  byId("faults").hidden = !list.length;
+  faults.show({ rows: list.map(({ node, part, reason }, index) => [index, node, part, reason]) });
+}
+
 function showOutage(reason) {
   setText(byId("problem"), `${reason} The tables may be outdated. Retrying.`);
   plotSample(null);
@@ -120,6 +126,7 @@ function setAuthorized(value) {
   byId("nav").hidden = !authorized;
   byId("logout").hidden = !authorized || !getToken();
   setText(byId("problem"), "");
+  showFaults([]);
   showView();
 }
 
@@ -139,6 +146,7 @@ function start() {
   stream = connect("v1/dashboard/stream", {
     token: getToken(),
     onEvent({ type, data }) {
+      if (type === "faults") return showFaults(data);
       if (type === "sample") showSample(data);
       if (type === "sample_failed") showOutage(data);
       if (++samples % SAMPLES_PER_POLL === 0) pollTables();

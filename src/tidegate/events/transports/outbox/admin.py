@@ -10,6 +10,7 @@ import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.events.sql.migrations import is_upgraded
 from tidegate.events.transports.outbox.lease import has_claims
 from tidegate.events.transports.outbox.store import CHUNK
 
@@ -74,6 +75,11 @@ class OutboxAdmin:
         self._database = database
         self._tables = tables
         self._writer = writer
+
+    @unit_of_work
+    async def is_upgraded(self) -> bool:
+        """Return false if the database needs ``tidegate db upgrade``."""
+        return await is_upgraded(self._database, self._tables)
 
     @unit_of_work
     async def status(self) -> OutboxStatus:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import random
 import time
 from datetime import UTC, datetime
@@ -46,6 +47,7 @@ _MAX_POLL: Final = 0.1
 _ACTIVE_SECONDS: Final = 10.0
 _SPARE_POLL: Final = 1.0
 _MAX_PAUSE: Final = 2.0
+_STUCK_SECONDS: Final = 60.0
 _LONG_OUTAGE: Final = 10.0
 """After this many seconds, other rows and other relays get a turn."""
 
@@ -86,11 +88,18 @@ class Lane:
         self._limit = config.batch_size
         self._suspects = 0  # rows still to be sent one by one after a takeover
         self._failing_since = self._assigned_at = self._busy_at = 0.0
+        self._step_started = math.inf
         self._outdated = True
         self._working: frozenset[int] = frozenset()
         claim.busy = lambda: self._working
         claim.changed = self._reassigned
         sender.may_send = self._may_send
+
+    def find_problem(self) -> str | None:
+        """Return `problem`, or report a batch that neither ends nor fails."""
+        if (seconds := time.monotonic() - self._step_started) > _STUCK_SECONDS:
+            return self.problem or f"A batch has been stuck for {seconds:.0f} s. Check for locks."
+        return self.problem
 
     def wake(self) -> None:
         """Look for new rows now, and again soon in case their transaction is still open."""
@@ -109,7 +118,7 @@ class Lane:
             while not self._stop.is_set():
                 self._wakeup.clear()
                 started, outcome = time.monotonic(), "stalled"
-                self._working = self._claim.slots
+                self._working, self._step_started = self._claim.slots, started
                 try:
                     outcome = await self._step()
                 except LeaseLost:
@@ -117,7 +126,7 @@ class Lane:
                 except Exception as error:  # noqa: BLE001 - the lane outlives every failure
                     self._outdated |= not isinstance(error, UNAVAILABLE)
                     self._report_outage(error)
-                self._working = frozenset()
+                self._working, self._step_started = frozenset(), math.inf
                 if outcome == "busy":
                     self._poll, self._busy_at = _MIN_POLL, started
                 elif outcome == "stalled":

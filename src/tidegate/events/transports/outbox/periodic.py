@@ -6,6 +6,8 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
+from tidegate.health import describe_problem
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
@@ -19,21 +21,26 @@ class PeriodicJobs:
 
     def __init__(self) -> None:
         self._tasks: list[asyncio.Task[None]] = []
+        self._problems: dict[object, str] = {}
+
+    @property
+    def problem(self) -> str | None:
+        """The error of a job whose last run failed."""
+        return next(iter(self._problems.copy().values()), None)
 
     def repeat(self, what: str, job: Callable[[], Awaitable[object]], interval: float) -> None:
         """Run a job now and after each pause. Only the first of consecutive failures is logged."""
         tasks = self._tasks
 
         async def repeat() -> None:
-            failing = False
             while tasks is self._tasks:  # a driver can turn a cancellation into another error
                 try:
                     await job()
-                    failing = False
+                    self._problems.pop(job, None)
                 except Exception as error:  # noqa: BLE001 - tried again after the interval
-                    if not failing and tasks is self._tasks:
+                    if job not in self._problems and tasks is self._tasks:
                         _LOG.warning("The outbox %s failed: %s", what, error)
-                    failing = True
+                    self._problems[job] = describe_problem(error)
                 if tasks is self._tasks:
                     await asyncio.sleep(interval)
 

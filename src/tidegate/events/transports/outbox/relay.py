@@ -155,6 +155,11 @@ class Relay:
         if self._database.dialect == "postgresql" and self._config.notify == "on":
             jobs.repeat("LISTEN connection", self._listener.run, 1.0)
 
+    def find_problems(self) -> dict[str, str | None]:
+        """Return the state of each lane, and of the database as the lease's writes show it."""
+        lanes = {f"relay to {name}": one.find_problem() for name, one in self.lanes.copy().items()}
+        return {"database": self._jobs.problem, **lanes}
+
     def wake(self) -> None:
         """Make the lanes look for new rows."""
         for lane in self.lanes.values():

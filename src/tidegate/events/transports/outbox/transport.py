@@ -27,6 +27,7 @@ from tidegate.events.transports.outbox.lane import retry_policy
 from tidegate.events.transports.outbox.periodic import PeriodicJobs
 from tidegate.events.transports.outbox.relay import Relay, lease_seconds
 from tidegate.events.transports.outbox.writer import Writer, build_row
+from tidegate.health import Monitored, Problems
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -50,7 +51,7 @@ _COUNTERS: Final = (
 )
 
 
-class OutboxTransport(PreparesRelay):
+class OutboxTransport(PreparesRelay, Monitored):
     """Stores events in the application's database; a relay forwards them after the commit.
 
     Args:
@@ -185,6 +186,10 @@ class OutboxTransport(PreparesRelay):
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:  # noqa: ARG002
         """Raise `SubscribeUnsupported`; handlers subscribe to the relay's targets."""
         raise SubscribeUnsupported(self.name)
+
+    def find_problems(self) -> Problems:
+        """Return the state of the database and the relay's lanes."""
+        return {} if (relay := self._relay) is None else relay.find_problems()
 
     def readings(self) -> dict[str, Any]:
         """Return the backlog and repair metrics, for ``gateway.metrics(outbox.readings)``."""

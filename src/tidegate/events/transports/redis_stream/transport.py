@@ -29,6 +29,7 @@ from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetter
 from tidegate.events.transports.redis_stream.store import RedisFull, Store
 from tidegate.events.transports.redis_stream.subscription import Subscription
 from tidegate.events.transports.relay_target import Entry, RelayTarget
+from tidegate.health import Health, Monitored, Problems, describe_problem
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -47,7 +48,7 @@ _LEAVE_TIMEOUT: Final = 2.0
 _WARNING_INTERVAL: Final = 60.0
 
 
-class RedisStreamTransport(RelayTarget):
+class RedisStreamTransport(RelayTarget, Monitored):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
@@ -77,6 +78,7 @@ class RedisStreamTransport(RelayTarget):
             )
         self.name = name
         self.healthy = False
+        self._problem = "The transport is not running."
         self.dead_letters = RedisDeadLetters(self._store)
         self.attempt_timeout = config.handler_timeout + config.claim_idle + config.claim_interval
         self._config = config
@@ -210,6 +212,16 @@ class RedisStreamTransport(RelayTarget):
         found = await asyncio.gather(*map(self._inspect, await self._store.list_streams()))
         return [info for info in found if info is not None]
 
+    def find_problems(self) -> Problems:
+        """Return the state of the server and of each handler."""
+        handlers = (
+            one.consumer.health.find_problems for one in self._subscriptions.copy().values()
+        )
+        return {
+            self.name: None if self.healthy else self._problem,
+            **Health(*handlers).find_problems(),
+        }
+
     def readings(self) -> dict[str, Any]:
         """Return the metrics, for ``gateway.metrics(transport.readings)``."""
         return {
@@ -322,7 +334,7 @@ class RedisStreamTransport(RelayTarget):
             except Exception as error:  # noqa: BLE001 - tried again after the interval
                 if self.healthy:
                     _LOG.warning("The %s transport will retry. %s", self.name, error)
-                self.healthy = False
+                self.healthy, self._problem = False, describe_problem(error)
                 # After an outage every consumer looks idle until it has reconnected.
                 sweep_at = monotonic() + config.idle_group_sweep_interval
 
