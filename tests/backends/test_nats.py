@@ -34,7 +34,33 @@ def test_url_with_several_servers():
 
 
 @pytest.mark.parametrize(
-    "rest", ["", "@", "@h:x", "@h,", "?x@h", "@h?x=1", "@h?replicas=6", "@h?prefix=a.b"]
+    "url", ["nats://u:p@a,nats://u:p@b:5", " NATS://u:p@a/, nats://b:5/\n", "nats://u:p@a, b:5"]
+)
+def test_url_spellings(url):
+    assert NatsUrl.parse(url) == NatsUrl.parse("nats://u:p@a,b:5")
+
+
+@pytest.mark.parametrize("name", ["_process_msg", "_send_command"])
+async def test_a_changed_nats_py_is_reported_at_startup(monkeypatch, name):
+    monkeypatch.delattr(f"nats.aio.client.Client.{name}")
+    with nats_server() as server, pytest.raises(ConfigError, match=f"nats-py has changed {name}"):
+        await use(server.url)
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "",
+        "@",
+        "@h:x",
+        "@h,",
+        "?x@h",
+        "@h?x=1",
+        "@h?replicas=6",
+        "@h?prefix=a.b",
+        "@h?max_bytes=1",
+        "@h,nats://v:w@i",
+    ],
 )
 def test_invalid_url(rest):
     with pytest.raises(ConfigError) as raised:

@@ -73,8 +73,8 @@ class Events(Target):
     stream = "tidegate_events"
 
     @asynccontextmanager
-    async def open(self):
-        self.store = JetStreamTransport(self.server.url, request_timeout=20)
+    async def open(self, **settings):
+        self.store = JetStreamTransport(self.server.url, request_timeout=20, **settings)
         await self.store.start()
         try:
             yield self
@@ -135,6 +135,24 @@ async def test_a_rejected_item_holds_back_its_key_and_the_checkpoint(target):
     items = [0, target.item(1, size=2**20), 2, target.item(3, "b")]
     assert await target.append(items, first, "1") == [True, False, False, True]
     assert (await target.read(), await target.stored()) == (first, [0])
+
+
+async def test_an_empty_append_compares_and_sets_the_checkpoint(target):
+    first = await target.read()
+    for value in ("1~a", "2"):
+        assert await target.append([], first, value) == []
+        assert (await target.read()).value == "1~a"
+
+
+async def test_trimming_keeps_the_checkpoint_and_the_store_id():
+    with nats_server() as server:
+        async with Events(server).open(max_len_approx=2) as target:
+            first = await target.read()
+            await target.append([0], first, "1")
+            await target.append(range(1, 9), None, "")
+            await eventually(lambda: target.info()["state"]["messages"] == 4)
+            assert await target.stored() == [7, 8]
+            assert (await target.read("other"), (await target.read()).value) == (first, "1")
 
 
 async def test_one_of_two_writers_wins(target):

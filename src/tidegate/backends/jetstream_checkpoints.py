@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.backends.jetstream import EXPECTED, ROLLUP, ApiError, Conflict, escape
+from tidegate.backends.jetstream import EXPECTED, ROLLUP, ApiError, Conflict, StoreFull, escape
 from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.checkpoints import Checkpoint
 
@@ -52,6 +52,17 @@ class Checkpoints:
             raise NotExecuted(_MISMATCH)
         return writer
 
+    async def move_beyond(self, seq: int) -> bool:
+        """Rewrite the messages below a sequence, ahead of a trim. Return whether that worked."""
+        try:
+            while (old := await self._stream.get(next_by_subj=f"{self._root}.>")) and old.seq < seq:
+                headers = _HEADERS | {EXPECTED: str(old.seq)}
+                if await self._stream.write(Outgoing(old.subject, old.data, headers)) < seq:
+                    return False
+        except (Conflict, StoreFull):
+            return False
+        return True
+
     async def _load_store_id(self) -> str:
         subject = f"{self._root}.store"
         message = Outgoing(subject, secrets.token_hex(8).encode(), _HEADERS)
@@ -70,17 +81,16 @@ class FencedWriter:
         self._stream = stream
         self._subject = subject
         self._seq = seq
-        self._generation: int | None = stream.generation
+        self._generation = stream.generation
 
     def close(self) -> None:
         """Make further writes fail."""
-        self._generation = None
+        self._generation = -1
 
     async def write(self, *messages: Outgoing, value: str | None = None) -> int:
         """Like `Stream.write`. ``value`` advances the checkpoint."""
         # A restored stream reuses sequences, which compare-and-set alone would not notice.
-        if self._generation != self._stream.generation:
-            raise NotExecuted(_MISMATCH)
+        self._stream.check_generation(self._generation)
         checkpoint = self.checkpoint if value is None else Checkpoint(self.checkpoint.store, value)
         headers = _HEADERS | {EXPECTED: str(self._seq)}
         marker = Outgoing(self._subject, msgspec.json.encode(checkpoint), headers)

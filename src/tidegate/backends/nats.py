@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import itertools
 import logging
+import os
 import random
 import re
 import secrets
@@ -13,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -31,12 +34,31 @@ __all__ = ["Connection", "Incoming", "NatsUrl", "NotExecuted", "Outgoing"]
 
 _log = logging.getLogger("tidegate.nats")
 
-_OPTIONS: Final = ("prefix", "replicas", "creds", "nkey", "tls_ca", "tls_cert", "tls_key")
+_OPTIONS: Final = (
+    "prefix",
+    "replicas",
+    "max_bytes",
+    "creds",
+    "nkey",
+    "tls_ca",
+    "tls_cert",
+    "tls_key",
+)
 _MIN_VERSION: Final = (2, 12)
 _MIN_PAYLOAD: Final = 1024 * 1024
 _HEADER_BYTES: Final = 512
 _PING_INTERVAL: Final = 1.0
 _RECONNECT_PAUSE: Final = 0.1
+_FULL_SECONDS: Final = 10.0
+_WILDCARD_SID: Final = 10**15
+_SERVERS: Final = re.compile(r"(?i)(nats|tls)://(?:([^/?#]*)@)?([^/?#]+)/?")
+_PRIVATE_ATTRIBUTES: Final = ("_flush_queue", "_pending_data_size", "_transport")
+_PRIVATE_METHODS: Final = {
+    "_flush_pending": ["force_flush"],
+    "_process_info": ["info", "initial_connection"],
+    "_process_msg": ["sid", "subject", "reply", "data", "headers"],
+    "_send_command": ["cmd"],
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +69,7 @@ class NatsUrl:
     servers: tuple[str, ...]
     prefix: str
     replicas: int
+    max_bytes: int = 0
     files: dict[str, str]
     credentials: dict[str, str] = field(repr=False)
 
@@ -57,17 +80,23 @@ class NatsUrl:
     def parse(cls, url: str) -> Self:
         """Parse ``nats://[USER:PASSWORD@|TOKEN@]HOST[:PORT][,HOST...][?OPTIONS]``, or ``tls://``.
 
+        Each host may repeat the scheme and the credentials.
+
         Raises:
             ConfigError: the URL is invalid. The message quotes no part that could be a password.
         """
-        match = re.fullmatch(r"(?i)(nats|tls)://(?:([^/?#]*)@)?([^/?#]+)/?(?:\?([^#@]*))?", url)
-        servers = [_parse_server(host) for host in match[3].split(",")] if match else []
-        if match is None or not all(servers):
+        address, _, query = url.strip().partition("?")
+        parts = re.split(r"(?i)\s*,\s*(?=(?:nats|tls)://)", address)
+        matches = [match for part in parts if (match := _SERVERS.fullmatch(part))]
+        servers = [_parse_server(host.strip()) for one in matches for host in one[3].split(",")]
+        if len(matches) < len(parts) or not all(servers) or re.search("[#@]", query):
             raise ConfigError(
                 "The NATS URL is invalid. Use nats://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]] "
                 "or tls://..., and percent-encode special characters."
             )
-        options = dict(parse_qsl(match[4] or "", keep_blank_values=True))
+        if len(logins := {match[2] for match in matches if match[2]}) > 1:
+            raise ConfigError("The NATS URL has different credentials per server. Use the same.")
+        options = dict(parse_qsl(query, keep_blank_values=True))
         if unknown := options.keys() - _OPTIONS:
             raise ConfigError(
                 f"The NATS URL has the unknown option {min(unknown)!a}. Use {', '.join(_OPTIONS)}."
@@ -77,15 +106,18 @@ class NatsUrl:
             raise ConfigError(f"NATS prefix {prefix!a} is invalid. Use 1 to 64 of A-Z a-z 0-9 _ -")
         if not re.fullmatch(r"[1-5]", replicas):
             raise ConfigError(f"NATS replicas {replicas!a} is invalid. Use 1 to 5.")
+        if not re.fullmatch(r"0|[1-9][0-9]{6,17}", size := options.pop("max_bytes", "0")):
+            raise ConfigError(f"NATS max_bytes {size!a} is invalid. Use an integer from 1000000.")
         if "tls_key" in options and "tls_cert" not in options:
             raise ConfigError("The NATS URL has tls_key without tls_cert. Add tls_cert.")
-        user, colon, password = map(unquote, (match[2] or "").partition(":"))
+        user, colon, password = map(unquote, "".join(logins).partition(":"))
         credentials = {"user": user, "password": password} if colon else {"token": user}
         return cls(
-            scheme=match[1].lower(),
+            scheme="tls" if any(match[1].lower() == "tls" for match in matches) else "nats",
             servers=tuple(servers),
             prefix=prefix,
             replicas=int(replicas),
+            max_bytes=int(size),
             files=options,
             credentials=credentials if user else {},
         )
@@ -160,6 +192,19 @@ class _Client(Client):
     def __init__(self, handlers: dict[int, _Handler]) -> None:
         super().__init__()
         self._handlers = handlers
+        self.account_payload = 0
+        changed = [name for name in _PRIVATE_ATTRIBUTES if not hasattr(self, name)]
+        for name, expected in _PRIVATE_METHODS.items():
+            method = getattr(super(), name, None)
+            if not method or [*inspect.signature(method).parameters][: len(expected)] != expected:
+                changed.append(name)
+        if changed:
+            raise _build_incompatibility(changed)
+
+    def check_transport(self) -> None:
+        """Check the private name that only exists once connected."""
+        if not hasattr(self._transport, "_io_writer"):
+            raise _build_incompatibility(["_io_writer"])
 
     async def send_line(self, line: str) -> None:
         """Buffer a protocol line until the next publish or ping."""
@@ -187,6 +232,11 @@ class _Client(Client):
                 writer.transport.abort()
             await self.close()
 
+    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
+        # The account's limit arrives in a second INFO, which nats-py does not apply.
+        self.account_payload = max(0, info.get("max_payload", 0))
+        await super()._process_info(info, initial_connection)
+
     async def _process_msg(
         self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
     ) -> None:
@@ -197,19 +247,27 @@ class _Client(Client):
                 _log.exception("Ignored a NATS message on %a", subject)
 
 
+def _build_incompatibility(names: list[str]) -> ConfigError:
+    return ConfigError(
+        f"The installed nats-py has changed {', '.join(names)}, which Tidegate uses. "
+        "Install nats-py 2.17, or upgrade Tidegate."
+    )
+
+
 class Connection:
     """Reconnects and resubscribes. Unlike nats-py's reconnect, it never resends a message.
 
+    Errors after `open` omit the address, because they can reach clients. The log has it.
+
     Attributes:
-        generation: the number of successful connects.
-        max_data: the largest message body that the server accepts.
+        generation: changes on every connect and disconnect.
         denied: the server's last permission error.
     """
 
     def __init__(self, url: NatsUrl, timeout: float) -> None:
         self.url = url
         self.timeout = timeout
-        self.generation = self.max_data = 0
+        self.generation = 0
         self.denied = ""
         self.closed = False
         self.inbox = f"_INBOX.{secrets.token_hex(8)}"
@@ -221,9 +279,36 @@ class Connection:
         self._replies: dict[bytes, asyncio.Future[Incoming | None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._lost = asyncio.Event()
+        self._reason = ""
+        self._connected_at = self._full_until = 0.0
+        self._abandoned = self._use_wildcards = False
+        self._numerous = (f"{url.prefix}.live.", f"{self.inbox}.read.")
+
+    @property
+    def max_data(self) -> int:
+        """The largest message body that the server and the account accept."""
+        return (self._client.account_payload or self._client.max_payload) - _HEADER_BYTES
+
+    @property
+    def full(self) -> bool:
+        """Whether any process recently had a write rejected for lack of storage."""
+        return monotonic() < self._full_until
+
+    async def report_full(self, problem: str) -> None:
+        """Ask all processes to free storage, which their streams share."""
+        if not self.full:
+            _log.warning("%s (%s)", problem, self.url)
+        if monotonic() > self._full_until - _FULL_SECONDS / 2:
+            await self._on_full()
+            await self.send(Outgoing(f"{self.url.prefix}.full"))
+
+    def abandon_server(self) -> None:
+        """Reconnect to the next server, unless this connection is new."""
+        self._abandoned = monotonic() > self._connected_at + 2 * self.timeout
 
     async def open(self) -> None:
         """Connect to any of the servers. Raises `BrokerUnavailable` or `ConfigError`."""
+        await self.subscribe(f"{self.url.prefix}.full", self._on_full)
         for remaining in reversed(range(len(self.url.servers))):
             try:
                 await self._connect()
@@ -255,7 +340,8 @@ class Connection:
         if (key := f"{subject} {queue}".rstrip()) not in self._subjects:
             sid = self._subjects[key] = next(self._ids)
             self._handlers[sid] = handler
-            await self._client.send_line(f"SUB {key} {sid}")
+            if not self._has_wildcard(key):
+                await self._client.send_line(f"SUB {key} {sid}")
 
     async def unsubscribe(self, subject: str, queue: str = "") -> None:
         """Remove a subscription if it exists."""
@@ -279,38 +365,54 @@ class Connection:
     async def send(self, message: Outgoing, reply: str = "") -> None:
         """Send a message without suspending. Raises `NotExecuted` while disconnected."""
         if not self._client.is_connected:
-            raise NotExecuted(f"NATS at {self.url} is not connected")
+            raise NotExecuted(self.describe("is not connected"))
         if len(message.data) > self.max_data:
             raise BrokerUnavailable(self.describe_oversize(len(message.data)))
         await self._client.send_message(message, reply)
 
     async def request(self, messages: Sequence[Outgoing], deadline: float) -> Incoming:
-        """Send messages, and return the response to the last one or the rejection of the first."""
+        """Send messages, and return the response to the last one or an earlier rejection."""
         loop, reply = asyncio.get_running_loop(), f"{self.inbox}.{next(self._ids)}"
         future = self._replies[reply.encode()] = loop.create_future()
         timer = loop.call_at(deadline, _resolve, future, None)
+        largest = max(messages, key=lambda one: len(one.data)) if len(messages) > 1 else None
         try:
             for index, message in enumerate(messages[:-1]):
-                await self.send(message, "" if index else f"{reply}-")
+                await self.send(message, f"{reply}-" if not index or message is largest else "")
             await self.send(messages[-1], reply)
             response: Incoming | None = await future
         finally:
             timer.cancel()
             del self._replies[reply.encode()]
         if response is None:
-            raise BrokerUnavailable(f"NATS at {self.url} did not respond")
+            raise BrokerUnavailable(self.describe("did not respond"))
         return response
+
+    def describe(self, problem: str) -> str:
+        """Add the server's last reason to a problem."""
+        reason = self._reason or self.denied
+        return f"NATS {problem} ({reason})" if reason else f"NATS {problem}"
 
     def describe_oversize(self, size: int) -> str:
         """Explain that a message is too large."""
         return (
-            f"A message of {size} bytes exceeds the {self.max_data} that NATS at {self.url} "
-            "accepts. Raise max_payload in the server's configuration."
+            f"A message of {size} bytes exceeds the {self.max_data} that NATS "
+            "accepts. Raise max_payload for the server or the account."
         )
+
+    def _has_wildcard(self, subject: str) -> bool:
+        return self._use_wildcards and subject.startswith(self._numerous)
+
+    async def _on_wildcard(self, message: Incoming) -> None:
+        if sid := self._subjects.get(message.subject.decode()):
+            await self._handlers[sid](message)
+
+    async def _on_full(self, _: Incoming | None = None) -> None:
+        self._full_until = monotonic() + _FULL_SECONDS
 
     async def _on_reply(self, message: Incoming) -> None:
         if message.subject.endswith(b"-") and not message.data:
-            return  # the start of a batch was accepted
+            return  # part of a batch was accepted
         # A ping is a request to this connection's own inbox, and serves as its own response.
         if future := self._replies.get(bytes(message.reply or message.subject.removesuffix(b"-"))):
             _resolve(future, message)
@@ -336,16 +438,24 @@ class Connection:
                 closed_cb=on_closed,
                 **options,
             )
+            client.check_transport()
             self._check_server(client)
         except BaseException as error:
             await client.abort()
             if isinstance(error, ConfigError) or not isinstance(error, Exception):
                 raise
+            if not isinstance(error, errors.NoServersError):  # `_on_error` has seen its cause
+                self._reason = _describe_error(error)
             raise self._explain(error) from None
         for subject, sid in self._subjects.items():
-            await client.send_line(f"SUB {subject} {sid}")
+            if not self._has_wildcard(subject):
+                await client.send_line(f"SUB {subject} {sid}")
+        for sid, prefix in enumerate(self._numerous if self._use_wildcards else (), _WILDCARD_SID):
+            self._handlers[sid] = self._on_wildcard
+            await client.send_line(f"SUB {prefix}* {sid}")
         self._client, self._lost = client, lost
-        self.max_data = client.max_payload - _HEADER_BYTES
+        self._connected_at, self._abandoned = monotonic(), False
+        self._reason = self.denied = ""
         self.generation += 1
 
     def _check_server(self, client: Client) -> None:
@@ -362,11 +472,13 @@ class Connection:
             )
 
     def _explain(self, error: Exception) -> Exception:
-        problem = f"Cannot connect to NATS at {self.url} ({str(error) or type(error).__name__})."
+        problem = f"Cannot connect to NATS at {self.url} ({self._reason})."
         if isinstance(error, ssl.SSLCertVerificationError | errors.SecureConnWantedError):
             return ConfigError(f"{problem} Check the server's TLS settings and tls_ca in the URL.")
         if "authorization" in str(error).lower() or not isinstance(error, OSError | errors.Error):
             return ConfigError(f"{problem} Check the credentials in the URL.")
+        if "maximum" in self._reason.lower():
+            return BrokerUnavailable(f"{problem} Raise the server's or the account's limit.")
         return BrokerUnavailable(f"{problem} Check the address and that the server is running.")
 
     async def _on_error(self, error: Exception) -> None:
@@ -374,16 +486,25 @@ class Connection:
             if not self.denied:
                 _log.error("NATS at %s denied access: %s", self.url, error)
             self.denied = str(error)
+        else:
+            self._reason = _describe_error(error)
 
     async def _supervise(self) -> None:
         while True:
             with suppress(BrokerUnavailable):
-                while True:
+                while not self._abandoned:
                     await self.ping()
+                    if "subscription" in self.denied:  # the server never restores it
+                        self.abandon_server()
                     with suppress(TimeoutError):
                         async with asyncio.timeout(_PING_INTERVAL):
                             await self._lost.wait()
             await self._disconnect()
+            if "maximum subscriptions" in self._reason and not self._use_wildcards:
+                _log.warning("NATS at %s: %s. Using wildcards instead.", self.url, self._reason)
+                self._use_wildcards = True
+            elif monotonic() < self._connected_at + _RECONNECT_PAUSE:
+                await asyncio.sleep(_RECONNECT_PAUSE)
             for attempt in itertools.count():
                 try:
                     await self._connect()
@@ -398,8 +519,21 @@ class Connection:
         self._fail_requests()
 
     def _fail_requests(self) -> None:
+        self.generation += 1
+        if error := self._client.last_error:
+            self._reason = _describe_error(error)
         for future in self._replies.values():
             _resolve(future, None)
+
+
+def _describe_error(error: Exception) -> str:
+    """Return a failure's reason without the server's address."""
+    if isinstance(error, ssl.SSLError):
+        return re.sub(r"'[^']*'", "this host", str(error))
+    if isinstance(error, OSError):
+        number = error.errno or 0
+        return os.strerror(number) if number > 0 else error.strerror or type(error).__name__
+    return str(error).removeprefix("nats: ") or type(error).__name__
 
 
 def _resolve(future: asyncio.Future[Incoming | None], response: Incoming | None) -> None:

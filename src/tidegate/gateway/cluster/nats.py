@@ -90,7 +90,7 @@ class NatsController:
 
     async def leave(self, node_id: str) -> None:
         """See `Controller.leave`."""
-        await self._bucket.purge(f"{self._bucket.root}.node.{node_id}")
+        await self._bucket.delete(f"{self._bucket.root}.node.{node_id}")
 
     async def send(self, node_ids: Sequence[str], message: bytes) -> None:
         """See `Controller.send`."""
@@ -112,7 +112,12 @@ class NatsController:
     async def share_secret(self, proposal: bytes) -> bytes:
         """See `Controller.share_secret`."""
         message = Outgoing(f"{self._bucket.root}.secret", proposal)
-        return await self._bucket.update(message, lambda old: message._replace(data=old))
+
+        def keep_oldest(old: bytes) -> Outgoing:
+            dated = old.startswith(b"created:") and proposal.startswith(b"created:")
+            return message._replace(data=min(old, proposal) if dated else old)
+
+        return await self._bucket.update(message, keep_oldest)
 
     async def _on_part(self, part: Incoming) -> None:
         if self._bytes > _INBOX_BYTES:

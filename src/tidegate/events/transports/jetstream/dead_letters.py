@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.backends.jetstream import MESSAGE_ID, digest
+from tidegate.backends.jetstream import MESSAGE_ID, StoreFull, digest
 from tidegate.backends.nats import Outgoing
 from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.transports.jetstream.store import ONLY_FOR, translate_errors
@@ -18,7 +19,25 @@ if TYPE_CHECKING:
     from tidegate.backends.jetstream import Stored
     from tidegate.events.transports.jetstream.store import Store
 
-__all__ = ["JetStreamDeadLetters", "store_letter"]
+__all__ = ["JetStreamDeadLetters", "fill_reserve", "store_letter"]
+
+_RESERVE_PARTS: Final = 16
+_PART_BYTES: Final = 32 * 1024
+
+
+async def fill_reserve(store: Store) -> None:
+    """Set storage aside for letters. A full stream cannot be trimmed past a failed event."""
+    bucket = store.attempts
+    present = await bucket.list_subjects(f"{bucket.root}.reserve.*")
+    if (
+        len(present) == _RESERVE_PARTS
+        or (await bucket.api("STREAM.INFO"))["config"]["max_bytes"] > 0
+    ):
+        return  # streams with a size do not compete for storage
+    filler = bytes(min(_PART_BYTES, store.connection.max_data))
+    with suppress(StoreFull):
+        for key in {f"{bucket.root}.reserve.{n}" for n in range(_RESERVE_PARTS)} - present:
+            await bucket.write(Outgoing(key, filler))
 
 
 async def store_letter(store: Store, letter: DeadLetter, original: bytes) -> None:
@@ -26,7 +45,17 @@ async def store_letter(store: Store, letter: DeadLetter, original: bytes) -> Non
     data = b"%b\n%b" % (msgspec.json.encode(letter), original)
     data = data[: store.connection.max_data]  # only another program's message can be too large
     subject = f"{store.dead.root}.{letter.id}"
-    await store.dead.write(Outgoing(subject, data, {MESSAGE_ID: letter.id}))
+    while True:
+        try:
+            await store.dead.write(Outgoing(subject, data, {MESSAGE_ID: letter.id}))
+        except StoreFull:
+            if not (
+                part := await store.attempts.get(next_by_subj=f"{store.attempts.root}.reserve.*")
+            ):
+                raise
+            await store.attempts.purge(part.subject)
+        else:
+            return
 
 
 class JetStreamDeadLetters:

@@ -2,20 +2,25 @@
 
 Each type and key has its own subject. A message is ready when its predecessor on that subject is
 acknowledged or already queued in this worker. Workers announce their acknowledgements to each
-other; if an announcement is lost, the consumer's acknowledgement floor gives the answer later.
+other. One that missed an announcement gets the answer from the consumer's acknowledgement floor or,
+while a retry holds the floor back, from a `Survey`.
 """
 
 from __future__ import annotations
 
+import secrets
+import zlib
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from tidegate.backends.jetstream import Stream
     from tidegate.events.envelope import Envelope
 
-__all__ = ["Delivery", "KeyOrder"]
+__all__ = ["Delivery", "KeyOrder", "Survey"]
 
 _MAX_SUBJECTS: Final = 50_000
 
@@ -25,8 +30,10 @@ class Delivery(msgspec.Struct):
 
     Attributes:
         id: its sequence and timestamp, which stay unique if the stream is re-created.
+        seq: 0 once the stream has lost it.
         after: this worker received every message between that sequence and this one.
         data: ``None`` if it was dropped to save memory.
+        generation: the stream's when it arrived.
         blocker: the predecessor that it was last found to wait for.
     """
 
@@ -37,8 +44,37 @@ class Delivery(msgspec.Struct):
     reply: str
     data: bytes | None
     redelivered: bool
+    generation: int
     blocker: int = 0
     envelope: Envelope | None = None
+
+
+class Survey:
+    """Asks all workers what they hold. Once that adds up to ``pending``, the rest is acknowledged.
+
+    Args:
+        delivered: the consumer's last delivered sequence, read before asking.
+        pending: its number of unacknowledged messages at that moment.
+    """
+
+    def __init__(self, delivered: int, pending: int) -> None:
+        self.id = secrets.token_hex(8)
+        self._delivered = delivered
+        self._pending = pending
+        self._held: dict[int, int] = {}
+
+    @staticmethod
+    def build_response(held: Iterable[Delivery]) -> dict[int, int]:
+        """Map sequences to the hashes of their subjects."""
+        return {one.seq: zlib.crc32(one.subject.encode()) for one in held if one.seq}
+
+    def add(self, response: dict[int, int], subjects: Iterable[str]) -> dict[str, int]:
+        """Return up to where each subject is acknowledged, if this response was the last one."""
+        self._held |= {seq: code for seq, code in response.items() if seq <= self._delivered}
+        if len(self._held) != self._pending:
+            return {}
+        floors = {code: seq - 1 for seq, code in sorted(self._held.items(), reverse=True)}
+        return {one: floors.get(zlib.crc32(one.encode()), self._delivered) for one in subjects}
 
 
 class KeyOrder:
@@ -48,8 +84,8 @@ class KeyOrder:
         floor: the group has acknowledged everything up to this sequence.
     """
 
-    def __init__(self, stream: Stream) -> None:
-        self.floor = 0
+    def __init__(self, stream: Stream, floor: int = 0) -> None:
+        self.floor = floor
         self._stream = stream
         self._passed: dict[str, int] = {}
         self._after = self._last_seq = self._last_serial = 0

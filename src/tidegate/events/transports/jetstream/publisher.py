@@ -47,6 +47,8 @@ async def store_events(
             results.append(None)
             queue.append((index, message))
     try:
+        if fence and not frames:
+            await fence.write(value=value)
         while queue:
             batch = _peek_batch(queue, store.events.max_batch)
             completes = len(batch) == len(queue) and not rejected

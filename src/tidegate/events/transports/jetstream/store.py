@@ -3,16 +3,20 @@
 - ``<prefix>_events``: CloudEvents JSON on ``<prefix>.events.<key hash or _>.<type>``, and
   checkpoints below ``<prefix>.checkpoint``.
 - ``<prefix>_dead``: dead letters.
-- The bucket ``<prefix>_attempts``: the attempt counts of retried and redelivered events.
+- The bucket ``<prefix>_attempts``: attempt counts, on their ``.due`` the next retry, and on
+  ``idle.<consumer>`` since when a consumer has had no workers. ``reserve.*`` is filler.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import re
+import secrets
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.backends.jetstream import MESSAGE_ID, Stream, digest, escape, open_bucket
+from tidegate.backends.jetstream import MESSAGE_ID, ApiError, Stream, digest, escape, open_bucket
 from tidegate.backends.jetstream_checkpoints import Checkpoints
 from tidegate.backends.nats import Connection, Outgoing
 from tidegate.errors import BrokerUnavailable, ConfigError, InvalidConfig, TransportUnavailable
@@ -28,6 +32,11 @@ __all__ = ["ONLY_FOR", "Store", "read_floor", "translate_errors"]
 
 ONLY_FOR: Final = "Tidegate-Group"
 """On a requeued event, the hash of the one group that handles it."""
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_NO_CONSUMER: Final = 10014
+_TOO_MANY_PENDING: Final = 10121
+_CONSUMER_EXISTS: Final = 10148
 
 
 @contextmanager
@@ -64,11 +73,13 @@ class Store:
             subjects=[self.all_events, self._markers],
             allow_atomic=True,
             allow_rollup_hdrs=True,
-            discard="new",
         )
         self.checkpoints = Checkpoints(self.events, f"{prefix}.checkpoint")
-        self.dead = Stream(self.connection, f"{prefix}_dead", f"{prefix}.dead", discard="new")
+        self.dead = Stream(self.connection, f"{prefix}_dead", f"{prefix}.dead", share=0.25)
         self.unkeyed_prefix = f"{self.events.root}._."
+        self._checked = -1
+        self._check: asyncio.Task[None] | None = None
+        self._check_failure = ""
 
     async def open(self) -> None:
         """Connect, and create or check the streams."""
@@ -94,6 +105,14 @@ class Store:
         text = escape(f"{frame.envelope.type} {message_id}")
         return Outgoing(subject, data, {MESSAGE_ID: text if len(text) <= 256 else digest(text)})
 
+    def build_announcement_subject(self, consumer: str) -> str:
+        """Return the subject on which a consumer's workers announce acknowledgements."""
+        return f"{self.connection.url.prefix}.acked.{consumer}"
+
+    def build_idle_key(self, consumer: str) -> str:
+        """Return the key that marks a consumer without workers."""
+        return f"{self.attempts.root}.idle.{consumer}"
+
     def parse_type(self, subject: str) -> str:
         """Return the event type in a subject."""
         return subject.split(".", 3)[3].replace("%", "")
@@ -103,16 +122,76 @@ class Store:
         state = (await self.events.api("STREAM.INFO", subjects_filter=self._markers))["state"]
         return int(state["messages"] - sum(state.get("subjects", {}).values()))
 
-    async def list_consumers(self) -> list[dict[str, Any]]:
+    async def list_consumers(self, *, complete: bool = True) -> list[dict[str, Any]]:
         """Return the state of all durable consumers, including those of other programs."""
         found: list[dict[str, Any]] = []
         while True:
             page = await self.events.api("CONSUMER.LIST", offset=len(found))
-            if page.get("missing"):
+            if complete and page.get("missing"):
                 raise BrokerUnavailable(f"the consumer {page['missing'][0]} did not respond")
             found += page["consumers"] or ()
             if not page["consumers"] or len(found) >= page["total"]:
                 return [one for one in found if "durable_name" in one["config"]]
+
+    async def read_consumer(self, name: str) -> Any:
+        """Return a consumer's state, or ``None``."""
+        return await self._call_consumer("CONSUMER.INFO", name)
+
+    async def delete_consumer(self, name: str) -> bool:
+        """Delete a consumer, and return whether it existed."""
+        return bool(await self._call_consumer("CONSUMER.DELETE", name))
+
+    async def configure_consumer(self, action: str, config: dict[str, Any]) -> Any:
+        """Create or update a consumer within the server's limits, and return its state."""
+        events, name = self.events, config["durable_name"]
+        try:
+            return await events.api(
+                "CONSUMER.CREATE", name, stream_name=events.name, config=config, action=action
+            )
+        except ApiError as error:
+            if error.number == _CONSUMER_EXISTS:
+                return await events.api("CONSUMER.INFO", name)
+            limit = re.search(r"\d+$", str(error)) if error.number == _TOO_MANY_PENDING else None
+            if limit is None or int(limit[0]) >= config["max_ack_pending"]:
+                raise
+        return await self.configure_consumer(action, config | {"max_ack_pending": int(limit[0])})
+
+    async def check_consumers(self) -> None:
+        """After a possible restore, rewind the consumers that would skip the next events."""
+        if self._checked == self.events.generation or self.connection.closed:
+            return
+        if self._check is None or self._check.done():
+            self._check = self.connection.spawn(self._rewind_consumers())
+        await asyncio.wait([self._check])
+        if self._check_failure:
+            raise BrokerUnavailable(self._check_failure)
+
+    async def _rewind_consumers(self) -> None:
+        try:
+            consumers = await self.list_consumers(complete=False)
+            generation = self.events.generation
+            last = (await self.events.api("STREAM.INFO"))["state"]["last_seq"]
+            for one in consumers:
+                config = one["config"]
+                if one["delivered"]["stream_seq"] > last and "instance" in config.get(
+                    "metadata", {}
+                ):
+                    _LOG.warning("Rewinding the consumer %s to its restored stream.", one["name"])
+                    config["opt_start_seq"] = min(read_floor(one), last) + 1
+                    config["metadata"]["instance"] = secrets.token_hex(8)
+                    await self.delete_consumer(one["name"])
+                    await self.configure_consumer("create", config)
+            self._checked, self._check_failure = generation, ""
+        except BrokerUnavailable as error:
+            self._check_failure = str(error)
+
+    async def _call_consumer(self, operation: str, name: str) -> Any:
+        try:
+            return await self.events.api(operation, name)
+        except ApiError as error:
+            if error.number != _NO_CONSUMER:
+                raise
+            return None
 
 
 def _to_tokens(event_type: str) -> str:

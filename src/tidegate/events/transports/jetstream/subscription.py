@@ -6,15 +6,15 @@ import asyncio
 import logging
 import re
 import secrets
+import time
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from operator import attrgetter
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from tidegate.backends.jetstream import ApiError, digest, expire_after, map_concurrently
+from tidegate.backends.jetstream import StoreFull, digest, expire_after, map_concurrently
 from tidegate.backends.nats import Outgoing
 from tidegate.errors import BrokerUnavailable, UnknownPayload
 from tidegate.events.codec import decode
@@ -23,7 +23,7 @@ from tidegate.events.dlq import describe_error
 from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.patterns import Pattern
 from tidegate.events.transports.jetstream.dead_letters import store_letter
-from tidegate.events.transports.jetstream.ordering import Delivery, KeyOrder
+from tidegate.events.transports.jetstream.ordering import Delivery, KeyOrder, Survey
 from tidegate.events.transports.jetstream.store import ONLY_FOR, read_floor, translate_errors
 
 if TYPE_CHECKING:
@@ -38,13 +38,12 @@ if TYPE_CHECKING:
 __all__ = ["Subscription"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
-_NO_CONSUMER: Final = 10014
-_CONSUMER_EXISTS: Final = 10148
 _MAX_PENDING: Final = 8192
 _MAX_WAITING_BYTES: Final = 16 * 1024 * 1024
 _PULL_SECONDS: Final = 1.0
 _REFRESH_SECONDS: Final = 2.0
 _RECHECK_SECONDS: Final = 0.1
+_SURVEY_SECONDS: Final = 0.5
 _ERROR_PAUSE: Final = 0.25
 _ATTEMPTS_TTL: Final = 86_400.0
 
@@ -76,22 +75,27 @@ class Subscription:
         identity = f"{self._group} {spec.pattern}"
         self._name = f"{re.sub(r'[^A-Za-z0-9-]', '_', identity)[:48]}_{digest(identity)[:12]}"
         self._inbox = f"{store.connection.inbox}.pull.{secrets.token_hex(6)}"
-        self._announcements = f"{store.connection.url.prefix}.acked.{self._name}"
+        self._announcements = store.build_announcement_subject(self._name)
+        self._surveys = f"{store.connection.url.prefix}.held.v1.{self._name}"
+        self._survey: Survey | None = None
         self._order = KeyOrder(store.events)
         self._held: dict[bytes, Delivery] = {}
         self._waiting: dict[bytes, Delivery] = {}  # held and not yet submitted
         self._acks: list[bytes] = []
         self._waiting_bytes = self._requested = 0
-        self._pulled_at = self._refreshed_at = 0.0
+        self._pulled_at = self._refreshed_at = self._surveyed_at = 0.0
         self._ack_wait = config.claim_idle
-        self._stream_created = self._instance = ""
+        self._stream_created = self._instance = self._floor_time = ""
+        self._generation = self._floor_generation = store.events.generation
+        self._pull_limits: dict[str, int] = {}
         self._leaving = False
 
     async def join(self) -> None:
         """Create the durable consumer if it is new, and apply ``claim_idle``."""
+        await self._store.attempts.delete(self._store.build_idle_key(self._name))
         config = (await self._refresh())["config"]
         if config["ack_wait"] != (ack_wait := round(self._config.claim_idle * 1e9)):
-            await self._configure("update", config | {"ack_wait": ack_wait})
+            await self._store.configure_consumer("update", config | {"ack_wait": ack_wait})
             self._ack_wait = self._config.claim_idle
 
     async def unsubscribe(self) -> None:
@@ -108,6 +112,7 @@ class Subscription:
         consumer, connection = self.consumer, self._connection
         await connection.subscribe(self._inbox, self._on_message)
         await connection.subscribe(self._announcements, self._on_announcement, self._inbox)
+        await connection.subscribe(self._surveys, self._on_survey, self._inbox)
         heartbeat = connection.spawn(self._report_progress())
         while not self._leaving and (consumer.busy or not consumer.dispatcher.closed):
             self._wakeup.clear()
@@ -132,9 +137,18 @@ class Subscription:
     async def record_attempt(self, message_id: bytes, attempt: int) -> None:
         """Store the attempt where it survives this process."""
         key, ttl = self._build_attempt_key(message_id), expire_after(_ATTEMPTS_TTL)
-        with translate_errors():
+        # Only handling events frees a full store.
+        with translate_errors(), suppress(StoreFull):
             await self._send_acks()
             await self._store.attempts.write(Outgoing(key, b"%d" % attempt, ttl))
+
+    async def record_retry(self, message_id: bytes, attempts: int, delay: float) -> None:
+        """Store when the next attempt is due. That applies while the count is unchanged."""
+        key, ttl = self._build_attempt_key(message_id), expire_after(_ATTEMPTS_TTL + delay)
+        due = Outgoing(f"{key}.due", msgspec.json.encode((attempts, time.time() + delay)), ttl)
+        with translate_errors(), suppress(StoreFull):
+            await self._store.attempts.write(due)
+            await self._store.attempts.write(Outgoing(key, b"%d" % attempts, ttl))
 
     async def dead_letter(
         self, message_id: bytes, error: str, attempts: int, notification: Frame | None
@@ -158,25 +172,86 @@ class Subscription:
             if notification is not None:
                 message = store.build_message(notification, letter.id)
                 if len(message.data) <= self._connection.max_data:
-                    await store.events.write(message)
+                    try:
+                        await store.events.write(message)
+                    except StoreFull as full:  # waiting would keep it full
+                        _LOG.error("Stored a dead letter without its notification. %s", full)
         self.ack(message_id)
 
     def _build_attempt_key(self, message_id: bytes) -> str:
         return f"{self._store.attempts.root}.{self._name}.{message_id.decode()}"
 
+    async def _load_attempts(self, message_id: bytes) -> tuple[int, float | None]:
+        """Return the attempts so far, and the seconds left of a retry delay."""
+        bucket, key = self._store.attempts, self._build_attempt_key(message_id)
+        attempts = int(found.data) if (found := await bucket.get(last_by_subj=key)) else 0
+        if attempts and (found := await bucket.get(last_by_subj=f"{key}.due")):
+            failed, due = msgspec.json.decode(found.data)
+            if failed == attempts:
+                return attempts, due - time.time()
+        return attempts, None
+
+    async def _recover(self) -> None:
+        """Forget the sequences that a restored stream may have given to other messages."""
+        events, generation = self._store.events, self._store.events.generation
+        if generation == self._generation:
+            return
+        intact: set[int] = set()  # generations, from their newest surviving message down
+        for one in sorted(self._held.values(), key=attrgetter("seq"), reverse=True):
+            if not one.seq or one.generation in intact:
+                continue
+            found, stamp = await events.get(seq=one.seq), int(one.id.partition(b"-")[2])
+            stored_at = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=stamp // 1000)
+            if found and datetime.fromisoformat(found.time) == stored_at:
+                intact.add(one.generation)
+            elif one.data is None:
+                del self._held[one.id], self._waiting[one.id]
+            else:
+                one.seq = one.after = 0
+        for one in self._waiting.values():
+            one.blocker = 0
+        self._order, self._survey = KeyOrder(events, self._order.floor), None
+        await self._refresh()
+        self._generation, self._requested = generation, 0
+
     async def _step(self) -> None:
+        await self._recover()
         await self._send_acks()
         if self.consumer.dispatcher.closed:
             return
         await self._submit_ready()
         interval = _RECHECK_SECONDS if self._waiting else _REFRESH_SECONDS
-        if monotonic() > self._refreshed_at + interval:
-            await self._refresh()
+        if time.monotonic() > self._refreshed_at + interval:
+            await self._start_survey(await self._refresh())
             self._wakeup.set()
         await self._pull()
 
+    async def _start_survey(self, info: Any) -> None:
+        blocked = any(0 < one.blocker < one.seq for one in self._waiting.values())
+        if blocked and time.monotonic() > self._surveyed_at + _SURVEY_SECONDS:
+            self._survey = Survey(info["delivered"]["stream_seq"], info["num_ack_pending"])
+            self._surveyed_at = time.monotonic()
+            request = msgspec.msgpack.encode((self._instance, self._survey.id, None))
+            await self._connection.send(Outgoing(self._surveys, request))
+
+    async def _on_survey(self, message: Incoming) -> None:
+        instance, survey_id, held = msgspec.msgpack.decode(message.data)
+        if (instance, self._generation) != (self._instance, self._store.events.generation):
+            return
+        if held is None:
+            response = instance, survey_id, Survey.build_response(self._held.values())
+            with suppress(BrokerUnavailable):
+                await self._connection.send(
+                    Outgoing(self._surveys, msgspec.msgpack.encode(response))
+                )
+        elif self._survey and self._survey.id == survey_id:
+            subjects = {one.subject for one in self._waiting.values()}
+            for subject, seq in self._survey.add(held, subjects).items():
+                self._order.mark_passed(subject, seq)
+            self._wakeup.set()
+
     async def _pull(self) -> None:
-        demand, elapsed = self.consumer.demand(), monotonic() - self._pulled_at
+        demand, elapsed = self.consumer.demand(), time.monotonic() - self._pulled_at
         if not demand or (self._requested > 0 and elapsed < 2 * _PULL_SECONDS):
             return
         # Blocked workers keep pulling slowly: the message they wait for may need redelivery.
@@ -184,9 +259,10 @@ class Subscription:
             return
         size = max(_MAX_WAITING_BYTES // 4, 2 * self._connection.max_data)
         request = {"batch": demand, "max_bytes": size, "expires": round(_PULL_SECONDS * 1e9)}
+        request |= {name: min(request[name], most) for name, most in self._pull_limits.items()}
         subject = f"$JS.API.CONSUMER.MSG.NEXT.{self._store.events.name}.{self._name}"
         await self._connection.send(Outgoing(subject, msgspec.json.encode(request)), self._inbox)
-        self._requested, self._pulled_at = demand, monotonic()
+        self._requested, self._pulled_at = request["batch"], time.monotonic()
 
     async def _on_message(self, message: Incoming) -> None:
         self._wakeup.set()
@@ -195,6 +271,8 @@ class Subscription:
                 self._requested = 0
             elif b"Batch Completed" not in message.headers:  # deleted, or a new leader
                 self._refreshed_at = 0.0
+            if reason := re.search(rb"Exceeded [ -~]+", message.headers):
+                self.consumer.warn(BrokerUnavailable(f"NATS rejected a pull: {reason[0].decode()}"))
             return
         self._requested -= 1
         tokens, reply = bytes(message.reply).split(b"."), message.reply.decode()
@@ -212,7 +290,8 @@ class Subscription:
             data = message.data if self._waiting_bytes < _MAX_WAITING_BYTES else None
             self._waiting_bytes += len(data or b"")
             after = 0 if subject.startswith(self._store.unkeyed_prefix) else after
-            delivery = Delivery(message_id, seq, after, subject, reply, data, count > 1)
+            generation = self._store.events.generation
+            delivery = Delivery(message_id, seq, after, subject, reply, data, count > 1, generation)
             self._held[message_id] = self._waiting[message_id] = delivery
 
     async def _on_announcement(self, message: Incoming) -> None:
@@ -241,13 +320,13 @@ class Subscription:
             self._wakeup.set()
 
     async def _submit(self, delivery: Delivery) -> None:
-        store, attempts = self._store, 0
+        store, attempts, retry_in = self._store, 0, None
         if delivery.data is None and (found := await store.events.get(seq=delivery.seq)):
+            store.events.check_generation(self._generation)
             delivery.data = found.data
             self._waiting_bytes += len(found.data)
         if delivery.redelivered:
-            found = await store.attempts.get(last_by_subj=self._build_attempt_key(delivery.id))
-            attempts = int(found.data) if found else 0
+            attempts, retry_in = await self._load_attempts(delivery.id)
         data = delivery.data or b""
         try:
             delivery.envelope = _decode(data, store.parse_type(delivery.subject))
@@ -258,7 +337,12 @@ class Subscription:
             _LOG.error("Quarantined message %d of %s: %s", delivery.seq, store.events.name, problem)
         else:
             message = Message(
-                self, delivery.id, len(data), attempts, reclaimed=delivery.redelivered
+                self,
+                delivery.id,
+                len(data),
+                attempts,
+                reclaimed=delivery.redelivered,
+                retry_in=retry_in,
             )
             self.consumer.submit(delivery.envelope, message)
         self._order.mark_passed(delivery.subject, delivery.seq)
@@ -266,10 +350,12 @@ class Subscription:
         del self._waiting[delivery.id]
 
     async def _send_acks(self) -> None:
+        self._store.events.check_generation(self._generation)
         acked: dict[str, int] = {}
         while self._acks:
-            await self._connection.send(Outgoing(self._held[self._acks[0]].reply))
-            delivery = self._held.pop(self._acks.pop(0))
+            if (delivery := self._held[self._acks[0]]).seq:
+                await self._connection.send(Outgoing(delivery.reply))
+            del self._held[self._acks.pop(0)]
             if delivery.envelope is not None and delivery.envelope.key:
                 acked[delivery.subject] = delivery.seq
         if acked:
@@ -286,12 +372,15 @@ class Subscription:
 
     async def _respond_to_all(self, response: bytes) -> None:
         for delivery in sorted(self._held.values(), key=attrgetter("seq")):
-            await self._connection.send(Outgoing(delivery.reply, response))
+            if delivery.seq:
+                await self._connection.send(Outgoing(delivery.reply, response))
 
     async def _release(self) -> None:
+        await self._connection.unsubscribe(self._surveys, self._inbox)
         await self._connection.unsubscribe(self._announcements, self._inbox)
         try:
             await self._connection.drain(self._inbox)
+            await self._recover()
             await self._send_acks()
             await self._respond_to_all(b"-NAK")
             await self._connection.ping()
@@ -301,18 +390,19 @@ class Subscription:
     async def _refresh(self) -> Any:
         """Read the consumer's floor. Create the consumer if it is new or was deleted."""
         events = self._store.events
-        try:
-            info = await events.api("CONSUMER.INFO", self._name)
-        except ApiError as error:
-            if error.number != _NO_CONSUMER:
-                raise
-            info = await self._create()
+        info = await self._store.read_consumer(self._name) or await self._create()
+        generation = events.generation
         instance = info["config"]["metadata"].get("instance", "")
         if instance != self._instance:
             self._stream_created = (await events.api("STREAM.INFO"))["created"]
             self._instance, self._order, self._requested = instance, KeyOrder(events), 0
         self._order.set_floor(read_floor(info))
-        self._ack_wait, self._refreshed_at = info["config"]["ack_wait"] / 1e9, monotonic()
+        self._ack_wait, self._refreshed_at = info["config"]["ack_wait"] / 1e9, time.monotonic()
+        self._floor_time, self._floor_generation = info["ts"], generation
+        limits = {"batch": "max_batch", "max_bytes": "max_bytes", "expires": "max_expires"}
+        self._pull_limits = {
+            name: most for name, key in limits.items() if (most := info["config"].get(key, 0)) > 0
+        }
         return info
 
     async def _create(self) -> Any:
@@ -320,6 +410,10 @@ class Subscription:
         last, floor = stream["state"]["last_seq"], self._order.floor
         if not self._stream_created and self._config.start_id == "$":
             floor = last
+        elif floor and self._floor_generation != self._store.events.generation:
+            # Whatever was stored after the floor was read may reuse a sequence below it.
+            newer = await self._store.events.get(start_time=self._floor_time, next_by_subj=">")
+            floor = min(floor, newer.seq - 1 if newer else last)
         elif stream["created"] != self._stream_created or floor > last:
             floor = 0
         metadata = {"group": self._group, "pattern": self._pattern.text}
@@ -333,18 +427,7 @@ class Subscription:
             "max_ack_pending": _MAX_PENDING,
             "metadata": metadata | {"instance": secrets.token_hex(8)},
         }
-        try:
-            return await self._configure("create", config)
-        except ApiError as error:
-            if error.number != _CONSUMER_EXISTS:
-                raise
-            return await self._store.events.api("CONSUMER.INFO", self._name)
-
-    async def _configure(self, action: str, config: dict[str, Any]) -> Any:
-        events = self._store.events
-        return await events.api(
-            "CONSUMER.CREATE", self._name, stream_name=events.name, config=config, action=action
-        )
+        return await self._store.configure_consumer("create", config)
 
 
 def _decode(data: bytes, event_type: str) -> Envelope:

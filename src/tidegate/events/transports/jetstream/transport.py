@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from msgspec.structs import asdict
@@ -23,7 +22,8 @@ from tidegate.events.shutdown import combine_errors
 from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
 from tidegate.events.transports.jetstream.dead_letters import JetStreamDeadLetters
 from tidegate.events.transports.jetstream.publisher import store_events
-from tidegate.events.transports.jetstream.store import Store, read_floor, translate_errors
+from tidegate.events.transports.jetstream.retention import Retention
+from tidegate.events.transports.jetstream.store import Store, translate_errors
 from tidegate.events.transports.jetstream.subscription import Subscription
 from tidegate.events.transports.relay_target import RelayTarget
 
@@ -41,7 +41,6 @@ __all__ = ["JetStreamTransport"]
 _LOG: Final = logging.getLogger("tidegate.events")
 _LEAVE_TIMEOUT: Final = 2.0
 _CHECK_INTERVAL: Final = 1.0
-_TRIM_INTERVAL: Final = 5.0
 
 
 class JetStreamTransport(RelayTarget):
@@ -195,6 +194,7 @@ class JetStreamTransport(RelayTarget):
         store = self._get_store()
         try:
             fence = await store.checkpoints.begin(source, expected) if expected else None
+            await store.check_consumers()
         except BrokerUnavailable as error:
             return [TransportUnavailable(str(error))] * len(frames)
         return await store_events(store, frames, fence, value)
@@ -212,43 +212,16 @@ class JetStreamTransport(RelayTarget):
             self.healthy = False
 
     async def _maintain(self, store: Store) -> None:
-        trim_at = 0.0
+        retention = Retention(store, self._config)
         while True:
             await asyncio.sleep(_CHECK_INTERVAL)
             try:
                 await store.events.probe()
-                if self._config.max_len_approx and monotonic() >= trim_at:
-                    trim_at = monotonic() + _TRIM_INTERVAL
-                    await self._trim(store, self._config.max_len_approx)
+                await store.check_consumers()
+                await retention.run_due()
+                self._over_limit = retention.over_limit
                 self.healthy = True
             except Exception as error:  # noqa: BLE001 - tried again after the interval
                 if self.healthy:
-                    _LOG.warning("The %s transport will retry. %s", self.name, error)
+                    _LOG.warning("The %s transport will retry %s. %s", self.name, self._url, error)
                 self.healthy = False
-
-    async def _trim(self, store: Store, limit: int) -> None:
-        oldest = await store.events.get(next_by_subj=store.all_events)
-        excess = await store.count_events() - limit
-        if oldest is None or excess <= 0:
-            self._over_limit = False
-            return
-        floors = [(oldest.seq + excess - 1, "")]
-        for one in await store.list_consumers():
-            floor = read_floor(one)
-            if floor < floors[0][0]:
-                # The floor of a rare type lags far behind its first unacknowledged event.
-                subject = one["config"].get("filter_subject", ">")
-                if first := await store.events.get(next_by_subj=subject, seq=floor + 1):
-                    floors.append((first.seq - 1, one["name"]))
-        floor, slowest = min(floors)
-        if floor >= oldest.seq:
-            await store.events.purge(store.all_events, floor + 1)
-        if slowest and not self._over_limit:
-            _LOG.warning(
-                "%s exceeds max_len_approx (%d). It cannot be trimmed until the consumer %s "
-                "catches up. Run its workers, or remove it with `nats consumer rm`.",
-                store.events.name,
-                limit,
-                slowest,
-            )
-        self._over_limit = bool(slowest)

@@ -23,6 +23,7 @@ from tidegate.gateway.brokers.base import (
 from tidegate.gateway.brokers.nats.history import read_page
 from tidegate.gateway.brokers.nats.publisher import BatchPublisher, build_error
 from tidegate.gateway.brokers.nats.records import decode_record
+from tidegate.gateway.brokers.nats.retention import Retention
 from tidegate.gateway.brokers.nats.store import ChannelStore
 from tidegate.gateway.cluster.nats import open_nats_stores
 from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
@@ -102,6 +103,7 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         try:
             await connection.open()
             await store.open()
+            await Retention(store).start()
             connection.spawn(_supervise(self._running))
         except BaseException:
             await self.stop()
@@ -242,7 +244,7 @@ async def _supervise(running: _Running) -> None:
             await running.store.stream.probe()
         except BrokerUnavailable as error:
             if confirmed is not None:
-                _log.warning("%s; reconnecting", error)
+                _log.warning("%s; reconnecting to %s", error, running.store.connection.url)
                 running.sink.on_disconnected()
             confirmed = None
         else:

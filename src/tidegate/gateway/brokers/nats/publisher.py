@@ -14,11 +14,12 @@ from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.nats.group_commit import GroupCommit
-from tidegate.gateway.brokers.nats.records import encode_event
+from tidegate.gateway.brokers.nats.records import encode_event, first_sequence
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from tidegate.backends.jetstream import Stored
     from tidegate.backends.jetstream_checkpoints import FencedWriter
     from tidegate.gateway.brokers.base import PublishRequest
     from tidegate.gateway.brokers.nats.store import ChannelStore
@@ -43,6 +44,8 @@ class _Event(msgspec.Struct):
 class _Batch(msgspec.Struct):
     events: list[_Event] = []
     known: dict[str, PublishResult] = {}  # by key subject
+    orphans: dict[str, int] = {}  # the sequences of keys whose event was not stored
+    generation: int = -1  # of the stream, when the keys were read
     previous: int = -1  # the sequence that the last attempt expected
 
 
@@ -57,7 +60,9 @@ class BatchPublisher:
         self._ready: deque[str] = deque()
         self._workers = self._queued_bytes = 0
 
-    def submit(self, request: PublishRequest) -> asyncio.Future[PublishResult | PublishError]:
+    def submit(
+        self, request: PublishRequest, oversize_code: str = "broker_error"
+    ) -> asyncio.Future[PublishResult | PublishError]:
         """Queue an event and return its future result."""
         result: asyncio.Future[PublishResult | PublishError] = self._loop.create_future()
         if self._queued_bytes >= _MAX_QUEUED_BYTES:
@@ -67,6 +72,10 @@ class BatchPublisher:
             event = self._prepare(request, result)
         except (ValueError, OverflowError) as error:
             result.set_result(build_error(request, str(error), code="broker_error"))
+            return result
+        if event.size > self._store.connection.max_data:
+            problem = self._store.connection.describe_oversize(event.size)
+            result.set_result(build_error(request, problem, code=oversize_code))
             return result
         self._queued_bytes += event.size
         if request.channel in self._queues:
@@ -86,7 +95,7 @@ class BatchPublisher:
         rejected: dict[str, asyncio.Future[PublishResult | PublishError]] = {}
         results = []
         for request in requests:
-            results.append(rejected.get(request.channel) or self.submit(request))
+            results.append(rejected.get(request.channel) or self.submit(request, "event_too_large"))
             if results[-1].done():
                 rejected[request.channel] = results[-1]
         return [await result for result in results]
@@ -100,10 +109,8 @@ class BatchPublisher:
         self, request: PublishRequest, result: asyncio.Future[PublishResult | PublishError]
     ) -> _Event:
         body, key, store = encode_event(request), request.idempotency_key, self._store
-        if (size := len(body) + _OVERHEAD) > store.connection.max_data:
-            raise ValueError(store.connection.describe_oversize(size))
         subject = None if key is None else f"{store.subject('key', request.channel)}.{digest(key)}"
-        return _Event(request, body, subject, size, result)
+        return _Event(request, body, subject, len(body) + _OVERHEAD, result)
 
     async def _work(self) -> None:
         try:
@@ -114,8 +121,9 @@ class BatchPublisher:
 
     async def _publish_next(self, channel: str) -> None:
         queue, batch, size = self._queues[channel], _Batch(), 0
+        limit = min(_BATCH_BYTES, self._store.connection.max_data)
         for _ in range(min(len(queue), _BATCH_EVENTS)):
-            if size and size + queue[0].size > _BATCH_BYTES:
+            if size and size + queue[0].size > limit:
                 break
             size += queue[0].size
             batch.events.append(queue.popleft())
@@ -146,9 +154,11 @@ class BatchPublisher:
             self._queues[channel].appendleft(batch.events.pop())
         cached = None if conflicts else await store.begin_cached(channel)
         state = cached or await store.begin(channel)
+        if batch.generation != store.stream.generation:
+            batch.known, batch.orphans, batch.generation = {}, {}, store.stream.generation
         # Keys are assumed to be new. If the log has not moved, a key caused the conflict.
         if state.previous == batch.previous or conflicts % 4 == 3:
-            await self._load_keys(batch)
+            await self._load_keys(channel, batch)
         batch.previous = state.previous
         known, results, keys = batch.known.copy(), [], []
         events: list[tuple[str, str, msgspec.Raw]] = []
@@ -162,7 +172,8 @@ class BatchPublisher:
                 events.append((result.position, result.prev, event.body))
             if event.key_subject:
                 known[event.key_subject] = result
-                headers = expire_after(event.request.policy.idempotency_ttl) | {EXPECTED: "0"}
+                headers = expire_after(event.request.policy.idempotency_ttl)
+                headers[EXPECTED] = str(batch.orphans.get(event.key_subject, 0))
                 keys.append(Outgoing(event.key_subject, msgspec.msgpack.encode(result), headers))
         if events or keys:
             write = partial(self._group.write, merge=conflicts < 2)
@@ -171,13 +182,29 @@ class BatchPublisher:
             return await self._append(channel, batch, 1)
         return results
 
-    async def _load_keys(self, batch: _Batch) -> None:
+    async def _load_keys(self, channel: str, batch: _Batch) -> None:
+        by_record: dict[int, list[tuple[Stored, PublishResult]]] = {}
+
         async def load(subject: str) -> None:
             if found := await self._store.stream.get(last_by_subj=subject):
-                batch.known[subject] = msgspec.msgpack.decode(found.data, type=PublishResult)
+                result = msgspec.msgpack.decode(found.data, type=PublishResult)
+                by_record.setdefault(first_sequence(result.position), []).append((found, result))
 
+        async def verify(seq: int) -> None:
+            # A server that fills up during a commit stores the keys without their record.
+            record = await self._store.read(channel, seq)
+            trimmed = record is not None and record.state.previous >= seq
+            positions = {event.position for event in record.decode_events()} if record else ()
+            for key, result in by_record[seq]:
+                if trimmed or result.suppressed or result.position in positions:
+                    batch.known[key.subject] = result
+                else:
+                    batch.orphans[key.subject] = key.seq
+
+        batch.orphans = {}
         subjects = {event.key_subject for event in batch.events if event.key_subject}
         await map_concurrently(load, subjects - batch.known.keys())
+        await map_concurrently(verify, by_record)
 
     def _fail(self, events: Iterable[_Event], problem: str, *, certain: bool) -> None:
         for event in events:

@@ -6,6 +6,7 @@ Its subjects, below ``<prefix>.channels``, hold MessagePack:
   one compare-and-set write changes both. The server republishes it to ``<prefix>.live.<channel>``.
 - ``key.<channel>.<hash>``: the result of the first publish with an idempotency key.
 - ``snapshot.<channel>``: the stored snapshot.
+- ``sweep``: an empty lease on the hourly cleanup.
 - ``checkpoint.>``: see `tidegate.backends.jetstream_checkpoints`.
 
 A position's number combines the previous record's stream sequence with the event's index in its
@@ -43,6 +44,7 @@ class State(msgspec.Struct, array_like=True, gc=False):
         expires: when the history is dropped; 0 if no events are stored.
         keep: the seconds that the channel outlives its last use.
         snapshot: the stored snapshot's position.
+        snapshot_expires: when its message expires, if an earlier release wrote it.
         reset: this record removed the history.
     """
 
@@ -69,6 +71,10 @@ class State(msgspec.Struct, array_like=True, gc=False):
     def count_kept(self, now: float) -> int:
         """Return the length of the history."""
         return self.kept if now < self.expires else 0
+
+    def has_expired(self, now: float) -> bool:
+        """Return whether events are stored but none is in the history."""
+        return bool(self.expires) and not self.count_kept(now)
 
     def follow(self, seq: int, now: float) -> State:
         """Start the record that follows this one, which is stored at ``seq``."""

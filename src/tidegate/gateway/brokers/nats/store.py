@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from collections import OrderedDict
@@ -27,11 +28,13 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Head, HistoryPolicy
     from tidegate.gateway.brokers.nats.records import Record
 
-__all__ = ["ChannelStore"]
+__all__ = ["RENEWAL", "ChannelStore"]
+
+RENEWAL: Final = 6 * 3600.0
+"""The age in seconds at which a read rewrites a channel's last record to keep it alive."""
 
 _CACHED_CHANNELS: Final = 20_000
 _CACHE_SECONDS: Final = 2.0
-_RENEWAL: Final = 6 * 3600.0
 _LARGE_RECORD: Final = 16 * 1024
 _IDLE: Final = 5.0
 _SWEEP_INTERVAL: Final = 30.0
@@ -40,7 +43,6 @@ _MAX_BACKOFF: Final = 0.1
 
 _T = TypeVar("_T")
 _escape: Final = lru_cache(maxsize=1024)(escape)
-_expire_after: Final = lru_cache(maxsize=64)(expire_after)
 
 
 class ChannelStore:
@@ -57,7 +59,6 @@ class ChannelStore:
             allow_atomic=True,
             allow_direct=True,
             allow_rollup_hdrs=True,
-            discard="new",
             republish={"src": f"{prefix}.channels.log.*", "dest": f"{prefix}.live.$1"},
         )
         self.checkpoints = Checkpoints(self.stream, f"{self.stream.root}.checkpoint")
@@ -104,8 +105,8 @@ class ChannelStore:
         record = await self.load(channel)
         state, now = record.state, time.time()
         # An empty record after a large one makes the periodic head checks cheap.
-        wasteful = len(record.events) > _LARGE_RECORD or _has_expired(state, now)
-        if now - state.written > (_IDLE if wasteful else _RENEWAL):
+        wasteful = len(record.events) > _LARGE_RECORD or state.has_expired(now)
+        if now - state.written > (_IDLE if wasteful else RENEWAL) and not self.connection.full:
             with suppress(BrokerUnavailable):  # a concurrent write has the same effect
                 await self.commit(channel, state.follow(record.seq, now))
         return record
@@ -151,15 +152,18 @@ class ChannelStore:
         extra: Sequence[Outgoing] = (),
         *,
         write: Callable[..., Awaitable[int]] | None = None,
+        expected: int | None = None,
     ) -> int:
         """Write a record atomically with ``extra`` messages. May raise `Conflict`."""
-        lifetime = state.keep + _RENEWAL
-        if state.snapshot is not None and state.snapshot_expires < state.written + lifetime:
+        if (
+            state.snapshot is not None
+            and state.snapshot_expires < state.written + state.keep + RENEWAL
+        ):
             if snapshot := await self.get_snapshot(channel):
                 extra = [*extra, self._attach_snapshot(channel, state, snapshot)]
             else:
                 state.snapshot = None
-        headers = {**_expire_after(lifetime), EXPECTED: str(state.previous)}
+        headers = {EXPECTED: str(state.previous if expected is None else expected)}
         is_new = state.count == len(events) and state.snapshot is None and not state.reset
         replaces_log = state.kept <= len(events) and not is_new
         if replaces_log:
@@ -190,6 +194,12 @@ class ChannelStore:
                 high = min(middle, record.state.previous + 1)
             middle = (low + high) // 2
         return low
+
+    async def trim(self, channel: str, last: Record, generation: int) -> None:
+        """Delete the records that hold no event of the history, except the last one."""
+        kept = last.state.count_kept(time.time())
+        before = await self.seek(channel, last, last.state.count - kept) if kept else last.seq
+        await self.stream.purge(self.subject("log", channel), before, generation)
 
     async def remove_history(self, channel: str) -> Head:
         """Replace the log and the snapshot with a new epoch."""
@@ -228,10 +238,9 @@ class ChannelStore:
         return msgspec.msgpack.decode(found.data, type=Snapshot) if found and found.data else None
 
     def _attach_snapshot(self, channel: str, state: State, snapshot: Snapshot) -> Outgoing:
-        lifetime = state.keep + 2 * _RENEWAL
-        state.snapshot_expires = state.written + lifetime
+        state.snapshot_expires = math.inf
         data = msgspec.msgpack.encode(snapshot)
-        return Outgoing(self.subject("snapshot", channel), data, expire_after(lifetime) | ROLLUP)
+        return Outgoing(self.subject("snapshot", channel), data, ROLLUP)
 
     async def _on_contention(self, message: Incoming) -> None:
         if (channel := message.data.decode()) in self._cache:
@@ -248,14 +257,11 @@ class ChannelStore:
         while self._to_trim:
             channel = next(iter(self._to_trim))
             with suppress(BrokerUnavailable):  # the next trim covers these records too
-                last = await self.load(channel)
-                before = await self.seek(channel, last, last.state.count - last.state.kept)
-                if before > 1:
-                    await self.stream.purge(self.subject("log", channel), before)
+                await self.trim(channel, await self.load(channel), self.stream.generation)
             del self._to_trim[channel]
 
     async def _sweep(self) -> None:
-        """Free expired histories early. The message TTL covers channels that are not cached."""
+        """Free expired histories early. `Retention` covers channels that are not cached."""
         while True:
             await asyncio.sleep(_SWEEP_INTERVAL)
             self._contended.clear()
@@ -263,13 +269,9 @@ class ChannelStore:
             expired = [
                 channel
                 for channel, (_, _, state) in self._cache.items()
-                if state.written < then and _has_expired(state, then)
+                if state.written < then and state.has_expired(then)
             ]
             with suppress(BrokerUnavailable):
                 for channel in expired:
                     await self.load_and_renew(channel)
                     self._cache.pop(channel, None)
-
-
-def _has_expired(state: State, now: float) -> bool:
-    return bool(state.expires) and not state.count_kept(now)
