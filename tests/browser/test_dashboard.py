@@ -93,6 +93,21 @@ async def audit(page):
         assert await page.evaluate("document.documentElement.scrollWidth") <= width
 
 
+@pytest.mark.backends
+async def test_a_fault_is_shown_with_the_servers_reason_while_it_lasts(page):
+    with redis_server() as redis, serve_secured("--broker", redis.url) as node:
+        await page.goto(f"{node}/dashboard")
+        await log_in(page, TOKEN)
+        await wait_for_text(page, "#nodes", "ready")
+        redis.command("CONFIG", "SET", "maxmemory", 1)
+        async with api_client(node) as api:
+            await api.post("/v1/publish", json={"channel": "a", "type": "tick", "data": 1})
+        await wait_for_text(page, "#faults", re.compile(r"broker\s.*maxmemory"))
+        redis.command("CONFIG", "SET", "maxmemory", 0)
+        await audit(page)
+        await expect(page.locator("#faults")).to_be_hidden(timeout=40_000)
+
+
 async def test_views_match_a_known_load(dashboard, nodes):
     page = dashboard
     async with AsyncExitStack() as stack:

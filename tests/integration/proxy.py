@@ -30,6 +30,7 @@ class _Link:
         left: how many bytes of a stream the client still gets; ``None``: all of them.
         unanswered: the head of a request for a stream of which no answer has begun.
         was_reset: the proxy has cut it.
+        silent: nothing passes any more, not even the end of the connection.
     """
 
     def __init__(self, client: asyncio.StreamWriter, server: asyncio.StreamWriter) -> None:
@@ -37,7 +38,7 @@ class _Link:
         self.server = server
         self.left: int | None = None
         self.unanswered: str | None = None
-        self.was_reset = False
+        self.was_reset = self.silent = False
 
     def reset(self) -> None:
         """Let both sides see a reset."""
@@ -69,6 +70,7 @@ class Proxy:
         self.url = f"http://{self.address[0]}:{self.address[1]}"
         self._sizes: Iterator[int] = iter(())
         self._up = True
+        self._silent = False
         self._links: set[_Link] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._problems: list[BaseException] = []
@@ -103,9 +105,20 @@ class Proxy:
         self.refuse()
         self.cut()
 
+    def silence(self) -> None:
+        """Drop all traffic, for good, of the open connections and of those made before `up`."""
+
+        def silence() -> None:
+            self._silent = True
+            for link in self._links:
+                link.silent = True
+
+        self._call(silence)
+
     def up(self) -> None:
         """Let connections through again."""
         self._call(lambda: setattr(self, "_up", True))
+        self._call(lambda: setattr(self, "_silent", False))
 
     def stall(self) -> None:
         """Forward nothing to any client until `flow`."""
@@ -161,6 +174,7 @@ class Proxy:
         if not self._up:  # since then
             link.reset()
             return
+        link.silent = self._silent
         self._links.add(link)
         ways = [
             self._loop.create_task(self._to_server(link, reader)),
@@ -169,6 +183,8 @@ class Proxy:
         try:
             # The first side that has ended, well or badly, ends the other one too.
             await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            if link.silent:
+                await asyncio.wait(ways)
         finally:
             self._links.discard(link)
             if ways[1].done() and not link.was_reset and link.unanswered is not None:
@@ -186,6 +202,8 @@ class Proxy:
         head = b""
         with suppress(OSError):
             while data := await reader.read(65536):
+                if link.silent:
+                    continue
                 head += data
                 while b"\r\n\r\n" in head:
                     request, _, head = head.partition(b"\r\n\r\n")
@@ -195,11 +213,14 @@ class Proxy:
                         link.left = next(self._sizes, None)
                 link.server.write(data)
                 await link.server.drain()
-        _reset(link.server)
+        if not link.silent:
+            _reset(link.server)
 
     async def _to_client(self, link: _Link, answers: asyncio.StreamReader) -> None:
         try:
             while data := await answers.read(65536):
+                if link.silent:
+                    continue
                 link.unanswered = None
                 await self._flowing.wait()
                 piece = self.split or len(data)
@@ -207,7 +228,8 @@ class Proxy:
                     if not await self._write(link, data[start : start + piece]):
                         return
         except OSError:
-            _reset(link.client)
+            if not link.silent:
+                _reset(link.client)
 
     async def _write(self, link: _Link, data: bytes) -> bool:
         """Write to the client; ``False``: it was cut."""

@@ -148,6 +148,17 @@ def test_a_hung_worker_is_reported_and_a_second_signal_kills_it(server, http):
     assert gone(hung)
 
 
+@pytest.mark.long
+@pytest.mark.timeout(180)
+def test_a_hung_worker_is_replaced(server, http):
+    healthy, hung = list_workers(server)
+    os.kill(hung, signal.SIGSTOP)
+    wait_until(lambda: f"{hung} did not respond" in server.output, seconds=120)
+    wait_until(lambda: scrape(http, server, "worker_up") == [1, 1])
+    assert gone(hung)
+    assert healthy in list_workers(server)
+
+
 @pytest.mark.backends
 def test_a_restart_is_retried_until_redis_returns(server, redis, http):
     redis.kill()

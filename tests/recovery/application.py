@@ -1,0 +1,43 @@
+"""The worker of the fault matrix."""
+
+import os
+from dataclasses import dataclass
+
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from tidegate import EventBus, event
+
+INSERT = text("INSERT INTO handled VALUES (:path, :number)")
+
+
+@event("test.relayed", channel="relayed")
+@dataclass
+class Relayed:
+    number: int
+
+
+@event("test.streamed")
+@dataclass
+class Streamed:
+    number: int
+
+
+async def relayed(one: Relayed, tx: AsyncSession):
+    await tx.execute(INSERT, {"path": "relay to stream", "number": one.number})
+
+
+async def consume(one: Streamed, tx: AsyncSession):
+    await tx.execute(INSERT, {"path": "async consumer", "number": one.number})
+
+
+def consume_plain(one: Streamed, tx: Session):
+    tx.execute(INSERT, {"path": "plain consumer", "number": one.number})
+
+
+def build():
+    bus = EventBus.from_config(os.environ["CHAOS_CONFIG"], relay=False)
+    for kind, handler in (Relayed, relayed), (Streamed, consume), (Streamed, consume_plain):
+        bus.subscribe(kind, handler, group=handler.__name__)
+    return bus

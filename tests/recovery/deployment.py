@@ -1,0 +1,138 @@
+"""A node with a relay, a worker, and numbered events on every path through them."""
+
+import asyncio
+import itertools
+import json
+from collections import defaultdict
+from contextlib import asynccontextmanager, suppress
+
+import httpx
+
+from tests.chaos.deployment import SOURCE
+from tests.chaos.processes import Process, start
+from tests.recovery.application import Relayed, Streamed
+from tests.redis_servers import HOST, free_port
+from tidegate import EventBus
+from tidegate.errors import TidegateError
+from tidegate.events.sql import upgrade
+from tidegate.sse import Decoder
+
+PATHS = ["broker", "relay to live", "relay to stream", "async consumer", "plain consumer"]
+CONFIG = """
+gateway.broker = "{broker}"
+[events]
+database.url = "{database}"
+{section}.url = "{streams}"
+inbox.mode = "transactional"
+transports.outbox.enabled = true
+transports.live.enabled = true
+transports.{transport}.enabled = true
+routing = [
+  {{ pattern = "test.relayed", transports = ["outbox", "live", "{transport}"] }},
+  {{ pattern = "test.streamed", transports = ["{transport}"] }},
+]
+"""
+
+
+class Deployment:
+    """All timeouts and limits have their defaults. `accepted` has the events sent on each path."""
+
+    def __init__(self, stack, folder, *, broker, streams, database):
+        def configure(path, way):
+            servers = {"broker": broker, "streams": streams, "database": database}
+            urls = {name: getattr(server, way) for name, server in servers.items()}
+            path.write_text(
+                CONFIG.format(section=streams.section, transport=streams.transport, **urls)
+            )
+            return path
+
+        ports = {"node": str(free_port()), "worker": str(free_port())}
+        serve = [
+            "tidegate",
+            "serve",
+            "--dev",
+            "--port",
+            ports["node"],
+            "--pid-file",
+            folder / "pid",
+        ]
+        work = ["tidegate", "worker", "tests.recovery.application:build"]
+        node = Process(folder / "node", SOURCE, serve, banner="Tidegate serves")
+        worker = Process(folder / "worker", SOURCE, work, banner="The worker is running")
+        node.arguments += ["--config", node.config]
+        worker.arguments += ["--metrics-port", ports["worker"]]
+        self._processes = node, worker
+        for process in self._processes:
+            configure(process.config, "url")
+            stack.callback(process.kill)
+        self.urls = {name: f"http://{HOST}:{port}" for name, port in ports.items()}
+        self.accepted = {path: [] for path in PATHS}
+        self.numbers = itertools.count()
+        self._streamed = []
+        self._database = database
+        self._bus = EventBus.from_config(configure(folder / "test.toml", "direct"), relay=False)
+        self._http = httpx.AsyncClient(trust_env=False, timeout=180)
+
+    @asynccontextmanager
+    async def run(self):
+        await upgrade(self._database.direct)
+        self._database.query("CREATE TABLE handled (path TEXT, number INT, id SERIAL)")
+        await asyncio.to_thread(start, *self._processes)
+        url = f"{self.urls['node']}/v1/stream?channel=direct&channel=relayed"
+        async with self._bus, self._http, self._http.stream("GET", url) as response:
+            opened = asyncio.Event()
+            async with asyncio.TaskGroup() as group:
+                reader = group.create_task(self._read(response, opened))
+                await asyncio.wait_for(opened.wait(), 60)
+                yield self
+                reader.cancel()
+
+    @asynccontextmanager
+    async def traffic(self):
+        async def repeat(send):
+            while not done.is_set():
+                number = next(self.numbers)
+                with suppress(TidegateError, httpx.HTTPStatusError):
+                    for path in await send(number):
+                        self.accepted[path].append(number)
+                await asyncio.sleep(0.25)
+
+        done = asyncio.Event()
+        async with asyncio.TaskGroup() as group:
+            for send in self._publish, self._commit, self._append:
+                group.create_task(repeat(send))
+            yield
+            done.set()
+
+    async def get(self, process, path):
+        return await self._http.get(self.urls[process] + path)
+
+    def received(self):
+        found = defaultdict(list)
+        handled = self._database.query("SELECT path, number FROM handled ORDER BY id")
+        for path, number in self._streamed + handled:
+            found[path].append(number)
+        return found
+
+    async def _publish(self, number):
+        event = {"channel": "direct", "type": "direct", "data": {"number": number}}
+        response = await self._http.post(f"{self.urls['node']}/v1/publish", json=event)
+        return [] if "error" in response.raise_for_status().json()["results"][0] else ["broker"]
+
+    async def _commit(self, number):
+        await self._bus.publish(Relayed(number), key="key")
+        return ["relay to live", "relay to stream"]
+
+    async def _append(self, number):
+        await self._bus.publish(Streamed(number), key="key")
+        return ["async consumer", "plain consumer"]
+
+    async def _read(self, response, opened):
+        decoder = Decoder()
+        async for chunk in response.aiter_bytes():
+            for event in decoder.feed(chunk):
+                opened.set()
+                assert event.type != "state_resync_required", event
+                if path := {"direct": "broker", "test.relayed": "relay to live"}.get(event.type):
+                    self._streamed.append((path, json.loads(event.data)["data"]["number"]))
+        raise AssertionError("the stream ended")

@@ -1,0 +1,113 @@
+"""What doctor, the probes and the alert rules report."""
+
+import asyncio
+import re
+import sqlite3
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+
+from tests.chaos.deployment import SOURCE
+from tests.chaos.processes import Process, start
+from tests.redis_servers import HOST, free_port, redis_server
+from tests.servers import eventually, wait_until
+from tests.web.support import TOKEN, api_client, make_token, serve_secured
+from tidegate import EventBus
+from tidegate.cli.app import run
+from tidegate.events import RawEvent
+from tidegate.events.sql import upgrade
+from tidegate.events.sql.tables import Tables
+from tidegate.events.transports import RedisStreamTransport
+from tidegate.health import Health
+from tidegate.metrics import METRICS, Metrics
+
+RULES = Path(__file__).parents[2] / "examples/deploy/alerts.yml"
+
+
+def configure(path, redis_url):
+    path.write_text(f"""
+        [events]
+        database.url = "sqlite:///{path.parent}/app.db"
+        redis.url = "{redis_url}"
+        transports.outbox = {{ enabled = true, relay = false }}
+        transports.redis_stream.enabled = true
+        routing = [{{ pattern = "order.*", transports = ["outbox", "redis_stream"] }}]
+    """)
+    return str(path)
+
+
+async def test_doctor_reports_old_tables_and_a_missing_relay_to_admins(tmp_path, redis_url, capfd):
+    config = configure(tmp_path / "app.toml", redis_url)
+    await upgrade(f"sqlite:///{tmp_path}/app.db")
+    with closing(sqlite3.connect(tmp_path / "app.db")) as connection:
+        for table in Tables(sa.MetaData()).added:
+            connection.execute(f"DROP TABLE {table.name}")
+    with serve_secured("--config", config) as node:
+        doctor = ["doctor", node, "--token", TOKEN, "--idle", "0", "--timeout", "20"]
+        assert await asyncio.to_thread(run, doctor) == 0
+        assert "tidegate db upgrade" in capfd.readouterr().out
+        await upgrade(f"sqlite:///{tmp_path}/app.db")
+        async with EventBus.from_config(config) as bus:
+            await bus.publish(RawEvent("order.paid", {}))
+        assert await asyncio.to_thread(run, doctor) == 1
+        output = capfd.readouterr().out
+        assert "No relay is running" in output
+        assert "db upgrade" not in output
+        for token, status in (None, 401), (make_token(), 403):
+            async with api_client(node, token) as api:
+                assert (await api.get("/v1/health")).status_code == status
+
+
+def test_doctor_checks_a_relay_through_its_probe_port(tmp_path, request, capfd):
+    port = free_port()
+    doctor = ["doctor", f"http://{HOST}:{port}"]
+    with redis_server() as redis:
+        config = configure(tmp_path / "app.toml", redis.url)
+        assert run(["db", "upgrade", "--config", config]) == 0
+        arguments = ["tidegate", "relay", "--config", config, f"--metrics-port={port}"]
+        relay = Process(tmp_path / "relay", SOURCE, arguments, banner="The outbox relay is running")
+        request.addfinalizer(relay.kill)
+        start(relay)
+        assert run(doctor) == 0
+        redis.kill()
+        wait_until(lambda: run(doctor) == 1)
+    output = capfd.readouterr().out
+    assert "redis_stream: " in output
+    assert HOST not in output
+
+
+async def test_a_stuck_handler_is_named_until_it_returns(redis_url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.handler_health._STUCK_SECONDS", 0.1)
+    routes = [{"pattern": "*", "transports": ["redis_stream"]}]
+    bus = EventBus(routes=routes, transports=[RedisStreamTransport(redis_url)])
+    faults, released = bus.inspector.health.faults, asyncio.Event()
+
+    @bus.on("order.paid", group="billing")
+    async def invoice(_):
+        await released.wait()
+
+    async with bus:
+        await bus.publish(RawEvent("order.paid", {}))
+        await eventually(lambda: any("invoice" in f.part and f.cause == "stuck" for f in faults()))
+        released.set()
+        await eventually(lambda: not faults())
+
+
+def test_metrics_quote_no_address_and_reasons_no_password():
+    health = Health(
+        lambda: {"broker": "amqp://app:hun@ter2@vault: Connection refused", "b": "vault"}
+    )
+    assert health.faults()[0].reason == "amqp://***@vault: Connection refused"
+    text = Metrics(health.readings).text()[0].decode()
+    assert 'tidegate_fault{cause="connection refused",part="broker"} 1' in text
+    assert "vault" not in text
+
+
+@pytest.mark.backends
+def test_the_alert_rules_are_valid_and_name_existing_metrics():
+    subprocess.run(["promtool", "check", "rules", RULES], check=True, timeout=60)
+    names = re.findall(r"tidegate_(\w+?)(?:_total|_bucket)?\b", RULES.read_text())
+    assert set(names) <= {*METRICS, "worker_up"}
