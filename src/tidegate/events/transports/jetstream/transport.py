@@ -26,6 +26,7 @@ from tidegate.events.transports.jetstream.retention import Retention
 from tidegate.events.transports.jetstream.store import Store, translate_errors
 from tidegate.events.transports.jetstream.subscription import Subscription
 from tidegate.events.transports.relay_target import RelayTarget
+from tidegate.health import Health, Monitored, Problems, describe_problem
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,7 +44,7 @@ _LEAVE_TIMEOUT: Final = 2.0
 _CHECK_INTERVAL: Final = 1.0
 
 
-class JetStreamTransport(RelayTarget):
+class JetStreamTransport(RelayTarget, Monitored):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
@@ -66,6 +67,7 @@ class JetStreamTransport(RelayTarget):
             self._url = NatsUrl.parse(url)
         self.name = name
         self.healthy = False
+        self._problem = "The transport is not running."
         self.dead_letters = JetStreamDeadLetters(self._get_store)
         self.attempt_timeout = self._config.handler_timeout + self._config.claim_idle
         self._store: Store | None = None
@@ -172,6 +174,16 @@ class JetStreamTransport(RelayTarget):
         ]
         return [StreamInfo(stream=store.events.name, length=length, groups=groups)]
 
+    def find_problems(self) -> Problems:
+        """Return the state of the server and of each handler."""
+        handlers = (
+            one.consumer.health.find_problems for one in self._subscriptions.copy().values()
+        )
+        return {
+            self.name: None if self.healthy else self._problem,
+            **Health(*handlers).find_problems(),
+        }
+
     def readings(self) -> dict[str, Any]:
         """Return the metrics, for ``gateway.metrics(transport.readings)``."""
         return {
@@ -224,4 +236,4 @@ class JetStreamTransport(RelayTarget):
             except Exception as error:  # noqa: BLE001 - tried again after the interval
                 if self.healthy:
                     _LOG.warning("The %s transport will retry %s. %s", self.name, self._url, error)
-                self.healthy = False
+                self.healthy, self._problem = False, describe_problem(error)
