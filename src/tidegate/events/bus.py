@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from datetime import UTC, datetime
+from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
@@ -47,7 +48,8 @@ from tidegate.events.shutdown import check_caller, combine_errors, stop_all, sto
 from tidegate.events.subscriptions import Attachments, HandlerSubscription, Pipelines, wanted
 from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.transports.base import BusContext, PreparesRelay
-from tidegate.events.transports.hooks import find_bind, find_channel_resolver
+from tidegate.events.transports.hooks import find_bind, find_channel_resolver, find_problems
+from tidegate.health import Health
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -132,7 +134,8 @@ class EventBus:
         )
         for warning in self._router.warnings:
             _LOG.warning("%s", warning)
-        self.inspector = Inspector(self._router, self._transports.values())
+        health = Health(*(partial(find_problems, one) for one in self._transports.values()))
+        self.inspector = Inspector(self._router, health)
         self.stream_inspector = StreamInspector(self._transports.values())
         self.dlq = DeadLetterQueue(self._transports)
         self._report = Reporter(log_error if error_sink is None else error_sink)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING
 
 from tidegate.events.declaration import declaration_of
 from tidegate.events.envelope import check_type
-from tidegate.events.transports.hooks import find_problems
 from tidegate.health import Health
 
 if TYPE_CHECKING:
@@ -28,8 +26,8 @@ class Inspector:
 
     __slots__ = ("_router", "health")
 
-    def __init__(self, router: Router, transports: Iterable[Transport] = ()) -> None:
-        self.health = Health(*(partial(find_problems, one) for one in transports))
+    def __init__(self, router: Router, health: Health | None = None) -> None:
+        self.health = health or Health()
         self._router = router
 
     @property
