@@ -74,9 +74,7 @@ class RedisServer:
 
     def command(self, *args: Any) -> Any:
         """Run one command and return the unprocessed RESP2 reply."""
-        connection = redis.Connection(
-            host=HOST, port=self.port, protocol=2, socket_timeout=30, driver_info=None
-        )
+        connection = redis.Connection(host=HOST, port=self.port, protocol=2, socket_timeout=30)
         try:
             connection.send_command(*args)
             return connection.read_response()

@@ -243,12 +243,13 @@ def _parse_tls(options: dict[str, str]) -> dict[str, Any]:
     }
 
 
-class _SentinelPool(SentinelConnectionPool):
-    """A pool that also closes its connections to the Sentinels."""
+class _SentinelClient(Redis):
+    """A client that also closes its connections to the Sentinels."""
 
-    async def aclose(self) -> None:
-        await super().aclose()
-        for sentinel in self.sentinel_manager.sentinels:
+    async def aclose(self, close_connection_pool: bool | None = None) -> None:
+        await super().aclose(close_connection_pool)
+        pool = cast("SentinelConnectionPool", self.connection_pool)
+        for sentinel in pool.sentinel_manager.sentinels:
             await sentinel.aclose()
 
 
@@ -290,7 +291,7 @@ def create_client(url: RedisUrl, *, timeout: float = 5.0) -> Redis:
         # One frozen Sentinel must leave time to ask the next.
         discovery = _client_options(url, min(timeout, 2.0)) | url.sentinel_credentials
         sentinel = Sentinel(url.addresses, sentinel_kwargs=discovery, **options)
-        return cast("Redis", sentinel.master_for(url.service, connection_pool_class=_SentinelPool))
+        return cast("Redis", sentinel.master_for(url.service, redis_class=_SentinelClient))
     return _direct_client(url.addresses[0], options)
 
 

@@ -280,7 +280,12 @@ class RedisPresence:
         rows = [f"{quote(group)},{member.key}" for group, member in entries]
         sizes: dict[int, int] = {}
         for key, indexes in self._partition(entry.group for entry in entries).items():
-            args = owner, secrets.token_hex(8), int(present), *(rows[index] for index in indexes)
+            args = (
+                owner,
+                secrets.token_hex(8),
+                str(int(present)),
+                *(rows[index] for index in indexes),
+            )
             old, new, counts = await self._router.evaluate(_UPDATE, [key], *args, write=True)
             self._track_version(key, owner, old, new)
             sizes.update(zip(indexes, counts, strict=True))
