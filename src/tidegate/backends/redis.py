@@ -159,7 +159,6 @@ class RedisUrl:
             addresses, path = [("/" + unquote(path), 0)], ""
         else:
             port = 26379 if topology == "sentinel" else 6379
-            hosts = hosts if authority else "localhost"
             addresses = [_parse_address(host, port) for host in hosts.split(",")]
         if topology == "standalone" and len(addresses) > 1:
             raise _invalid("several hosts need redis+sentinel:// or redis+cluster://")
