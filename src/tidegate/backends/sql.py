@@ -1,4 +1,8 @@
-"""Connections to PostgreSQL, MariaDB/MySQL and SQLite through SQLAlchemy's async engine."""
+"""Connections to PostgreSQL, MariaDB/MySQL and SQLite through SQLAlchemy's async engine.
+
+One policy covers all of Tidegate's SQL connections: those that were closed while idle, have gone
+silent or lead to a read-only server are replaced. `sql_pool` and `sql_watchdog` implement it.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +22,27 @@ try:
 except ImportError as error:
     raise MissingExtra("sqlalchemy", "sql") from error
 
+from tidegate.backends.sql_drivers import (
+    CONNECT_TIMEOUT,
+    MySqlConnector,
+    PostgresConnector,
+    parse_url,
+)
+from tidegate.backends.sql_pool import is_read_only, watch_connection, watch_engine
+from tidegate.backends.sql_watchdog import PROBE_TIMEOUT, SILENT, Watchdog
+
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-__all__ = ["DIALECTS", "TIMEOUT", "Database", "as_utc", "is_missing_table"]
+__all__ = ["DIALECTS", "TIMEOUT", "Database", "as_utc", "describe_failure", "is_missing_table"]
 
 DIALECTS: Final = {
     "postgres": "postgresql",
     "postgresql": "postgresql",
+    "postgis": "postgresql",
+    "mysql2": "mysql",
     "mariadb": "mysql",
     "mysql": "mysql",
     "sqlite": "sqlite",
@@ -37,19 +52,17 @@ DIALECTS: Final = {
 TIMEOUT: Final = 30.0
 """Seconds allowed for one unit of work, including the wait for a connection."""
 
-_CONNECT_TIMEOUT: Final = 10
 _CANCEL_TIMEOUT: Final = 1.0
 _DRIVERS: Final = {
     "postgresql": ("asyncpg", "postgres"),
     "mysql": ("asyncmy", "mysql"),
     "sqlite": ("aiosqlite", "sqlite"),
 }
-# Client options of other drivers. asyncpg would send them to the server, which rejects them.
-_FOREIGN_OPTIONS: Final = (
-    *("channel_binding", "connect_timeout", "gssencmode", "pgbouncer", "prepare_threshold"),
-    *("keepalives", "keepalives_count", "keepalives_idle", "keepalives_interval"),
-    *("prepared_statement_cache_size", "ssl", "statement_cache_size"),
-)
+_SYNC_DRIVERS: Final = {
+    "postgresql": {"psycopg": "psycopg", "psycopg2": "psycopg2"},
+    "mysql": {"pymysql": "pymysql", "MySQLdb": "mysqldb"},
+    "sqlite": {"sqlite3": "pysqlite"},
+}
 
 
 class Database:
@@ -70,7 +83,7 @@ class Database:
 
     def __init__(self, url: str, schema: str | None = None, **engine_options: Any) -> None:
         try:
-            self.url = sa.make_url(url)
+            self.url = parse_url(url)
             self.dialect = DIALECTS[self.url.get_backend_name()]
         except (sa.exc.ArgumentError, KeyError, ValueError):
             raise InvalidConfig(
@@ -94,11 +107,19 @@ class Database:
             self.name = str(Path(self.name).resolve())
         self._options = engine_options
         self._engine: AsyncEngine | None = None
+        self._watchdog = Watchdog(
+            str(self), self.dialect, lambda sql: asyncio.run(self._probe(sql))
+        )
+        is_mysql = self.dialect == "mysql"
+        self._connector = (
+            MySqlConnector(self.url, 2 * TIMEOUT) if is_mysql else PostgresConnector(self.url)
+        )
 
     def __str__(self) -> str:
         if self.dialect == "sqlite":
             return self.name
-        return self.url.set(query={}).render_as_string(hide_password=True)
+        hosts = ",".join(self.url.normalized_query.get("host", ()))
+        return self.url.set(query={}).render_as_string() + (hosts and f"?host={hosts}")
 
     @property
     def engine(self) -> AsyncEngine:
@@ -111,9 +132,30 @@ class Database:
         """Close the pool. The next use creates a new one."""
         engine, self._engine = self._engine, None
         if engine is not None:
-            if self.dialect == "postgresql":  # asyncpg would wait for the server, with no timeout
-                sa.event.listen(engine.pool, "close", lambda connection, _: self._abort(connection))
             await engine.dispose()
+        self._watchdog.close()
+
+    def create_sync_engine(self) -> sa.Engine:
+        """Return a new pool for threads, with the database's default isolation level."""
+        drivers = _SYNC_DRIVERS[self.dialect]
+        module = next(filter(importlib.util.find_spec, drivers), None)
+        if module is None:
+            raise InvalidConfig(
+                "A plain function that takes tx needs a synchronous database driver. "
+                f"Install {next(iter(drivers))}, or make the handler an async def."
+            )
+        options: dict[str, Any] = {"max_overflow": -1, "hide_parameters": True}
+        if self.dialect == "sqlite":
+            return sa.create_engine(self.url.set(drivername="sqlite"), **options)
+        url, arguments = self._connector.describe_sync(drivers[module])
+        engine = sa.create_engine(url, connect_args=arguments, **options)
+        watch_engine(engine, self._watchdog)
+        return engine
+
+    def watch(self, connection: sa.Connection) -> None:
+        """Apply the policy to the application's connection until it returns to its pool."""
+        if self.dialect != "sqlite":
+            watch_connection(connection, self._watchdog)
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[AsyncConnection]:
@@ -133,7 +175,8 @@ class Database:
                 watchdog = loop.call_at(deadline + _CANCEL_TIMEOUT, self._abort, raw)
                 yield connection
         except Exception as error:
-            if watchdog is not None and not isinstance(error, sa.exc.DBAPIError | OSError):
+            failed = isinstance(error, sa.exc.DBAPIError | OSError)
+            if watchdog is not None and not failed and describe_failure(error) != SILENT:
                 raise
             raise self.translate(error) from error
         finally:
@@ -144,9 +187,9 @@ class Database:
         """Return the Tidegate error for a driver's error."""
         if is_missing_table(error):
             return self.missing_tables()
-        cause = getattr(error, "orig", error)
-        reason = str(cause).partition("\n")[0] or type(cause).__name__
-        return DatabaseUnavailable(f"Cannot use the database {self}: {reason}")
+        if is_read_only(error):  # from a driver that was used directly
+            self._watchdog.replace_all()
+        return DatabaseUnavailable(f"Cannot use the database {self}: {describe_failure(error)}")
 
     @asynccontextmanager
     async def begin(self) -> AsyncIterator[AsyncConnection]:
@@ -177,50 +220,55 @@ class Database:
 
     def _abort(self, connection: Any) -> None:
         """Close a DBAPI connection's socket without waiting for the server."""
-        if self.dialect == "postgresql":
-            connection.driver_connection.terminate()
-        elif self.dialect == "mysql":
-            connection.driver_connection.close()
+        if self.dialect != "sqlite":
+            self._connector.abort(connection.driver_connection)
+
+    async def _probe(self, statement: str) -> Sequence[Any]:
+        async with asyncio.timeout(PROBE_TIMEOUT):
+            connection = await self._connector.connect()
+            try:
+                return await self._connector.fetch(connection, statement)
+            finally:
+                self._connector.abort(connection)
 
     def _create_engine(self) -> AsyncEngine:
         driver, extra = _DRIVERS[self.dialect]
         if importlib.util.find_spec(driver) is None:
             raise MissingExtra(driver, extra)
-        url = self.url.set(drivername=f"{self.dialect}+{driver}")
+        url = sa.URL.create(f"{self.dialect}+{driver}", database=self.name or None)
         options: dict[str, Any] = {"hide_parameters": True}
         if self.dialect == "sqlite":
-            url = url.set(database=self.name, query={})
-            options["connect_args"] = {"timeout": _CONNECT_TIMEOUT}
-        elif self.dialect == "mysql":
-            options["isolation_level"] = "READ COMMITTED"
-            options["pool_recycle"] = TIMEOUT
-            options["connect_args"] = {
-                "connect_timeout": _CONNECT_TIMEOUT,
-                # Releases the locks of a frozen process.
-                "init_command": f"SET SESSION wait_timeout = {2 * TIMEOUT:.0f}",
-            }
-        else:
-            dsn = url.set(drivername="postgresql").difference_update_query(_FOREIGN_OPTIONS)
-            if ssl := url.query.get("ssl"):
-                mode = {"true": "require", "false": "disable"}.get(str(ssl).lower(), str(ssl))
-                dsn = dsn.update_query_dict({"sslmode": mode})
-            url = sa.URL.create(url.drivername, database=url.database)
-            options["isolation_level"] = "READ COMMITTED"
-            options["connect_args"] = {
-                "dsn": dsn.render_as_string(hide_password=False),
-                "timeout": _CONNECT_TIMEOUT,
-                # Unnamed statements work through PgBouncer, and no plan made for an empty queue
-                # is reused for a full one.
-                "statement_cache_size": 0,
+            options["connect_args"] = {"timeout": CONNECT_TIMEOUT}
+            return create_async_engine(url, **options | self._options)
+        options["isolation_level"] = "READ COMMITTED"
+        options["connect_args"] = {"async_creator_fn": self._connector.connect}
+        if self.dialect == "postgresql":
+            # Unnamed statements work through PgBouncer, and no plan made for an empty queue
+            # is reused for a full one.
+            options["connect_args"] |= {
                 "prepared_statement_cache_size": 0,
                 "prepared_statement_name_func": lambda: "",
             }
-        return create_async_engine(url, **options | self._options)
+        engine = create_async_engine(url, **options | self._options)
+        watch_engine(engine.sync_engine, self._watchdog)
+        if self.dialect == "postgresql":  # asyncpg would wait for the server, with no timeout
+            sa.event.listen(engine.pool, "close", lambda connection, _: self._abort(connection))
+        return engine
 
 
 def as_utc(time: datetime) -> datetime:
     """Return a stored time in UTC. MySQL and SQLite return it without a zone."""
     return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
+
+
+def describe_failure(error: BaseException) -> str:
+    """Return the server's or driver's reason, without the statement and its parameters."""
+    cause = getattr(error, "orig", None) or error
+    if SILENT in getattr(cause, "__notes__", ()):
+        return SILENT
+    if isinstance(cause, TimeoutError) and not str(cause):
+        return "timed out waiting for the server. Check the network, and for long-held locks."
+    return str(cause).partition("\n")[0] or type(cause).__name__
 
 
 def is_missing_table(error: BaseException) -> bool:

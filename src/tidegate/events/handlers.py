@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -60,10 +61,10 @@ def build_caller(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope
     """
     bound = bind_arguments(handler)
     if is_async(handler):
-        return bound
+        return partial(_await_with_django, bound) if "django.db" in sys.modules else bound
 
     async def call(envelope: Envelope) -> None:
-        result = await threads.run(partial(bound, envelope))
+        result = await threads.run(partial(_call_in_thread, bound, envelope))
         if inspect.isawaitable(result):
             # A plain function that returns a coroutine, such as a lambda.
             await result
@@ -71,6 +72,22 @@ def build_caller(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope
             raise _yields(handler)  # a decorator hid the generator
 
     return call
+
+
+def _call_in_thread(handler: Handler, envelope: Envelope) -> Any:
+    if "django.db" not in sys.modules:
+        return handler(envelope)
+    from tidegate.backends.django import guard_handler  # noqa: PLC0415 - needs Django
+
+    with guard_handler():
+        return handler(envelope)
+
+
+async def _await_with_django(handler: Handler, envelope: Envelope) -> Any:
+    from tidegate.backends.django import guard_async_handler  # noqa: PLC0415 - needs Django
+
+    async with guard_async_handler():
+        return await handler(envelope)
 
 
 def find_event_classes(handler: Handler) -> dict[str, Declaration]:
@@ -193,7 +210,8 @@ def _hints(handler: Handler) -> dict[str, Any]:
     try:
         return get_type_hints(function, include_extras=True)
     except Exception:  # noqa: BLE001 - a hint uses a TYPE_CHECKING import
-        hints = dict(getattr(function, "__annotations__", {}))
+        given = getattr(function, "__annotations__", None)
+        hints = dict(given) if isinstance(given, dict) else {}
     for name, hint in list(hints.items()):
         alone = SimpleNamespace(__annotations__={name: hint}, __wrapped__=function)
         with suppress(Exception):  # keep the unresolved string

@@ -43,7 +43,7 @@ class Inbox:
         self._database = BackgroundDatabase(url, config.database.schema, max_overflow=-1)
         # The concurrency of the handlers bounds the number of connections.
         self._handler_database = Database(
-            url, config.database.schema, pool_size=16, max_overflow=-1
+            url, config.database.schema, pool_size=16, max_overflow=-1, isolation_level=None
         )
         self._renewal_database = Database(url, config.database.schema, poolclass=sa.NullPool)
         self._store = Store(self._database, config.inbox.processing_lease)
@@ -83,8 +83,7 @@ class Inbox:
         finally:
             if tasks := [one for one in (*self._writers, self._cleanup) if one and one.cancel()]:
                 await asyncio.wait(tasks, timeout=_FLUSH_TIMEOUT)
-            self.transactional.close()
-            await asyncio.gather(self._handler_database.close(), self._database.close())
+            await asyncio.gather(self.transactional.close(), self._database.close())
 
     @unit_of_work
     async def _check_table(self) -> None:

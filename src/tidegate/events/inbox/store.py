@@ -59,6 +59,12 @@ class Store:
             rows = sa.select(sa.func.unnest(ids), *values.values())
             insert = postgresql.insert(table).from_select(["event_id", *values], rows)
             self._insert = insert.on_conflict_do_nothing()
+            # Under SERIALIZABLE, an UPDATE's read would make unrelated handlers conflict.
+            self._upsert = insert.on_conflict_do_update(
+                index_elements=list(table.primary_key),
+                set_={"status": "completed", "expires_at": now},
+                where=table.c.lock_id == insert.excluded.lock_id,
+            ).returning(table.c.status)
         else:
             chosen = table.c.event_id.in_(sa.bindparam("ids", expanding=True))
             ignore = "IGNORE" if database.dialect == "mysql" else "OR IGNORE"
@@ -112,6 +118,15 @@ class Store:
             return set()
         rows = connection.execute(self._read, parameters)
         return set(ids) - {event_id for event_id, _, owner in rows if owner == lock}
+
+    def complete_locked(
+        self, connection: sa.Connection, group: str, lock: str, event_id: str
+    ) -> bool:
+        """Complete an event that this transaction claimed. If false, the caller must roll back."""
+        if self.database.dialect != "postgresql":
+            return not self.complete(connection, group, lock, [event_id])
+        status = connection.scalar(self._upsert, _parameters(group, lock, [event_id]))
+        return bool(status == "completed")
 
     def renew(self, connection: sa.Connection, group: str, lock: str, ids: Collection[str]) -> None:
         """Extend leases."""

@@ -7,7 +7,6 @@ import inspect
 import math
 from contextlib import contextmanager
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
@@ -16,10 +15,11 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from tidegate.backends.sql import DIALECTS, TIMEOUT
+from tidegate.backends.sql import DIALECTS, TIMEOUT, Database, describe_failure
+from tidegate.backends.sql_watchdog import SILENT
 from tidegate.errors import EventBusError, InboxInProgress, InvalidConfig
 from tidegate.events.consumer import InboxUnavailable
-from tidegate.events.dlq import deduplication_id, describe_error
+from tidegate.events.dlq import deduplication_id
 from tidegate.events.handlers import bind_arguments, is_async
 from tidegate.events.inbox.store import Store, storable
 
@@ -28,18 +28,12 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import SessionTransaction
 
-    from tidegate.backends.sql import Database
     from tidegate.events.envelope import Envelope
     from tidegate.events.handlers import Handler
     from tidegate.events.threads import DaemonThreads
 
 __all__ = ["TransactionalInbox"]
 
-_SYNC_DRIVERS: Final = {
-    "postgresql": {"psycopg": "psycopg", "psycopg2": "psycopg2"},
-    "mysql": {"pymysql": "pymysql", "MySQLdb": "mysqldb"},
-    "sqlite": {"sqlite3": "pysqlite"},
-}
 # How to read and set the lock timeout, and its units per second.
 _LOCK_TIMEOUT: Final = {
     "postgresql": ("SHOW lock_timeout", "SET LOCAL lock_timeout = '{}'", 1000),
@@ -80,6 +74,7 @@ class TransactionalInbox:
         self._lock_timeout = lock_timeout
         self._threads = threads
         self._sync_engine: sa.Engine | None = None
+        self._accounts: dict[sa.URL, Database] = {}
 
     async def wrap(self, handler: Handler, group: str) -> Callable[[Envelope], Awaitable[None]]:
         """Check the session factory, and return a function that delivers to ``handler``."""
@@ -94,10 +89,12 @@ class TransactionalInbox:
         # One thread owns the whole transaction, because a cancellation cannot stop the handler.
         return lambda event: self._threads.run(partial(self._handle, factory, call, group, event))
 
-    def close(self) -> None:
-        """Close the connections of synchronous handlers."""
+    async def close(self) -> None:
+        """Close the handlers' connections."""
         if self._sync_engine is not None:
             self._sync_engine.dispose()
+        for database in self._database, *self._accounts.values():
+            await database.close()
 
     async def _handle_async(
         self, factory: Callable[[], Any], call: Handler, group: str, envelope: Envelope
@@ -108,16 +105,16 @@ class TransactionalInbox:
                 async with asyncio.timeout(TIMEOUT + self._lock_timeout):
                     if not await session.run_sync(self._claim, *row):
                         return
-            with _forbid_commit_and_rollback(session.sync_session):
-                await call(envelope, session)
-            async with asyncio.timeout(TIMEOUT):
+            with self._excuse_outage():
+                with _forbid_commit_and_rollback(session.sync_session):
+                    await call(envelope, session)
                 await session.run_sync(self._commit, *row)
 
     def _handle(
         self, factory: Callable[[], Any], call: Handler, group: str, envelope: Envelope
     ) -> None:
         row = group, uuid4().hex, storable(deduplication_id(envelope))
-        with factory() as session:
+        with factory() as session, self._excuse_outage():
             with self._translate_errors(group, envelope):
                 if not self._claim(session, *row):
                     return
@@ -129,7 +126,26 @@ class TransactionalInbox:
             self._commit(session, *row)
 
     def _claim(self, session: Session, group: str, lock: str, event_id: str) -> bool:
-        connection, dialect = session.connection(), self._database.dialect
+        try:
+            return self._claim_once(self._connect(session), group, lock, event_id)
+        except sa.exc.DBAPIError as error:
+            if not error.connection_invalidated:
+                raise
+        session.rollback()
+        return self._claim_once(self._connect(session), group, lock, event_id)
+
+    def _connect(self, session: Session) -> sa.Connection:
+        connection, database = session.connection(), self._database
+        url = connection.engine.url
+        if url.username not in (None, database.url.username):  # users see only their own sessions
+            if url not in self._accounts:
+                self._accounts[url] = Database(url.render_as_string(hide_password=False))
+            database = self._accounts[url]
+        database.watch(connection)
+        return connection
+
+    def _claim_once(self, connection: sa.Connection, group: str, lock: str, event_id: str) -> bool:
+        dialect = self._database.dialect
         read, write, units = _LOCK_TIMEOUT[dialect]
         timeout = math.ceil(self._lock_timeout * units)
         translated = connection.get_execution_options().get("schema_translate_map")
@@ -152,7 +168,7 @@ class TransactionalInbox:
         return claim == "acquired"
 
     def _commit(self, session: Session, group: str, lock: str, event_id: str) -> None:
-        if self._store.complete(session.connection(), group, lock, [event_id]):
+        if not self._store.complete_locked(session.connection(), group, lock, event_id):
             raise EventBusError(f"The handler's transaction was rolled back. {_OWNED_BY_INBOX}")
         session.commit()
 
@@ -166,10 +182,22 @@ class TransactionalInbox:
         except Exception as error:
             cause = getattr(error, "orig", None) or error
             state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
-            if state == "55P03" or cause.args[:1] in ((1205,), ("database is locked",)):
+            if state in ("55P03", "40001") or cause.args[:1] in ((1205,), ("database is locked",)):
                 raise InboxInProgress(envelope.id, group) from error
-            problem = f"Cannot use the inbox in {self._database}: {describe_error(cause)}"
+            problem = f"Cannot use the inbox in {self._database}: {describe_failure(cause)}"
             raise InboxUnavailable(problem) from error
+
+    @contextmanager
+    def _excuse_outage(self) -> Iterator[None]:
+        """Do not count an attempt whose connection went silent or was ended by the server."""
+        try:
+            yield
+        except Exception as error:
+            cause, reason = getattr(error, "orig", None), describe_failure(error)
+            state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
+            if reason != SILENT and state != "57P01":
+                raise
+            raise InboxUnavailable(f"Cannot use the inbox in {self._database}: {reason}") from error
 
     def _choose_factory(self, kind: type) -> Callable[[], Any]:
         if self._session_factory is not None:
@@ -184,16 +212,7 @@ class TransactionalInbox:
         if kind is AsyncSession:
             return async_sessionmaker(self._database.engine)
         if self._sync_engine is None:
-            dialect = self._database.dialect
-            drivers = _SYNC_DRIVERS[dialect]
-            module = next(filter(find_spec, drivers), None)
-            if module is None:
-                raise InvalidConfig(
-                    "A plain function that takes tx needs a synchronous database driver. "
-                    f"Install {next(iter(drivers))}, or make the handler an async def."
-                )
-            url = self._database.url.set(drivername=f"{dialect}+{drivers[module]}")
-            self._sync_engine = sa.create_engine(url, max_overflow=-1, hide_parameters=True)
+            self._sync_engine = self._database.create_sync_engine()
         return sessionmaker(self._sync_engine)
 
     def _check(self, session: Session) -> None:
