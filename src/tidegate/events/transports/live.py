@@ -273,7 +273,7 @@ class LiveTransport(RelayTarget):
             results = await self._appender.append(source, converted)
         except (BrokerUnavailable, RuntimeError) as error:
             return [[_classify(error)] * len(one.items) for one in appends]
-        return [[one and _convert_error(one) for one in errors] for errors in results]
+        return [[_convert_error(one) if one else None for one in errors] for errors in results]
 
     async def _send_round(self, source: str, entries: list[Entry]) -> list[BaseException | None]:
         """Send entries of distinct channels; events go through `publish`."""
