@@ -221,6 +221,7 @@ async def test_the_relay_and_publishers_recover(url, fault, caplog):
         await eventually(lambda: 2 in sink.data, 60)
         await bus.publish(item(3))
         await eventually(lambda: 3 in sink.data, 60)
+    assert "lost its lease" not in caplog.text
 
 
 @servers

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from asgiref.sync import sync_to_async
-from django.conf import settings
+from django import conf
 from django.db import Error, IntegrityError, connections
 from django.db.backends.signals import connection_created
 
@@ -137,7 +137,7 @@ def _on_connect(connection: Any, **_: object) -> None:
 def _replace_broken() -> list[_Guard]:
     """Close this thread's broken connections, and return the guards of the others."""
     kept = []
-    for wrapper in connections.all(initialized_only=True) if settings.configured else ():
+    for wrapper in connections.all(initialized_only=True) if conf.settings.configured else ():
         if wrapper.connection is None or wrapper.in_atomic_block or wrapper.vendor == "sqlite":
             continue
         guard = next((one for one in wrapper.execute_wrappers if isinstance(one, _Guard)), None)

@@ -220,6 +220,8 @@ class Watchdog:
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._used = False
+        if dialect == "mysql":
+            logging.getLogger("asyncmy").addFilter(_is_not_about_probe)
 
     def add(self, watch: Watch) -> None:
         """Watch a request until `Watch.end`."""
@@ -343,6 +345,11 @@ def _parse_sessions(dialect: str, rows: Sequence[Any]) -> dict[str, tuple[bool, 
         for number, _, host, _, command, seconds, state, *_ in rows
         if command in ("Sleep", "Query", "Execute")
     }
+
+
+def _is_not_about_probe(record: logging.LogRecord) -> bool:
+    """MySQL 8 warns about its own default implementation of SHOW PROCESSLIST."""
+    return "PROCESSLIST' is deprecated" not in record.getMessage()
 
 
 def _find_socket(driver: Any) -> Any:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY
 
 from tidegate.backends.sql import TIMEOUT
+from tidegate.backends.sql_pool import get_watch
 from tidegate.events.transports.outbox.journal import JournalWrite
 from tidegate.events.transports.outbox.lease import LeaseLost
 from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.backends.sql import Database
+    from tidegate.backends.sql_watchdog import Watch
     from tidegate.events.transports.outbox.sender import Item
     from tidegate.events.transports.outbox.store import Effect
 
@@ -48,6 +50,7 @@ class PostgresStore(Store):
         self._complete: dict[bool, sa.Select[Any]] = {}
         self._connection: AsyncConnection | None = None
         self._driver: Any = None
+        self._watch: Watch
         self._prepared: dict[sa.ClauseElement, Any] | None = None  # None behind a pooler
         self._compiled: dict[sa.ClauseElement, Any] = {}
 
@@ -110,30 +113,33 @@ class PostgresStore(Store):
         arguments = [values[name] for name in compiled.positiontup]
         try:
             async with asyncio.timeout(TIMEOUT):
-                if self._connection is None:
+                if self._connection is None or self._watch.outdated or self._driver.is_closed():
                     await self._connect()
-                if self._prepared is None:
-                    await self._driver.execute("; SET LOCAL ".join(("BEGIN", *_SETTINGS)))
-                    rows = await self._driver.fetch(compiled.string, *arguments)
-                    await self._driver.execute("COMMIT")
-                    return rows
-                if statement not in self._prepared:
-                    name = f"tidegate_{len(self._prepared)}"
-                    self._prepared[statement] = await self._driver.prepare(
-                        compiled.string, name=name
-                    )
-                return await self._prepared[statement].fetch(*arguments)
+                with self._watch:
+                    return await self._run(statement, compiled.string, arguments)
         except Exception as error:
             await self.aclose()
             raise self._database.translate(error) from error
 
+    async def _run(self, statement: sa.ClauseElement, sql: str, arguments: list[Any]) -> Any:
+        if self._prepared is None:
+            await self._driver.execute("; SET LOCAL ".join(("BEGIN", *_SETTINGS)))
+            rows = await self._driver.fetch(sql, *arguments)
+            await self._driver.execute("COMMIT")
+            return rows
+        if statement not in self._prepared:
+            name = f"tidegate_{len(self._prepared)}"
+            self._prepared[statement] = await self._driver.prepare(sql, name=name)
+        return await self._prepared[statement].fetch(*arguments)
+
     async def _connect(self) -> None:
+        await self.aclose()
         self._connection = await self._database.engine.connect()
-        pooled: Any = await self._connection.get_raw_connection()
-        self._driver = pooled.driver_connection
-        self._prepared = None if await _is_pooled(self._driver) else {}
-        if self._prepared is not None:
-            await self._driver.execute("; ".join(f"SET {setting}" for setting in _SETTINGS))
+        self._driver, self._watch = await _unwrap(self._connection)
+        with self._watch:
+            self._prepared = None if await _is_pooled(self._driver) else {}
+            if self._prepared is not None:
+                await self._driver.execute("; ".join(f"SET {setting}" for setting in _SETTINGS))
 
     def _above_floor(self) -> sa.ColumnElement[bool]:
         # "pending" sorts after every other status. With `status = 'pending'` the planner could
@@ -164,20 +170,30 @@ class Listener:
         if self._behind_pooler:
             return
         async with self._database.engine.connect() as connection:
-            driver: Any = (await connection.get_raw_connection()).driver_connection
+            driver, watch = await _unwrap(connection)
             try:
                 async with asyncio.timeout(TIMEOUT):
-                    if await _is_pooled(driver):  # it would notify its other clients instead
-                        self._behind_pooler = True
-                        return
-                    await driver.add_listener(NOTIFY_CHANNEL, lambda *_: self._wake())
+                    with watch:
+                        if await _is_pooled(driver):  # it would notify its other clients instead
+                            self._behind_pooler = True
+                            return
+                        await driver.add_listener(NOTIFY_CHANNEL, lambda *_: self._wake())
                 self.active = True
-                while True:
+                while not watch.outdated:
+                    with watch:
+                        await driver.execute("SELECT 1", timeout=TIMEOUT)
                     await asyncio.sleep(2)
-                    await driver.execute("SELECT 1", timeout=TIMEOUT)
+            except Exception as error:
+                raise self._database.translate(error) from error
             finally:
                 self.active = False
                 await _discard(connection)
+
+
+async def _unwrap(connection: AsyncConnection) -> tuple[Any, Watch]:
+    """Return the asyncpg connection, and the watch that must enclose each of its requests."""
+    pooled = await connection.get_raw_connection()
+    return pooled.driver_connection, cast("Watch", get_watch(connection))
 
 
 async def _is_pooled(driver: Any) -> bool:
