@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
+from tidegate.backends.postgres_schema import BROKER_VERSION, build_broker_schema
 from tidegate.backends.sql import DIALECTS, Database
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.publish_function import build_publish_function
@@ -84,6 +85,7 @@ def _statements(tables: Tables, dialect: str, *, upgrade: bool) -> Iterator[sa.C
         for index in sorted(table.indexes, key=lambda i: str(i.name)):
             yield sa.schema.CreateIndex(index, if_not_exists=upgrade and dialect != "mysql")
     if dialect == "postgresql":
+        yield _do(build_broker_schema(tables.metadata.schema))
         yield _do(build_publish_function(tables.metadata.schema))
     if not upgrade:
         yield tables.version.insert().values(version=SCHEMA_VERSION)
@@ -111,6 +113,9 @@ def _upgrade(connection: sa.Connection, database: Database) -> None:
         for index in table.indexes:
             index.create(connection, checkfirst=True)
     if database.dialect == "postgresql":
+        connection.execute(_do(build_broker_schema(database.schema)))
+        broker = sa.Table("tidegate_broker_schema", tables.metadata, sa.Column("version"))
+        _read_version(connection, database, broker, BROKER_VERSION)
         connection.execute(_do(build_publish_function(database.schema)))
 
 

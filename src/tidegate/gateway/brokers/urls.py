@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 __all__ = ["broker_from_url"]
 
-_FORMS = "memory:, sqlite:///PATH, redis://HOST:PORT or nats://HOST:PORT"
+_FORMS = "memory:, sqlite:///PATH, postgresql://HOST/NAME, redis://HOST:PORT or nats://HOST:PORT"
 
 
 def broker_from_url(url: str) -> Broker:
@@ -22,6 +22,7 @@ def broker_from_url(url: str) -> Broker:
     - ``memory:``
     - ``sqlite:///PATH``, or ``sqlite:////PATH`` for an absolute path, optionally with
       ``?synchronous=normal``
+    - ``postgresql://USER:PASSWORD@HOST/NAME``, with any SQLAlchemy driver name or none
     - ``redis://HOST:PORT`` and the other forms of `tidegate.backends.redis.RedisUrl.parse`
     - ``nats://HOST:PORT`` and the other forms of `tidegate.backends.nats.NatsUrl.parse`
 
@@ -41,6 +42,10 @@ def broker_from_url(url: str) -> Broker:
         from tidegate.gateway.brokers.redis import RedisBroker  # noqa: PLC0415 - optional extra
 
         return RedisBroker(url)
+    if scheme.partition("+")[0] in {"postgres", "postgresql", "postgis", "pgsql", "timescale"}:
+        from tidegate.gateway.brokers.postgres import PostgresBroker  # noqa: PLC0415 - extra
+
+        return PostgresBroker(url)
     if scheme in {"nats", "tls"}:
         from tidegate.gateway.brokers.nats import NatsBroker  # noqa: PLC0415 - optional extra
 

@@ -1,0 +1,319 @@
+"""`PostgresBroker`: the `Broker` protocol on PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import sqlalchemy as sa
+
+from tidegate.backends.postgres_schema import BROKER_VERSION, quote_name
+from tidegate.backends.postgres_staging import Stage, StagingStore
+from tidegate.backends.sql import Database
+from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
+from tidegate.errors import BrokerUnavailable, ConfigError, SnapshotAhead
+from tidegate.gateway.brokers.base import (
+    HISTORY_LIMIT,
+    PAGE_BYTES,
+    BrokerCapabilities,
+    Head,
+    HistoryPage,
+    HistoryPolicy,
+    PublishError,
+    PublishRequest,
+    PublishResult,
+    Snapshot,
+    lookup_policy,
+)
+from tidegate.gateway.brokers.postgres.pool import NOT_RUNNING, Pool
+from tidegate.gateway.brokers.postgres.publisher import BatchPublisher
+from tidegate.gateway.brokers.postgres.rows import (
+    Event,
+    decode_event,
+    encode_policy,
+    prepare_append,
+    unavailable,
+)
+from tidegate.gateway.brokers.postgres.stage import AppendStage
+from tidegate.gateway.brokers.postgres.tail import Tail
+from tidegate.gateway.cluster.base import ClusterStores
+from tidegate.gateway.cluster.postgres import (
+    PostgresController,
+    PostgresPresence,
+    PostgresRevocations,
+)
+from tidegate.gateway.position import NONE, is_position, number_of, pack, unpack
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    from sqlalchemy.ext.asyncio import AsyncConnection
+
+    from tidegate.gateway.brokers.base import BrokerSink
+
+__all__ = ["PostgresBroker"]
+
+_log = logging.getLogger("tidegate.gateway")
+
+_HEADS: Final = 2000
+_FIND_SCHEMA: Final = """
+SELECT current_setting('server_version_num')::integer / 10000, (
+    SELECT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE c.oid = to_regclass($1))"""
+_SHARES_DATABASE: Final = """
+SELECT CASE WHEN pg_try_advisory_xact_lock($1) THEN false
+            ELSE pg_has_role($2::name, current_user, 'USAGE') END"""
+
+
+class _Running(NamedTuple):
+    sink: BrokerSink
+    pool: Pool
+    tail_pool: Pool
+    tail: Tail
+    publisher: BatchPublisher
+    tasks: list[asyncio.Task[None]]
+
+
+class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishError], StagingStore):
+    """A broker that nodes share through PostgreSQL 13 or later. Run ``tidegate db upgrade`` first.
+
+    Args:
+        url: a database URL. The option ``schema`` names the schema of the tables, and
+            ``listen_url`` is a direct URL of the same database, for notifications behind a pooler.
+        timeout: seconds allowed for a statement, and for the wait for a connection.
+        sweep_interval: seconds between deletions of events that have left the history. Every
+            event is kept for at least three intervals, so that all nodes can deliver it.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+
+    capabilities: Final = BrokerCapabilities(durable=True, shared=True)
+
+    def __init__(self, url: str, *, timeout: float = 10.0, sweep_interval: float = 5.0) -> None:
+        for name, value in ("timeout", timeout), ("sweep_interval", sweep_interval):
+            if not value > 0:
+                raise ConfigError(f"{name} must be a positive number of seconds, not {value!r}")
+        parsed = _create_database(url).url
+        options = {name: values[-1] for name, values in parsed.normalized_query.items()}
+        parsed = parsed.difference_update_query(["schema", "listen_url"])
+        self._database = _create_database(parsed.render_as_string(hide_password=False))
+        listen_url = options.get("listen_url")
+        self._tail_database = _create_database(listen_url) if listen_url else self._database
+        self._schema = options.get("schema", "")
+        self._timeout = timeout
+        self._sweep_interval = sweep_interval
+        self._state: _Running | None = None
+
+    @property
+    def _running(self) -> _Running:
+        if self._state is None:
+            raise BrokerUnavailable(NOT_RUNNING)
+        return self._state
+
+    async def start(self, sink: BrokerSink) -> None:
+        """Check the database and connect.
+
+        Raises:
+            BrokerUnavailable: PostgreSQL does not respond or is read-only.
+            ConfigError: the credentials, privileges, server version or tables are unsuitable.
+            RuntimeError: the broker is already running.
+        """
+        if self._state is not None:
+            raise RuntimeError("the broker is already running")
+        # The watchdog's probe is the fourth connection.
+        pool = Pool(self._database, 2, self._timeout)
+        tail_pool = Pool(self._tail_database, 1, self._timeout)
+        tail = Tail(tail_pool, sink)
+        publisher = BatchPublisher(pool, tail.wake)
+        self._state = _Running(sink, pool, tail_pool, tail, publisher, [])
+        try:
+            await self._check_database(pool, tail_pool)
+            await tail.open()
+        except BaseException as error:
+            await self.stop()
+            cause = getattr(error.__cause__, "orig", error.__cause__)
+            if getattr(cause, "sqlstate", None) in {"28000", "28P01", "3D000", "42501"}:
+                raise ConfigError(
+                    f"{error}. Check the broker URL. Its user needs SELECT, INSERT, UPDATE and "
+                    "DELETE on the tidegate_broker_* tables."
+                ) from None
+            raise
+        self._running.tasks.extend(
+            asyncio.create_task(job(), name="tidegate postgres broker")
+            for job in (tail.run, publisher.run, self._sweep)
+        )
+
+    async def _check_database(self, pool: Pool, tail_pool: Pool) -> None:
+        prefix = self._schema and f"{quote_name(self._schema)}."
+        ((server, schema),) = await pool.fetch(_FIND_SCHEMA, f"{prefix}tidegate_broker_schema")
+        if server < 13:
+            raise ConfigError(f"{self._database} runs PostgreSQL {server}. Upgrade to 13 or later.")
+        if schema is None:
+            raise ConfigError(
+                f"The broker's tables are missing in {self._database}. Create them with "
+                "`tidegate db upgrade --url URL`, or add ?schema=NAME if they are in another schema."
+            )
+        self._schema = schema
+        pool.schema = tail_pool.schema = quote_name(schema)
+        ((version,),) = await pool.fetch("SELECT coalesce(max(version), 1) FROM @schema")
+        if version > BROKER_VERSION:
+            raise ConfigError(
+                f"The broker's tables in {self._database} have schema version {version}, but this "
+                f"release supports version {BROKER_VERSION}. Upgrade Tidegate."
+            )
+        # This also creates the store id, without which a backup would look like an empty broker.
+        if await pool.call("checkpoint", "") != await tail_pool.call("checkpoint", ""):
+            raise ConfigError(f"listen_url must lead to the same database as {self._database}.")
+
+    async def stop(self) -> None:
+        """Close all connections and fail pending calls. Idempotent."""
+        state, self._state = self._state, None
+        if state is None:
+            return
+        for task in state.tasks:
+            task.cancel()
+        state.publisher.close()
+        for resource in state.pool, state.tail_pool, self._database, self._tail_database:
+            await resource.close()
+        if state.tasks:
+            await asyncio.wait(state.tasks)
+
+    def open_cluster_stores(self) -> AbstractAsyncContextManager[ClusterStores]:
+        """Open the node registry, presence and revocations on the broker's connections."""
+        state = self._running
+        controller = PostgresController(state.pool, state.publisher, state.tail)
+        return nullcontext(
+            ClusterStores(controller, PostgresPresence(state.pool), PostgresRevocations(state.pool))
+        )
+
+    async def open_stage(self, connection: AsyncConnection) -> Stage | None:
+        """See `StagingStore.open_stage`. URLs prove nothing, but a lock is seen only there."""
+        state, key = self._running, secrets.randbits(63)
+        lock = sa.func.pg_advisory_xact_lock(sa.literal(key, sa.BigInteger))
+        user = await connection.scalar(sa.select(sa.func.current_user(), lock))
+        ((shared,),) = await state.pool.fetch(_SHARES_DATABASE, key, user)
+        return AppendStage(self, self._schema, state.tail.wake) if shared else None
+
+    async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
+        """Append and deliver events; see `Broker.publish`."""
+        if self._state is None:
+            return [unavailable(request, NOT_RUNNING) for request in batch]
+        return await self._state.publisher.publish(batch)
+
+    async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
+        """Read the only partition's checkpoint; see `CheckpointStore.read_checkpoints`."""
+        ((store, value),) = await self._running.pool.call("checkpoint", source)
+        return [Checkpoint(store.decode(), value.decode())]
+
+    async def append(
+        self, source: str, appends: Sequence[Append[PublishRequest]]
+    ) -> list[list[PublishResult | PublishError]]:
+        """Store events together with their checkpoint; see `CheckpointStore.append`."""
+        return [await self._append(source, one) for one in appends]
+
+    async def _append(
+        self, source: str, append: Append[PublishRequest]
+    ) -> list[PublishResult | PublishError]:
+        if self._state is None:
+            return [unavailable(request, NOT_RUNNING) for request in append.items]
+        items, fence = prepare_append(source, append)
+        events = [item for item in items if isinstance(item, Event)]
+        stage, store = AppendStage.find(self), self._state.publisher.store
+        results = iter(stage.add(events, fence) if stage and fence else await store(events, fence))
+        return [next(results) if isinstance(item, Event) else item for item in items]
+
+    async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
+        """Subscribe first and read the heads second, so that no event falls in between."""
+        names = list(channels)
+        self._running.tail.subscribe(names)
+        return await self.heads(names)
+
+    async def unsubscribe(self, channels: Iterable[str]) -> None:
+        """Stop delivery. Also succeeds while PostgreSQL is unavailable."""
+        self._running.tail.unsubscribe(channels)
+
+    async def heads(self, channels: Iterable[str]) -> dict[str, Head]:
+        """Return the channels' heads. Without channels, check that a primary responds."""
+        names, pool = list(channels), self._running.pool
+        heads: dict[str, Head] = {}
+        while True:  # also repeats a channel that was swept during the call
+            rows = await pool.call("heads", names[:_HEADS], columns="name, epoch, head")
+            heads.update((name, Head(epoch, pack(head))) for name, epoch, head in rows)
+            if not (names := [name for name in names if name not in heads]):
+                return heads
+
+    async def history(
+        self,
+        channel: str,
+        *,
+        after: str | None = None,
+        limit: int = HISTORY_LIMIT,
+        newest_first: bool = False,
+    ) -> HistoryPage:
+        """Read a page and the head atomically; see `Broker.history`."""
+        bound = (None, 0) if after is None else (unpack(after), number_of(after) % 2**63)
+        arguments = channel, *bound, newest_first, max(0, min(limit, 2**30)), PAGE_BYTES
+        (epoch, head, *_), *rows = await self._running.pool.call(
+            "history", *arguments, columns="epoch, pos, prev, attributes, payload"
+        )
+        events = [decode_event(*row) for row in rows if row[0] is not None]
+        return HistoryPage(
+            publications=events, head=Head(epoch, pack(head)), complete=len(events) == len(rows)
+        )
+
+    async def remove_history(self, channel: str) -> Head:
+        """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
+        state = self._running
+        ((epoch,),) = await state.pool.call("reset", channel)
+        state.tail.wake()
+        return Head(epoch, NONE)
+
+    async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
+        """Store the state at ``position``; see `Broker.put_snapshot`."""
+        if not is_position(position):
+            raise SnapshotAhead(position, (await self.heads([channel]))[channel].position)
+        *_, keep = encode_policy(lookup_policy(self._running.sink, channel) or HistoryPolicy())
+        ((epoch, head),) = await self._running.pool.call(
+            "put_snapshot", channel, unpack(position), state, keep
+        )
+        if epoch is None:
+            raise SnapshotAhead(position, pack(head))
+        return Snapshot(state=state, position=position, epoch=epoch)
+
+    async def get_snapshot(self, channel: str) -> Snapshot | None:
+        """Return the stored state, if there is one."""
+        query = "SELECT state, pos, epoch FROM @snapshot WHERE channel = $1"
+        for state, position, epoch in await self._running.pool.fetch(query, channel):
+            return Snapshot(state=state, position=pack(position), epoch=epoch)
+        return None
+
+    async def _sweep(self) -> None:
+        pool, interval = self._running.pool, self._sweep_interval
+        cost, problem = 0.0, ""
+        while True:
+            # A pass reads every channel, so it runs less often if there are very many.
+            await asyncio.sleep(min(interval + 20 * cost, 6 * interval))
+            started, name, more_keys = time.monotonic(), "", True
+            try:
+                while name is not None:
+                    ((name,),) = await pool.call("sweep", name, 3 * interval)
+                while more_keys:
+                    ((more_keys,),) = await pool.call("expire_keys")
+                cost, problem = time.monotonic() - started, ""
+            except BrokerUnavailable as error:
+                if problem != str(error):
+                    problem = str(error)
+                    _log.warning("cannot delete old events: %s", problem)
+
+
+def _create_database(url: str) -> Database:
+    database = Database(url)
+    if database.dialect != "postgresql":
+        raise ConfigError("a PostgreSQL broker URL must be postgresql://USER:PASSWORD@HOST/NAME")
+    return database

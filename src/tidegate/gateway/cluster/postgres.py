@@ -1,0 +1,188 @@
+"""Cluster state in the tables of the PostgreSQL broker. Expiry uses the database's clock."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest
+from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, PresencePage, Revocation
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.gateway.brokers.postgres.pool import Pool
+    from tidegate.gateway.brokers.postgres.publisher import BatchPublisher
+    from tidegate.gateway.brokers.postgres.tail import Tail
+
+__all__ = ["PostgresController", "PostgresPresence", "PostgresRevocations"]
+
+_INBOX: Final = "node/"  # Channel names cannot contain a slash.
+_INBOX_BYTES: Final = 32 * 1024 * 1024
+_NO_HISTORY: Final = HistoryPolicy(size=0)
+
+_SIZES: Final = """
+SELECT coalesce((SELECT size FROM @group WHERE id = sha256(grp)), 0)
+FROM unnest($1::bytea[]) WITH ORDINALITY g (grp, i) ORDER BY i"""
+_PAGE: Final = """
+SELECT ARRAY(
+    SELECT member FROM @member
+    WHERE sha256(grp) = sha256($1) AND left(member, 500) >= left($2, 500) AND member > $2
+    ORDER BY left(member, 500), member LIMIT $3
+), count(*), count(DISTINCT nullif(split_part(member, ',', 1), ''))
+FROM @member WHERE sha256(grp) = sha256($1)"""
+
+
+class _Inbox:
+    def __init__(self) -> None:
+        self._messages: list[bytes] = []
+        self._size = 0
+        self._ready = asyncio.Event()
+
+    def put(self, message: bytes) -> None:
+        if self._size < _INBOX_BYTES:
+            self._messages.append(message)
+            self._size += len(message) + 64
+            self._ready.set()
+
+    async def take(self) -> list[bytes]:
+        await self._ready.wait()
+        self._ready.clear()
+        messages, self._messages, self._size = self._messages, [], 0
+        return messages
+
+
+class PostgresController:
+    """A `Controller` whose messages are events in a channel per node, so they need no polling."""
+
+    def __init__(self, pool: Pool, publisher: BatchPublisher, tail: Tail) -> None:
+        self._pool = pool
+        self._publisher = publisher
+        self._tail = tail
+        self._inboxes: dict[str, _Inbox] = {}
+
+    async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
+        """See `Controller.heartbeat`."""
+        self._open_inbox(node.id)
+        rows = await self._pool.call("heartbeat", node.id, msgspec.json.encode(node), ttl)
+        return [msgspec.json.decode(info, type=NodeInfo) for (info,) in rows]
+
+    async def leave(self, node_id: str) -> None:
+        """See `Controller.leave`."""
+        self._inboxes.pop(node_id, None)
+        self._tail.unsubscribe([_INBOX + node_id])
+        await self._pool.fetch("DELETE FROM @node WHERE id = $1", node_id)
+
+    async def send(self, node_ids: Sequence[str], message: bytes) -> None:
+        """See `Controller.send`."""
+        requests = [
+            PublishRequest(channel=_INBOX + node_id, type="", payload=message, policy=_NO_HISTORY)
+            for node_id in node_ids
+        ]
+        for result in await self._publisher.publish(requests):
+            if isinstance(result, PublishError):
+                raise BrokerUnavailable(result.error)
+
+    async def receive(self, node_id: str) -> list[bytes]:
+        """See `Controller.receive`."""
+        try:
+            async with asyncio.timeout(2):
+                return await self._open_inbox(node_id).take()
+        except TimeoutError:
+            return []
+
+    async def share_secret(self, proposal: bytes) -> bytes:
+        """See `Controller.share_secret`."""
+        return bytes((await self._pool.call("secret", proposal))[0][0])
+
+    def _open_inbox(self, node_id: str) -> _Inbox:
+        if node_id not in self._inboxes:
+            self._inboxes[node_id] = _Inbox()
+            self._tail.subscribe([_INBOX + node_id], self._inboxes[node_id].put)
+        return self._inboxes[node_id]
+
+
+class PostgresRevocations:
+    """A `SharedRevocationStore`. A poll reads the log from the last entry it has seen."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self._seen: tuple[int, object] | None = None  # number and nonce
+
+    async def add_revocation(self, revocation: Revocation) -> None:
+        """See `RevocationStore.add_revocation`."""
+        kind, name, *times = revocation
+        await self._pool.call("revoke", f"{kind}:{name}".encode(), *times)
+
+    async def load_revocations(self) -> list[Revocation]:
+        """See `RevocationStore.load_revocations`."""
+        query = "SELECT subject, until, revoked_at, lifted_before FROM @revocation"
+        return [_parse_revocation(*row) for row in await self._pool.fetch(query)]
+
+    async def poll_revocations(self) -> list[Revocation] | None:
+        """See `SharedRevocationStore.poll_revocations`."""
+        seen = self._seen
+        rows = await self._pool.fetch(
+            "SELECT number, nonce, subject, until, revoked_at, lifted_before FROM @revocation_log "
+            "WHERE number >= least($1, (SELECT max(number) FROM @revocation_log)) ORDER BY number",
+            seen and seen[0],
+        )
+        if not rows or (seen == (0, None) and rows[0][0] == 1):
+            rows.insert(0, (0, None))  # the start of the log
+        self._seen = rows[-1][:2]
+        return [_parse_revocation(*row[2:]) for row in rows[1:]] if rows[0][:2] == seen else None
+
+
+def _parse_revocation(subject: bytes, until: float, revoked: int, lifted: int) -> Revocation:
+    kind, _, name = subject.decode().partition(":")
+    return Revocation(kind, name, until, revoked, lifted)
+
+
+class PostgresPresence:
+    """A `PresenceStore`. Updates do not wait for the disk, because `audit` finds lost ones."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self._nonces: dict[str, object] = {}
+        self._damaged: set[str] = set()
+
+    async def update(
+        self, owner: str, entries: Sequence[Membership], *, present: bool
+    ) -> list[int]:
+        """See `PresenceStore.update`."""
+        groups = [entry.group.encode() for entry in entries]
+        members = [entry.member.key for entry in entries]
+        ((old, new, sizes),) = await self._pool.call("presence", owner, groups, members, present)
+        self._track_nonce(owner, old, new)
+        return list(sizes)
+
+    async def sizes(self, groups: Sequence[str]) -> list[int]:
+        """See `PresenceStore.sizes`."""
+        return [size for (size,) in await self._pool.fetch(_SIZES, [*map(str.encode, groups)])]
+
+    async def page(self, group: str, after: str, limit: int) -> PresencePage:
+        """See `PresenceStore.page`."""
+        after = after.partition("\0")[0]  # text cannot hold NUL
+        ((keys, count, users),) = await self._pool.fetch(_PAGE, group.encode(), after, limit)
+        return PresencePage([*map(Member.from_key, keys)], count, users)
+
+    async def owned_by(self, owner: str) -> list[Membership]:
+        """See `PresenceStore.owned_by`."""
+        rows = await self._pool.fetch("SELECT grp, member FROM @member WHERE owner = $1", owner)
+        return [Membership(group.decode(), Member.from_key(key)) for group, key in rows]
+
+    async def audit(self, owner: str) -> tuple[bool, set[str]]:
+        """See `PresenceStore.audit`."""
+        nonces = dict(await self._pool.fetch("SELECT id, nonce FROM @owner"))
+        self._track_nonce(owner, nonces.get(owner), nonces.get(owner))
+        damaged, self._damaged = self._damaged, set()
+        return owner not in damaged, set(nonces)
+
+    def _track_nonce(self, owner: str, old: object, new: object) -> None:
+        if self._nonces.pop(owner, None) != old:
+            self._damaged.add(owner)
+        if new is not None:
+            self._nonces[owner] = new
