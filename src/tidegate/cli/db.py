@@ -1,4 +1,4 @@
-"""``tidegate db``: create the outbox and inbox tables."""
+"""``tidegate db``: create the outbox, inbox and broker tables."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tidegate.cli.operations import ConfigOption, UrlOption, load_database_confi
 
 __all__ = ["db", "sql", "upgrade"]
 
-db = typer.Typer(help="Create the outbox and inbox tables.", no_args_is_help=True)
+db = typer.Typer(help="Create the outbox, inbox and broker tables.", no_args_is_help=True)
 
 _Schema = Annotated[str | None, typer.Option(metavar="NAME", help="The PostgreSQL schema.")]
 

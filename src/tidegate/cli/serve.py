@@ -52,7 +52,8 @@ def serve(
         typer.Option(
             metavar="URL",
             show_default="memory:",
-            help="Where history is stored: memory:, sqlite:///PATH, redis://HOST or nats://HOST.",
+            help="Where history is stored: memory:, sqlite:///PATH, postgresql://HOST/NAME, "
+            "redis://HOST or nats://HOST.",
         ),
     ] = None,
     data: Annotated[
@@ -68,7 +69,7 @@ def serve(
         typer.Option(
             metavar="N",
             show_default="1",
-            help="Worker processes. More than one requires Redis or NATS and disables sessions.",
+            help="Worker processes. More than one requires a shared broker and disables sessions.",
         ),
     ] = None,
     event_ring_size: Annotated[

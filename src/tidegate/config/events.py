@@ -202,7 +202,9 @@ class LiveTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fie
 
     enabled: Annotated[bool, boolean()] = False
     """Whether the transport is enabled."""
-    url: Annotated[str | None, _url("http|https|redis|rediss|valkey|valkeys|unix|nats|tls")] = None
+    url: Annotated[
+        str | None, _url("http|https|postgres|postgresql|redis|rediss|valkey|valkeys|unix|nats|tls")
+    ] = None
     """A gateway's or a shared broker's URL. Without it, ``tidegate serve`` uses its own gateway."""
     token: Annotated[
         str | None,

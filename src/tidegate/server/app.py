@@ -94,7 +94,8 @@ def create_app(settings: ServerSettings) -> Starlette:
     if settings.workers > 1 and not gateway.node.broker.capabilities.shared:
         raise ConfigError(
             f"--workers {settings.workers} needs a shared broker, but the memory and SQLite "
-            "brokers belong to one process. Use --broker redis://HOST:6379, or run one worker."
+            "brokers belong to one process. Use --broker redis://HOST:6379 or "
+            "--broker postgresql://HOST/NAME, or run one worker."
         )
     # Sessions share the gateway's drain, which the gateway enters and exits.
     drain = gateway.drain
