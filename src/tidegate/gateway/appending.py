@@ -106,7 +106,8 @@ class Appender:
         self._nonce = secrets.token_hex(8)
 
     @property
-    def _store(self) -> CheckpointStore[PublishRequest, PublishResult | PublishError] | None:
+    def store(self) -> CheckpointStore[PublishRequest, PublishResult | PublishError] | None:
+        """The broker, if it keeps checkpoints and appending skips no application code."""
         broker = self._broker
         if self._intercepted or not isinstance(broker, CheckpointStore):
             return None
@@ -123,7 +124,7 @@ class Appender:
         elif found:
             identity = None if found[0] is None else found[0].store
         return RelayStatus(
-            [] if self._store is None else found, identity, cursor_lifetime(self._namespaces)
+            [] if self.store is None else found, identity, cursor_lifetime(self._namespaces)
         )
 
     async def append(
@@ -142,7 +143,7 @@ class Appender:
         ]
 
         async def send(chunk: Sequence[Append[PublishRequest]]) -> Errors:
-            if (store := self._store) is None:
+            if (store := self.store) is None:
                 return [await self._append_unchecked(one) for one in chunk]
             results = await store.append(source, chunk)
             if self._record is not None:

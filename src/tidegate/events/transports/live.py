@@ -179,6 +179,12 @@ class LiveTransport(RelayTarget):
         """See `RelayTarget.cursor_lifetime`."""
         return max(cursor_lifetime(self._namespaces), self._remote_lifetime)
 
+    @property
+    def direct_store(self) -> object:
+        """See `RelayTarget.direct_store`."""
+        appender = self._appender
+        return appender.store if isinstance(appender, Appender) else None
+
     async def identify(self) -> str:
         """Return the id of a shared broker's store, or else of the running gateway."""
         identity = (await self._read_status("identity")).identity

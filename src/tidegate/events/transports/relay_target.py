@@ -36,6 +36,11 @@ class RelayTarget(CheckpointStore[Entry, BaseException | None]):
         """The age in seconds beyond which a restored backup accepts no client's cursor."""
         return 0.0
 
+    @property
+    def direct_store(self) -> object:
+        """The store in this process that `append` writes to, if any."""
+        return None
+
     async def identify(self) -> str:
         """Return an id that all processes with the same destination get; empty if unknown."""
         return ""

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
+    from tidegate.backends.postgres_staging import StagedCall
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.outbox.lease import Lease
 
@@ -92,6 +93,7 @@ class JournalWrite(NamedTuple):
     advance: sa.Update
     insert: Callable[..., sa.Insert]  # takes conditions
     values: dict[str, Any]
+    staged: StagedCall | None = None  # the store runs it last
 
     async def __call__(self, connection: AsyncConnection) -> None:
         """Run both statements."""

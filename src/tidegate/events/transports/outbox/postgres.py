@@ -47,7 +47,7 @@ class PostgresStore(Store):
         super().__init__(*args, **options)
         ids, floor = self._outbox.c.id, sa.bindparam("floor", type_=sa.BigInteger)
         self._last_id = sa.select(ids).where(ids > floor).order_by(ids.desc()).limit(1)
-        self._complete: dict[bool, sa.Select[Any]] = {}
+        self._complete: dict[tuple[bool, bool], sa.Select[Any]] = {}
         self._connection: AsyncConnection | None = None
         self._driver: Any = None
         self._watch: Watch
@@ -65,9 +65,11 @@ class PostgresStore(Store):
         if changed or new_rows or not done or not isinstance(effect, JournalWrite | None):
             await super().record(items, effect, new_rows)
             return
-        if bool(effect) not in self._complete:
-            self._complete[bool(effect)] = self._build_completion(effect)
-        statement, values = self._complete[bool(effect)], effect.values if effect else {}
+        staged = effect.staged if effect else None
+        if (kind := (bool(effect), bool(staged))) not in self._complete:
+            self._complete[kind] = self._build_completion(effect)
+        statement = self._complete[kind]
+        values = (effect.values if effect else {}) | (staged.values if staged else {})
         if not (await self._fetch(statement, ids=done, lease=self.lease_id, **values))[0][0]:
             raise LeaseLost
 
@@ -76,6 +78,12 @@ class PostgresStore(Store):
         connection, self._connection = self._connection, None
         if connection is not None:
             await _discard(connection)
+
+    async def _before_commit(self, connection: AsyncConnection, effect: Effect | None) -> None:
+        if isinstance(effect, JournalWrite) and (staged := effect.staged):
+            # If this process froze before the commit, it would hold up every publisher.
+            limit = sa.func.set_config("idle_in_transaction_session_timeout", "3s", sa.true())
+            await connection.execute(sa.select(limit, staged.function.is_(None)), staged.values)
 
     def _build_completion(self, journal: JournalWrite | None) -> sa.Select[Any]:
         outbox, relay, steps = self._outbox, self._tables.relay, []
@@ -90,7 +98,10 @@ class PostgresStore(Store):
         done = delete.returning(*outbox.c if self._history else [outbox.c.id]).cte("done")
         if self._history:
             steps.append(self._archive(done).cte("archived"))
-        return sa.select(sa.func.count()).select_from(done).add_cte(*steps)
+        count: sa.ColumnElement[int] = sa.func.count()
+        if journal is not None and journal.staged:
+            count = sa.case((count == 0, 0), (journal.staged.function.is_not(None), count))
+        return sa.select(count).select_from(done).add_cte(*steps)
 
     async def _settle(self) -> None:
         """Writers of ids below a seen one are older than a transaction id that we get later."""

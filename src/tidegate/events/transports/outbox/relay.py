@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from tidegate.errors import DatabaseUnavailable, SchemaMismatch, TidegateError
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.transports.memory import MemoryTransport
-from tidegate.events.transports.outbox.appender import Appender
 from tidegate.events.transports.outbox.journal import Journal
 from tidegate.events.transports.outbox.lane import Lane
 from tidegate.events.transports.outbox.lease import Lease, LeaseLost
 from tidegate.events.transports.outbox.periodic import PeriodicJobs
 from tidegate.events.transports.outbox.postgres import Listener, PostgresStore
 from tidegate.events.transports.outbox.sender import QueueSender, Sender
+from tidegate.events.transports.outbox.staging import StagingAppender
 from tidegate.events.transports.outbox.store import CHUNK, Store
 from tidegate.events.transports.relay_target import RelayTarget
 
@@ -118,8 +118,14 @@ class Relay:
                     self._journals.append((journal, transport))
                     if transport.has_channels and not spare:
                         self._gateways[claim] = transport
-                sender = Appender(
-                    claim, context, transport, journal, history=history, counts=counts
+                sender = StagingAppender(
+                    self._database,
+                    claim,
+                    context,
+                    transport,
+                    journal,
+                    history=history,
+                    counts=counts,
                 )
             store = store_type(
                 self._database, self._tables, self._writer, self.lease, target=name, history=history

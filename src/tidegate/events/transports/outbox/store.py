@@ -145,6 +145,10 @@ class Store:
                 await connection.execute(self._writer.delete(outbox, done))
             if new_rows:
                 await connection.execute(self._writer.insert, new_rows)
+            await self._before_commit(connection, effect)
+
+    async def _before_commit(self, connection: AsyncConnection, effect: Effect | None) -> None:
+        """Run the part of an effect that has to come last."""
 
     def _split(self, items: Sequence[Item]) -> tuple[list[int], dict[int, Item]]:
         """Return the ids of rows that only this target needed and has completed, and the rest."""
