@@ -56,7 +56,13 @@ class Deployment:
         self.program = ["tests.chaos.programs.defects", without] if without else ["tidegate"]
         self.processes = []
         shared = not broker.url.startswith("sqlite")
-        if shared:
+        if broker.url.startswith("postgres"):
+            self.transport, self.database, url = "memory", broker.server, broker.url
+            if broker.separate:
+                self.database = stack.enter_context(postgres_server())
+                url = self.database.create_database()
+            self.url = url.replace(":", "+psycopg:", 1)
+        elif shared:
             self.transport = "jetstream" if broker.url.startswith("nats") else "redis_stream"
             self.database = stack.enter_context(postgres_server())
             self.url = self.database.create_database().replace(":", "+psycopg:", 1)
@@ -139,7 +145,7 @@ class Deployment:
         process.config.write_text("\n".join(lines))
 
     def start(self):
-        if self.transport == "memory":
+        if self.url.startswith("sqlite"):
             self.query("PRAGMA journal_mode = WAL")
         self.query("CREATE TABLE counters (channel TEXT PRIMARY KEY, number INT)")
         self.query(

@@ -3,16 +3,18 @@
 import sqlite3
 import tempfile
 import time
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
+import psycopg
 import redis
 
 from tests.chaos.deployment import DIRECT, RELAYED
 from tests.chaos.oracle import Loss
 from tests.chaos.processes import TIMEOUT, start
 from tests.nats_servers import nats_cluster
+from tests.postgres_servers import postgres_broker
 from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
 from tests.servers import wait_until
 
@@ -384,7 +386,77 @@ class NatsFaults(SharedBrokerFaults):
         self.broker.api("STREAM.DELETE.tidegate_channels")
 
 
+class PostgresFaults(Faults):
+    """The application, the outbox, the handlers' queues and the broker share one database."""
+
+    separate = False
+    restart_database = SharedBrokerFaults.restart_database
+    partition_from_database = SharedBrokerFaults.partition_from_database
+
+    @classmethod
+    @contextmanager
+    def run_broker(cls):
+        with postgres_broker() as broker:
+            broker.separate = cls.separate
+            yield broker
+
+    def _back_up(self, copy=None):
+        """Copy rows that are not relayed yet. No commit follows, since the table is the truth."""
+        with ExitStack() as stack:
+            for process in self.deployment.services:
+                stack.enter_context(self.deployment.network.partitioned((process, "database")))
+            self.deployment.set_load(busy=False, touch=True)
+            (copy or self.broker.dump)()
+
+    def _write_tail(self):
+        self.deployment.publisher.send(once=DIRECT, busy=[])
+        self.deployment.publisher.wait_until_ready()
+        wait_until(lambda: not self.deployment.query("SELECT 1 FROM tidegate_outbox"), TIMEOUT)
+
+    def _restore(self):
+        self.broker.restore_dump()
+
+    @fault(3, Loss.TAIL)
+    def promote_lagging_standby(self):
+        self._back_up(self.broker.create_standby)
+        self._write_tail()
+        self.broker.promote_standby()
+
+    @fault(4)
+    def kill_backends(self):
+        with self._during_burst(direct=self.rng.random() < 0.5):
+            self.broker.kill_backends()
+
+    @fault(2)
+    def freeze_node(self):
+        with self._during_burst(direct=True), self.rng.choice(self.deployment.nodes).frozen():
+            self._pause(BEYOND_LEASE, 0.3)
+
+    @fault(1)
+    def hold_transaction(self):
+        """An old snapshot and transaction id must not hold up the relay."""
+        with psycopg.connect(self.broker.url, autocommit=True) as held:
+            held.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+            held.execute("SELECT pg_current_xact_id(), count(*) FROM tidegate_broker_event")
+            time.sleep(BEYOND_LEASE)
+            self.deployment.set_load(busy=False, touch=True)
+            PostgresFaults._write_tail(self)
+        self.deployment.set_load(busy=not self.quiet)
+
+
+class SeparatePostgresFaults(PostgresFaults):
+    """The broker has a server of its own, so the relay has to repair it."""
+
+    separate = True
+    _write_tail = Faults._write_tail
+
+    def _back_up(self, copy=None):
+        (copy or self.broker.dump)()
+
+
 LEGS = {
+    "postgres": PostgresFaults,
+    "postgres-separate": SeparatePostgresFaults,
     "redis": RedisFaults,
     "sentinel": SentinelFaults,
     "cluster": ClusterFaults,

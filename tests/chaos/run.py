@@ -25,7 +25,7 @@ from tests.chaos.faults import LEGS
 from tests.chaos.oracle import Loss
 from tests.chaos.programs.defects import DEFECTS
 
-FULL_SIZE = {"sentinel": 100, "cluster": 100, "nats": 100, "sqlite": 30}
+FULL_SIZE = {"sentinel": 100, "cluster": 100, "nats": 100, "postgres": 100, "sqlite": 30}
 
 
 class Round(NamedTuple):

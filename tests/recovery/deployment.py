@@ -69,13 +69,15 @@ class Deployment:
         self.accepted = {path: [] for path in PATHS}
         self.numbers = itertools.count()
         self._streamed = []
-        self._database = database
+        self._database, self._broker = database, broker
         self._bus = EventBus.from_config(configure(folder / "test.toml", "direct"), relay=False)
         self._http = httpx.AsyncClient(trust_env=False, timeout=180)
 
     @asynccontextmanager
     async def run(self):
         await upgrade(self._database.direct)
+        if self._broker.direct.startswith("postgres"):
+            await upgrade(self._broker.direct)
         self._database.query("CREATE TABLE handled (path TEXT, number INT, id SERIAL)")
         await asyncio.to_thread(start, *self._processes)
         url = f"{self.urls['node']}/v1/stream?channel=direct&channel=relayed"

@@ -18,6 +18,7 @@ ROWS = {
     "redis": (Redis, ["broker", "streams"]),
     "nats": (Nats, ["broker", "streams"]),
     "postgres": (Postgres, ["database"]),
+    "postgres broker": (Postgres, ["broker"]),
 }
 # Patterns for the parts that must report a role's fault, by process.
 PARTS = {

@@ -1,21 +1,27 @@
-"""Checkpoints in the Redis and SQLite brokers."""
+"""Checkpoints in the Redis, PostgreSQL and SQLite brokers."""
 
 import shutil
 
 import pytest
 from msgspec.structs import replace
 
+from tests.gateway.brokers import test_postgres
 from tests.gateway.brokers.sqlite.test_broker import opened
 from tests.gateway.brokers.test_redis import running
 from tests.redis_servers import redis_cluster, redis_server
 from tidegate.checkpoints import Append, Checkpoint, partition_of
+from tidegate.events.sql import upgrade
 from tidegate.testing.broker_harness import requests_for, stored
 
 
-@pytest.fixture(params=["redis", "sqlite"])
+@pytest.fixture(params=["redis", "postgres", "sqlite"])
 async def broker(request, tmp_path):
     if request.param == "sqlite":
         async with opened(tmp_path / "history") as started:
+            yield started
+    elif request.param == "postgres":
+        await upgrade(url := request.getfixturevalue("postgres_url"))
+        async with test_postgres.running(url) as started:
             yield started
     else:
         with redis_server() as redis:

@@ -12,6 +12,7 @@ import pytest
 
 from tests.gateway.access.support import SECRET, token
 from tests.nats_servers import nats_cluster, nats_server
+from tests.postgres_servers import BrokerDatabase, pooled_postgres_broker, postgres_broker
 from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
 from tests.servers import open_stream, read_until, serve_app, serve_process, wait_until
 from tidegate.gateway import Gateway, Grant, Namespace, StreamLimits
@@ -99,6 +100,8 @@ def start(calls):
     scope="module",
     params=[
         redis_server,
+        postgres_broker,
+        pytest.param(pooled_postgres_broker, marks=slow),
         pytest.param(redis_sentinel, marks=slow),
         pytest.param(redis_cluster, marks=slow),
         pytest.param(nats_server, marks=slow),
@@ -112,11 +115,18 @@ def deployment(request):
 
 @pytest.fixture
 def url(deployment):
+    if isinstance(deployment, BrokerDatabase):
+        return deployment.create_schema(f"s{secrets.token_hex(4)}")
     separator = "&" if "?" in deployment.url else "?"
     return f"{deployment.url}{separator}prefix={secrets.token_hex(4)}"
 
 
-@pytest.fixture(params=[redis_server, pytest.param(nats_server, marks=slow)])
+@pytest.fixture(
+    params=[
+        redis_server,
+        *(pytest.param(one, marks=slow) for one in (nats_server, postgres_broker)),
+    ]
+)
 def broker(request):
     with request.param() as running:
         yield running

@@ -1,0 +1,70 @@
+"""With the outbox and the broker in one database, a row moves to the history in one commit."""
+
+from contextlib import ExitStack
+
+import pytest
+from msgspec.structs import replace
+
+from tests.databases import pgbouncer
+from tests.events.outbox.support import Sink, live_bus, to_channels, until_history, until_status
+from tests.postgres_servers import create_owned_database, query
+from tests.servers import eventually
+from tidegate import Gateway
+from tidegate.events.middleware import Middleware
+from tidegate.events.sql import upgrade
+from tidegate.events.transports import LiveTransport
+
+SEPARATE_COMMITS = """SELECT count(*) FROM tidegate_broker_event
+WHERE xmin::text NOT IN (SELECT xmin::text FROM tidegate_outbox_journal)"""
+
+
+@pytest.fixture(params=["direct", pytest.param("pooled", marks=pytest.mark.backends)])
+async def url(postgres, request):
+    url = create_owned_database(postgres)
+    await upgrade(url)
+    with ExitStack() as stack:
+        yield url if request.param == "direct" else stack.enter_context(pgbouncer(url))
+
+
+@pytest.fixture
+async def gateway(url):
+    async with Gateway(url, drain_seconds=0, max_event_bytes=2000) as gateway:
+        yield gateway
+
+
+@pytest.mark.parametrize("other_targets", [0, 1])
+async def test_no_event_is_stored_unless_its_row_is_recorded(url, gateway, other_targets, caplog):
+    query(url, "ALTER TABLE tidegate_outbox_journal ADD CONSTRAINT broken CHECK (false)")
+    live = LiveTransport(url=url) if other_targets else LiveTransport(gateway)
+    async with live_bus(url, live, *[Sink()] * other_targets, batch_size=700) as bus:
+        await bus.publish_batch(to_channels(n, "a", "b") for n in range(800))
+        await eventually(lambda: "broken" in caplog.text)
+        assert not (await gateway.history("a")).publications
+        query(url, "ALTER TABLE tidegate_outbox_journal DROP CONSTRAINT broken")
+        await until_status(bus, backlog=0)
+    for channel in "ab":
+        await until_history(gateway, list(range(800)), channel)
+    assert query(url, SEPARATE_COMMITS) == [(0,)]
+
+
+async def test_middleware_runs_and_a_dead_row_leaves_a_gap(url, gateway, caplog):
+    class Negate(Middleware):
+        async def send(self, _transport, frames, call_next):
+            changed = [replace(one, body=one.body.replace(b'"n":', b'"n":-')) for one in frames]
+            return [error for one in changed for error in await call_next([one])]
+
+    for sign, channel, middlewares in (1, "a", []), (-1, "b", [Negate()]):
+        async with live_bus(url, LiveTransport(gateway), middlewares=middlewares) as bus:
+            await bus.publish_batch(
+                to_channels(n, channel, text="x" * 3000 * (n == 3)) for n in range(1, 5)
+            )
+            await until_history(gateway, [sign, 2 * sign, "gap", 4 * sign], channel)
+    assert query(url, SEPARATE_COMMITS) == [(2,)]
+    assert "has lost events" not in caplog.text
+
+
+async def test_a_broker_in_another_database_gets_the_events(gateway, postgres_url):
+    await upgrade(postgres_url)
+    async with live_bus(postgres_url, LiveTransport(gateway)) as bus:
+        await bus.publish(to_channels(1))
+        await until_history(gateway, [1])

@@ -1,0 +1,218 @@
+"""The PostgreSQL broker, as an ordinary database user."""
+
+import asyncio
+import re
+import secrets
+import subprocess
+import sys
+from contextlib import ExitStack, asynccontextmanager
+from urllib.parse import quote
+
+import httpx
+import psycopg
+import pytest
+
+from tests.postgres_servers import create_owned_database, postgres_broker, query
+from tests.servers import eventually, open_stream, read_until, serve_process
+from tidegate.client import Publisher
+from tidegate.errors import BrokerUnavailable, ConfigError, SchemaMismatch
+from tidegate.events.sql import upgrade
+from tidegate.gateway.brokers.postgres import PostgresBroker
+from tidegate.gateway.cluster.base import Member, Membership, Revocation
+from tidegate.testing import BrokerFaults, check_broker
+from tidegate.testing.broker_harness import requests_for, stored
+from tidegate.testing.sinks import RecordingSink
+
+
+@pytest.fixture
+async def url(postgres):
+    url = create_owned_database(postgres)
+    await upgrade(url)
+    return url
+
+
+@asynccontextmanager
+async def running(url, sink=None, **options):
+    broker = PostgresBroker(url, **options)
+    await broker.start(sink or RecordingSink())
+    try:
+        yield broker
+    finally:
+        await broker.stop()
+
+
+async def until_rows(url, **expected):
+    counts = ", ".join(f"(SELECT count(*) FROM tidegate_broker_{table})" for table in expected)
+    await eventually(lambda: query(url, f"SELECT {counts}") == [tuple(expected.values())])
+
+
+class Faults(BrokerFaults):
+    def __init__(self, database):
+        self.database = database
+
+    async def kill(self):
+        await asyncio.to_thread(self.database.kill_backends)
+
+    async def restart(self):
+        pass
+
+    async def checkpoint(self):
+        await asyncio.to_thread(self.database.dump)
+
+    async def lose_tail(self):
+        await asyncio.to_thread(self.database.restore_dump)
+
+    async def trim(self, channel, keep):
+        numbers = f"SELECT number FROM tidegate_broker_event WHERE channel = '{channel}'"
+        old = f"{numbers} ORDER BY 1 DESC OFFSET {keep}"
+        query(self.database.direct, f"DELETE FROM tidegate_broker_event WHERE number IN ({old})")
+
+    async def forget(self, channel):
+        query(self.database.direct, f"DELETE FROM tidegate_broker_channel WHERE name = '{channel}'")
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("pooled", [False, pytest.param(True, marks=pytest.mark.backends)])
+async def test_the_contract(pooled):
+    with postgres_broker(pooled=pooled) as one:
+        await check_broker(lambda: PostgresBroker(one.url), faults=Faults(one), patience=40)
+
+
+async def test_errors_name_the_fix(url, postgres_url):
+    async def refused(url, text):
+        with pytest.raises(ConfigError, match=text) as caught:
+            await PostgresBroker(url.replace("@", ":hunter2@", 1)).start(RecordingSink())
+        assert "hunter2" not in str(caught.value)
+
+    await refused(postgres_url, "tidegate db upgrade")
+    await refused(f"{url}_typo", "does not exist")
+    await upgrade(postgres_url)
+    await refused(f"{url.partition('@')[0]}@{postgres_url.partition('@')[2]}", "needs SELECT")
+    await refused(f"{url}?listen_url={quote(postgres_url)}", "same database")
+    async with running(f"{url}?listen_url={quote(url)}") as broker:
+        query(url, "DROP TABLE tidegate_broker_event CASCADE")
+        with pytest.raises(BrokerUnavailable, match="tidegate db upgrade"):
+            await broker.history("a")
+        await upgrade(url)
+        stored(await broker.publish(requests_for("a", [1])))
+    query(url, "UPDATE tidegate_broker_schema SET version = 99")
+    await refused(url, "version 99")
+    with pytest.raises(SchemaMismatch, match="version 99"):
+        await upgrade(url)
+
+
+async def test_another_schema_and_a_serializable_default(url):
+    schema = "Zoë's; events"
+    await upgrade(url, schema=schema)
+    query(url, "ALTER ROLE CURRENT_USER SET default_transaction_isolation = serializable")
+    other = f"{url.replace('postgresql', 'postgres+psycopg')}?schema={quote(schema)}"
+    await check_broker(lambda: PostgresBroker(other), only=["nodes_share_one_history"])
+    await until_rows(url, channel=0)
+
+
+async def test_the_size_levels_off(url):
+    sizes, sink = [], RecordingSink()
+    measure = "SELECT sum(pg_total_relation_size(relid)) FROM pg_stat_user_tables"
+    async with running(url, sink, sweep_interval=0.02) as broker:
+        for turn in range(8):
+            options = {"size": 10, "idempotency_ttl": 0.01}
+            batch = [
+                requests_for(f"c{n % 3}", ["x" * 900], idempotency_key=f"{turn}.{n}", **options)[0]
+                for n in range(2500)
+            ]
+            stored(await broker.publish(batch))
+            await until_rows(url, event=30, key=0)
+            query(url, "VACUUM tidegate_broker_event, tidegate_broker_key")
+            sizes.append(query(url, measure)[0][0])
+        assert len((await broker.history("c0")).publications) == 10
+    assert sizes[-1] < sizes[2] * 3 / 2, sizes
+
+
+async def test_expiry_of_keys_events_and_channels(url):
+    def age(seconds):
+        earlier = f"SET expires = expires - {seconds}"
+        query(url, f"UPDATE tidegate_broker_key {earlier}")
+        query(url, f"UPDATE tidegate_broker_channel {earlier}, used = used - {seconds}")
+
+    async with running(url, sweep_interval=0.02) as broker:
+        for duplicate in False, True, False:
+            batch = requests_for("a", [1], idempotency_key="k") + requests_for("a", [2])
+            assert stored(await broker.publish(batch))[0].duplicate == duplicate
+            age(2000)
+        assert len((await broker.history("a")).publications) == 5
+        await broker.put_snapshot("state", b"1", "")
+        heads = await broker.heads(["watched"])
+        for _ in range(3):
+            age(80_000)
+            assert await broker.heads(["watched"]) == heads
+        await until_rows(url, event=0, key=0, channel=2, snapshot=1)
+        age(10**9)
+        await until_rows(url, channel=0, snapshot=0)
+
+
+async def test_idle_channels_cause_no_writes_and_calls_share_few_connections(url):
+    names = [f"c{n}" for n in range(2500)]
+    versions = "SELECT xmin, xmax FROM tidegate_broker_channel ORDER BY name"
+    async with running(url, sweep_interval=0.01) as broker:
+        await broker.subscribe(names)
+        stored(await broker.publish(requests_for("c0", [1])))
+        before = query(url, versions)
+        await asyncio.gather(broker.heads(names), *map(broker.history, names[:300]))
+        sessions = "SELECT 1 FROM pg_stat_activity WHERE usename = user AND query ~ 'broker[_]'"
+        assert 1 < len(query(url, sessions)) <= 4
+        assert query(url, versions) == before
+
+
+async def test_a_blocked_publish_times_out_and_reads_continue(url):
+    async with running(url, timeout=3) as broker:
+        stored(await broker.publish(requests_for("a", [1])))
+        with psycopg.connect(url) as other:
+            other.execute("LOCK tidegate_broker_event IN SHARE MODE")
+            blocked = asyncio.create_task(broker.publish(requests_for("a", [2])))
+            assert len((await broker.history("a")).publications) == 1
+            assert [(one.code, one.certain) for one in await blocked] == [
+                ("broker_unavailable", False)
+            ]
+        stored(await broker.publish(requests_for("a", [3])))
+
+
+async def test_stores_take_any_user_id_and_notice_lost_writes(url):
+    user = f"\0ü,'{secrets.token_hex(4000)}"
+    entries = [Membership(f"user/{user}", Member(stream, user)) for stream in "ab"]
+    async with running(url) as broker, broker.open_cluster_stores() as (_, presence, revocations):
+        assert await presence.update("n", entries * 2, present=True) == [1, 2, 2, 2]
+        page = await presence.page(entries[0].group, entries[0].member.key, 5)
+        assert (page.members, page.count, page.users) == ([entries[1].member], 2, 1)
+        assert await presence.audit("n") == (True, {"n"})
+        assert await revocations.poll_revocations() is None
+        for entry in Revocation("user", user, float("inf"), 1), Revocation("token", "t", 1e10):
+            assert await revocations.poll_revocations() == []
+            await revocations.add_revocation(entry)
+            assert await revocations.poll_revocations() == [entry]
+        query(url, "TRUNCATE tidegate_broker_owner, tidegate_broker_revocation_log")
+        assert await revocations.poll_revocations() is None
+        assert await presence.audit("n") == (False, set())
+
+
+async def test_four_workers_deliver_and_a_client_resumes_after_a_kill(url):
+    path = "/v1/stream?channel=a"
+    with ExitStack() as stack:
+        workers = [stack.enter_context(serve_process("--dev", "--broker", url)) for _ in range(4)]
+        streams = [stack.enter_context(open_stream(one.address, path)) for one in workers]
+        for stream in streams:
+            read_until(stream, b"stream_open")
+        base = "http://{}:{}".format(*workers[1].address)
+        async with Publisher(url) as publisher, httpx.AsyncClient(trust_env=False) as http:
+            assert len((await http.get(f"{base}/v1/nodes")).json()["nodes"]) == 4
+            await publisher.publish("a", "note", "<first>")
+            received = [read_until(stream, b"<first>") for stream in streams]
+            workers[0].process.kill()
+            await publisher.publish("a", "note", "<missed>" * 1000)
+        cursor = re.findall(rb"^id: (\S+)", received[0], re.MULTILINE)[-1].decode()
+        streams[0] = stack.enter_context(
+            open_stream(workers[1].address, path, f"Last-Event-ID: {cursor}")
+        )
+        for stream in streams:
+            assert not re.search(b"<first>|state_resync", read_until(stream, b"<missed>"))
+        doctor = [sys.executable, "-m", "tidegate", "doctor", base, "--idle=0", "--timeout=30"]
+        await asyncio.to_thread(subprocess.run, doctor, check=True, timeout=120)
