@@ -327,7 +327,8 @@ async def test_django_handlers_recover(url):
         faults = [list, proxy.disconnect, proxy.silence]
         if url.startswith("postgres"):
             faults.append(lambda: run("SET default_transaction_read_only = on"))
-        faults.append(lambda: setattr(proxy, "trigger", b"COMMIT"))
+        commit = b"COMMIT" if url.startswith("postgres") else b"\x03COMMIT"  # not AUTOCOMMIT
+        faults.append(lambda: setattr(proxy, "trigger", commit))
         try:
             for done, fault in enumerate(faults, 1):
                 fault()

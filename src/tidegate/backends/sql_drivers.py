@@ -52,7 +52,7 @@ _MYSQL_TLS_OPTIONS: Final = (
 _MYSQL_MAY_NEED_TLS: Final = ((1045,), (2061,), (3159,))
 
 
-def parse_url(text: str) -> sa.URL:
+def parse_url(text: str | sa.URL) -> sa.URL:
     """Like `sqlalchemy.make_url`, but also accept libpq's host lists and socket directories."""
     if isinstance(text, str) and (listed := _HOST_LIST.fullmatch(text)):
         return sa.make_url(listed[1] + listed[3]).update_query_dict({"host": unquote(listed[2])})

@@ -181,8 +181,9 @@ class Senders:
     ) -> Callable[[Sequence[Frame]], Awaitable[Answers]]:
         async def ask(frames: Sequence[Frame]) -> Answers:
             if timed:
+                limit = asyncio.timeout(self._timeout)
                 try:
-                    async with asyncio.timeout(self._timeout) as limit:
+                    async with limit:
                         answers = await publish(frames)
                 except TimeoutError as error:
                     if limit.expired():

@@ -185,7 +185,8 @@ class Writer:
         self, found: Sequence[Any], rows: list[dict[str, Any]], *, is_async: bool = False
     ) -> str:
         """Return the PostgreSQL schema that the relay reads, given the caller's `_SCHEMAS`."""
-        visible: dict[str, bool] = dict(r.values() if isinstance(r, dict) else r for r in found)
+        pairs: list[Any] = [row.values() if isinstance(row, dict) else row for row in found]
+        visible: dict[str, bool] = dict(pairs)
         query = str(self._database.url.query).lower()
         if visible.keys() - {"public"} or "search_path" in query or "schema" in query:
             try:
@@ -212,7 +213,8 @@ class Writer:
         database = Database(self._database.url.render_as_string(hide_password=False))
         try:
             async with database.connect() as connection:
-                return {row[0]: row[1] for row in await connection.exec_driver_sql(_SCHEMAS)}
+                pairs: Sequence[Any] = (await connection.exec_driver_sql(_SCHEMAS)).all()
+                return dict(pairs)
         finally:
             await database.close()
 
