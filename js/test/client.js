@@ -3,4 +3,4 @@ import { readFileSync } from "node:fs";
 
 const bundle = readFileSync(new URL("../../src/tidegate/web/client/index.js", import.meta.url));
 const source = btoa(`${bundle}\n//# sourceURL=client.js`);
-export const { connect, Decoder } = await import(`data:text/javascript;base64,${source}`);
+export const { connect, Decoder, follow } = await import(`data:text/javascript;base64,${source}`);

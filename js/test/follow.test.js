@@ -1,0 +1,124 @@
+import assert from "node:assert/strict";
+import { EventEmitter, on, once } from "node:events";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import { follow } from "./client.js";
+
+const frame = (body) => `data: ${JSON.stringify({ v: 1, ...body })}\n\n`;
+const OPEN = frame({ type: "stream_open", data: { channels: {}, denied: {} } });
+const TICK = frame({ id: "1", type: "tick", channel: "a" });
+const RESYNC = frame({ type: "state_resync_required", data: { channel: "a" } });
+const open = (response) =>
+  response.writeHead(200, { "Content-Type": "text/event-stream" }).write(`retry: 1\n${OPEN}`);
+
+/** Follows a server whose responses, and whose loads' results, the test supplies. */
+async function start(t, options) {
+  t.mock.method(Math, "random", () => 0);
+  const seen = new EventEmitter();
+  const names = ["request", "load", "data", "event", "error"];
+  const queues = Object.fromEntries(names.map((name) => [name, on(seen, `on ${name}`)]));
+  const emit = (name) => (value) => seen.emit(`on ${name}`, value);
+  const server = createServer((_, response) => emit("request")(response));
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const load = t.mock.fn(
+    ({ signal }) => new Promise((resolve, reject) => emit("load")({ resolve, reject, signal })),
+  );
+  const onData = t.mock.fn(emit("data"));
+  const follower = follow(`http://127.0.0.1:${server.address().port}`, {
+    ...{ load, onData, onEvent: emit("event"), onError: emit("error"), ...options },
+  });
+  t.after(() => {
+    follower.close();
+    server.close().closeAllConnections();
+  });
+  const next = async (name) => (await queues[name].next()).value[0];
+  async function finishLoad(value) {
+    (await next("load")).resolve(value);
+    assert.equal(await next("data"), value);
+  }
+  return { follower, load, onData, next, finishLoad };
+}
+
+test("events during a load cause one more load, after it", async (t) => {
+  const { next, load, finishLoad } = await start(t);
+  const response = await next("request");
+  open(response);
+  const first = await next("load");
+  response.write(TICK.repeat(3));
+  for (let n = 0; n < 3; n++) await next("event");
+  await new Promise((resolve) => setTimeout(resolve));
+  assert.equal(load.mock.callCount(), 1);
+  first.resolve("old");
+  assert.equal(await next("data"), "old");
+  await finishLoad("new");
+  await new Promise((resolve) => setTimeout(resolve));
+  assert.equal(load.mock.callCount(), 2);
+});
+
+test("loads after a resync, a reconnect and refresh()", async (t) => {
+  const { next, finishLoad, follower } = await start(t);
+  const response = await next("request");
+  open(response);
+  await finishLoad(1);
+  response.write(RESYNC);
+  await finishLoad(2);
+  response.end();
+  open(await next("request"));
+  await finishLoad(3);
+  follower.refresh();
+  await finishLoad(4);
+});
+
+test("retries a failed load without another event", async (t) => {
+  const { next, finishLoad } = await start(t);
+  open(await next("request"));
+  (await next("load")).reject(new Error("down"));
+  assert.equal((await next("error")).code, "load_failed");
+  await finishLoad("up");
+});
+
+test("aborts and retries a load that hangs", async (t) => {
+  const { next, finishLoad } = await start(t, { channels: [], stallTimeoutMs: 50 });
+  const hanging = await next("load");
+  await finishLoad("second");
+  assert.ok(hanging.signal.aborted);
+});
+
+for (const status of [204, 403, 503]) {
+  test(`loads although the stream gets ${status}`, async (t) => {
+    const { next, finishLoad } = await start(t);
+    (await next("request")).writeHead(status).end();
+    await finishLoad("data");
+  });
+}
+
+test("loads while the stream hangs, and again when it opens", async (t) => {
+  const { next, finishLoad } = await start(t);
+  await finishLoad("early");
+  open(await next("request"));
+  await finishLoad("late");
+});
+
+test("a failing onData is reported, and later loads continue", async (t) => {
+  const { next, follower } = await start(t, { channels: [], onData: assert.fail });
+  (await next("load")).resolve("first");
+  assert.equal((await next("error")).code, "handler_failed");
+  follower.refresh();
+  await next("load");
+});
+
+test("closing aborts the load and discards its result", async (t) => {
+  const controller = new AbortController();
+  const { next, onData, follower } = await start(t, { signal: controller.signal });
+  open(await next("request"));
+  const pending = await next("load");
+  controller.abort();
+  pending.resolve("late");
+  await new Promise(setImmediate);
+  assert.deepEqual(
+    [pending.signal.aborted, onData.mock.callCount(), follower.status],
+    [true, 0, "closed"],
+  );
+});
+
+test("load is required", () => assert.throws(() => follow("http://127.0.0.1", {}), /needs load/));
