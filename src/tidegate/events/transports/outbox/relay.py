@@ -45,7 +45,7 @@ _JOURNAL_MARGIN: Final = 3600.0
 _STANDBY: Final = (
     "Another gateway receives this outbox's events, and it does not share this gateway's broker. "
     "This one refuses streams until the other stops. To run both, give them the same broker, "
-    'as in Gateway("redis://...") or --broker redis://...'
+    'as in broker="redis://..." or --broker redis://...'
 )
 
 
