@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
+    from tidegate.live.recording import capture_published
     from tidegate.testing.broker import check_broker
     from tidegate.testing.clocks import ManualClock
     from tidegate.testing.faults import BrokerFaults
@@ -46,6 +47,7 @@ __all__ = [
     "SseStream",
     "StoreFaults",
     "StreamWatch",
+    "capture_published",
     "check_broker",
     "check_transport",
     "run_simulated",
@@ -74,6 +76,7 @@ _MODULES: Final = {
     "SseStream": "tidegate.testing.sse_client",
     "StoreFaults": "tidegate.testing.faulty_store",
     "StreamWatch": "tidegate.testing.watch",
+    "capture_published": "tidegate.live.recording",
     "check_broker": "tidegate.testing.broker",
     "check_transport": "tidegate.testing.transport",
     "run_simulated": "tidegate.testing.simulation",

@@ -1,0 +1,52 @@
+"""Turns a channel, a type and data into an outbox row."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from tidegate.channel.names import event_type_problem
+from tidegate.errors import InvalidEvent
+from tidegate.events.declaration import RawEvent
+from tidegate.events.publisher import Options, Preparer, encode_frame
+from tidegate.events.transports.outbox.writer import build_row
+from tidegate.live.channels import encode_channel
+
+if TYPE_CHECKING:
+    from tidegate.events.transports.base import Frame
+
+__all__ = ["LiveEvent", "build_frame", "build_outbox_row"]
+
+_PREPARER: Final = Preparer("live", ())
+
+
+class LiveEvent(NamedTuple):
+    """An event as the application names it. It compares equal to a plain tuple."""
+
+    channel: str
+    type: str
+    data: Any = None
+
+
+def build_frame(event: LiveEvent) -> Frame:
+    """Validate and encode an event. Its key is its channel, which keeps a channel in order.
+
+    Raises:
+        InvalidChannelName: the channel is invalid.
+        InvalidEventType: the type is invalid.
+        InvalidEvent: the type is reserved.
+        UnknownPayload: the data cannot be encoded as JSON.
+        PayloadTooLarge: the data exceeds 1 MiB.
+    """
+    channel = encode_channel(event.channel)
+    envelope = _PREPARER.envelope(RawEvent(event.type, event.data), Options(key=channel))
+    assert envelope is not None  # noqa: S101 - only middleware drops events
+    if (problem := event_type_problem(event.type)) is not None:
+        raise InvalidEvent(*problem)
+    return replace(encode_frame(envelope), channels=(channel,))
+
+
+def build_outbox_row(frame: Frame) -> dict[str, Any]:
+    """Return the frame's columns in ``tidegate_outbox``, except ``id`` and ``created_at``."""
+    return build_row(frame, ["live"])

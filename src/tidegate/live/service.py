@@ -1,0 +1,220 @@
+"""`LiveService`: a bus, an outbox and a gateway on one database."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from contextlib import asynccontextmanager, suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate.backends.sql import DIALECTS
+from tidegate.backends.sql_drivers import parse_url
+from tidegate.errors import BusNotStarted, MissingExtra, TidegateError
+from tidegate.events.bus import EventBus
+from tidegate.events.envelope import MAX_BODY_BYTES
+from tidegate.events.transports.live import LiveTransport
+from tidegate.events.transports.outbox import OutboxTransport
+from tidegate.gateway import Gateway, Grant
+from tidegate.gateway.limits import StreamLimits
+from tidegate.live.channels import encode_channel
+from tidegate.stream import EventStream, refuse
+from tidegate.web import build_client_routes
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+
+    from starlette.requests import Request
+    from starlette.responses import Response
+
+    from tidegate.events.router import Route
+    from tidegate.events.transports.base import Transport
+    from tidegate.gateway.brokers.base import Broker
+
+__all__ = ["MAX_AGE", "LiveService", "serve_client"]
+
+MAX_AGE: Final = 300.0
+"""The default seconds until a stream reconnects, and so is authorized again."""
+
+_LOG: Final = logging.getLogger("tidegate.live")
+_RETRY_SECONDS: Final = 2.0
+_IDLE_CHANNEL: Final = "tidegate-idle"
+_ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
+_STREAM_OPTIONS: Final = ("heartbeat", "retry_ms", "write_timeout", "max_age", "refusal")
+
+serve_client: Final[Callable[[Request], Response]] = build_client_routes()[0].endpoint
+"""A blocking Starlette endpoint that returns the browser client."""
+
+
+class LiveService:
+    """Relays a database's outbox to a gateway in this process. Creating it does no I/O.
+
+    Args:
+        url: the database URL, with any driver or none.
+        broker: by default the database itself on PostgreSQL, and otherwise ``memory:``.
+        schema: the PostgreSQL schema of Tidegate's tables.
+        max_age: seconds until a stream reconnects.
+        routes: bus routes. Events that match none go through the outbox to the gateway.
+        transports: the additional transports that ``routes`` name.
+        options: passed to `Gateway`. Without ``authorize`` or ``access``, the gateway's own routes
+            deny every request.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        broker: str | Broker | None = None,
+        schema: str | None = None,
+        max_age: float = MAX_AGE,
+        routes: Iterable[Route | Mapping[str, Any]] = (),
+        transports: Iterable[Transport] = (),
+        **options: Any,
+    ) -> None:
+        defaults: dict[str, Any] = {
+            "max_age": max_age,
+            "retry_ms": 1000,
+            "drain_seconds": 0.0,
+            "limits": StreamLimits(per_address=None),  # behind a proxy, all clients share one
+            "max_event_bytes": MAX_BODY_BYTES + 1024,  # whatever the outbox accepts
+            "authorize": None if "access" in options else _deny,
+        }
+        options = defaults | options
+        self.gateway = Gateway(broker or _choose_broker(url, schema), **options)
+        self._stream_options = {name: options[name] for name in _STREAM_OPTIONS if name in options}
+        self._url, self._schema = url, schema
+        self._routes, self._transports = [*routes, _ROUTE], [*transports]
+        self._task: asyncio.Task[None] | None = None
+        self._problem = ""
+
+    @cached_property
+    def bus(self) -> EventBus:
+        """The bus. Raises `InvalidConfig` for an in-memory database, which no relay can read."""
+        own = OutboxTransport(self._url, schema=self._schema), LiveTransport(self.gateway)
+        return EventBus(routes=self._routes, transports=[*own, *self._transports])
+
+    async def start(self) -> None:
+        """Start the gateway and the relay in this event loop, unless they are running.
+
+        They run until `stop`, or until the loop cancels its tasks.
+
+        Raises:
+            TidegateError: the database or the broker is unusable. The call can be repeated.
+        """
+        loop = asyncio.get_running_loop()
+        if (task := self._find_task()) is None:
+            self._started: asyncio.Future[None] = loop.create_future()
+            self._stopping = asyncio.Event()
+            # The task outlives the request that may have started it.
+            task = loop.create_task(
+                self._run(), name="tidegate live", context=contextvars.Context()
+            )
+            task.add_done_callback(self._report)
+            self._task = task
+        elif task.get_loop() is not loop:
+            raise BusNotStarted("live updates run in another event loop; use one client at a time")
+        await asyncio.wait([task, self._started], return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            task.result()
+
+    async def stop(self) -> None:
+        """Close all streams and stop, if running in this event loop."""
+        if (task := self._find_task()) and task.get_loop() is asyncio.get_running_loop():
+            self._stopping.set()
+            if not self._started.done():
+                task.cancel()
+            await asyncio.wait([task])
+
+    @asynccontextmanager
+    async def lifespan(self) -> AsyncIterator[None]:
+        """Run during the block. A failed start is logged and retried, so the application runs.
+
+        Raises:
+            MissingExtra: a driver is not installed.
+        """
+        if self._find_task() is not None:
+            yield
+            return
+        retrying = None
+        try:
+            try:
+                await self.start()
+            except MissingExtra:
+                raise
+            except TidegateError:
+                retrying = asyncio.create_task(self._retry(), name="tidegate live start")
+            yield
+        finally:
+            if retrying is not None:
+                retrying.cancel()
+                await asyncio.wait([retrying])
+            await self.stop()
+
+    async def stream(
+        self,
+        request: Request,
+        channels: Iterable[str],
+        *,
+        user: str | None = None,
+        **options: Any,
+    ) -> Response:
+        """Return a stream of authorized channels, or a temporary refusal. Starts if necessary.
+
+        Args:
+            request: supplies the cursor. Channels in its query are ignored.
+            channels: names before `encode_channel`. With none, the stream is open but idle.
+            user: identifies the stream for the gateway's limits, listings and ``disconnect``.
+            options: passed to `EventStream`, such as ``headers`` and ``expires``.
+
+        Raises:
+            InvalidChannelName: a name is invalid.
+            ValueError: there are more than 200 channels.
+        """
+        names = tuple(dict.fromkeys(map(encode_channel, channels))) or (_IDLE_CHANNEL,)
+        try:
+            await self.start()
+        except TidegateError:
+            problem = "live updates could not start; see the server's log"
+            return refuse(request.scope, "broker_unavailable", problem)
+        if (standby := self.gateway.node.standby) is not None:
+            return refuse(request.scope, "broker_unavailable", standby)
+        place = self.gateway.place_of(request, Grant(user=user), names)
+        source = self.gateway.subscribe(*names)
+        return EventStream(source, request, place=place, **self._stream_options | options)
+
+    def _find_task(self) -> asyncio.Task[None] | None:
+        task = self._task
+        return None if task is None or task.done() or task.get_loop().is_closed() else task
+
+    async def _run(self) -> None:
+        bus = self.bus
+        async with self.gateway, bus:
+            self._problem = ""
+            self._started.set_result(None)
+            await self._stopping.wait()
+
+    async def _retry(self) -> None:
+        while True:
+            await asyncio.sleep(_RETRY_SECONDS)
+            with suppress(Exception):  # `_report` logs it
+                return await self.start()
+
+    def _report(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) and str(error) != self._problem:
+            self._problem = str(error)
+            trace = None if isinstance(error, TidegateError) else error
+            _LOG.error("Live updates are not running: %s", error, exc_info=trace)
+
+
+def _choose_broker(url: str, schema: str | None) -> str:
+    parsed = parse_url(url)
+    if DIALECTS.get(parsed.get_backend_name()) != "postgresql":
+        return "memory:"
+    if schema is not None:
+        parsed = parsed.update_query_dict({"schema": schema})
+    return parsed.render_as_string(hide_password=False)
+
+
+async def _deny(*_: object) -> None:
+    return None
