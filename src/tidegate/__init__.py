@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     )
     from tidegate.events import EventBus, event
     from tidegate.gateway import Gateway, GatewayEvent, GatewaySubscription, Namespace
+    from tidegate.live.live import Live
     from tidegate.sessions import Sessions
     from tidegate.stream import Drain, EventStream
 
@@ -45,6 +46,7 @@ __all__ = [
     "Gateway",
     "GatewayEvent",
     "GatewaySubscription",
+    "Live",
     "Namespace",
     "Publisher",
     "SessionView",
@@ -65,6 +67,7 @@ _LAZY_EXPORTS: Final = {
     "Gateway": "tidegate.gateway",
     "GatewayEvent": "tidegate.gateway",
     "GatewaySubscription": "tidegate.gateway",
+    "Live": "tidegate.live.live",
     "Namespace": "tidegate.gateway",
     "Publisher": "tidegate.client",
     "SessionView": "tidegate.client",

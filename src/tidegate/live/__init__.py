@@ -1,6 +1,7 @@
 """Live updates for an existing application: the bus, outbox and gateway, already assembled.
 
-`channels`, `frames`, `models`, `recording` and `service` depend on no ORM or web framework.
+`tidegate.Live` is the entry point for SQLAlchemy and FastAPI. `channels`, `frames`, `models`,
+`recording` and `service` depend on no ORM or web framework.
 """
 
 __all__: list[str] = []

@@ -16,7 +16,7 @@ from tidegate.events.sql.tables import RELAY_VERSION, SCHEMA_VERSION, Tables
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["check_schema", "is_upgraded", "schema_sql", "upgrade"]
+__all__ = ["build_postgres_scripts", "check_schema", "is_upgraded", "schema_sql", "upgrade"]
 
 # Serializes concurrent upgrades. SQLite's write transaction does that by itself.
 _LOCKS: Final = {
@@ -42,7 +42,9 @@ async def upgrade(url: str, *, schema: str | None = None) -> None:
 
 async def check_schema(database: Database) -> None:
     """Raise `SchemaMismatch` unless the database has tables that this release can use."""
-    if database.dialect == "sqlite" and not Path(database.name).exists():  # noqa: ASYNC240
+    database.follow_test_database()
+    is_file = database.dialect == "sqlite" and database.name != ":memory:"
+    if is_file and not Path(database.name).exists():  # noqa: ASYNC240
         raise database.missing_tables()  # connecting would create an empty file
     async with database.connect() as connection:
         table = Tables(sa.MetaData(schema=database.schema)).version
@@ -77,6 +79,11 @@ def schema_sql(dialect: str, *, schema: str | None = None, upgrade: bool = False
     return "\n\n".join(f"{str(statement).strip()};" for statement in compiled)
 
 
+def build_postgres_scripts(schema: str | None) -> list[sa.DDL]:
+    """Return the statements that add the broker and ``tidegate_publish`` to an existing outbox."""
+    return [_do(build_broker_schema(schema)), _do(build_publish_function(schema))]
+
+
 def _statements(tables: Tables, dialect: str, *, upgrade: bool) -> Iterator[sa.ClauseElement]:
     if tables.metadata.schema is not None:
         yield sa.schema.CreateSchema(tables.metadata.schema, if_not_exists=True)
@@ -85,8 +92,7 @@ def _statements(tables: Tables, dialect: str, *, upgrade: bool) -> Iterator[sa.C
         for index in sorted(table.indexes, key=lambda i: str(i.name)):
             yield sa.schema.CreateIndex(index, if_not_exists=upgrade and dialect != "mysql")
     if dialect == "postgresql":
-        yield _do(build_broker_schema(tables.metadata.schema))
-        yield _do(build_publish_function(tables.metadata.schema))
+        yield from build_postgres_scripts(tables.metadata.schema)
     if not upgrade:
         yield tables.version.insert().values(version=SCHEMA_VERSION)
 

@@ -9,7 +9,7 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -116,6 +116,37 @@ class Writer:
             else:
                 self._write_dbapi(tx, rows)
 
+    def write_batch(self, connection: sa.Connection, rows: list[dict[str, Any]]) -> None:
+        """Insert undelayed rows now, with one statement. The caller has checked the connection.
+
+        Raises:
+            SchemaMismatch: the table is missing.
+        """
+        self._prepare(connection, rows)
+        options = {"schema_translate_map": {self._table.schema: self._schema}}
+        with self._translate_errors():
+            if self._database.dialect == "postgresql":
+                arrays = {name: [row[name] for row in rows] for name in (*EVENT_COLUMNS, "status")}
+                connection.execute(self._insert_arrays, arrays, execution_options=options)
+            elif self._database.dialect == "mysql":
+                values = [row | {"created_at": self._database.now()} for row in rows]
+                connection.execute(self._table.insert().values(values), execution_options=options)
+            else:
+                connection.execute(self.insert, rows, execution_options=options)
+
+    @cached_property
+    def _insert_arrays(self) -> sa.Insert:
+        names = (*EVENT_COLUMNS, "status")
+        types = {name: sa.ARRAY(self._table.c[name].type) for name in names}
+        arrays = [sa.cast(sa.bindparam(name, type_=types[name]), types[name]) for name in names]
+        rows = sa.func.unnest(*arrays).table_valued(*names).render_derived()
+        return self._insert_from(sa.select(rows))
+
+    def write_sync(self, tx: Any, rows: list[dict[str, Any]]) -> None:
+        """Like `write`, for a DBAPI connection or Django's."""
+        with self._translate_errors():
+            self._write_dbapi(tx, rows)
+
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
         try:
@@ -144,13 +175,16 @@ class Writer:
             autocommit = autocommit and not pooled.driver_connection.in_transaction
             name = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
         self._check(rows, dialect, name, autocommit=autocommit)
+        self._prepare(connection, rows)
+        session = tx if isinstance(tx, Session) else None
+        run_after_flush(session, connection, partial(self._execute, rows))
+
+    def _prepare(self, connection: sa.Connection, rows: list[dict[str, Any]]) -> None:
         if self._schema is None:
             found = connection.exec_driver_sql(_SCHEMAS).all()
             self._schema = self._choose_schema(found, rows, is_async=connection.dialect.is_async)
         if self.notifier is not None:
             self.notifier.after_release(connection)
-        session = tx if isinstance(tx, Session) else None
-        run_after_flush(session, connection, partial(self._execute, rows))
 
     def _execute(self, rows: list[dict[str, Any]], connection: sa.Connection) -> None:
         options = {"schema_translate_map": {self._table.schema: self._schema}}
@@ -227,6 +261,9 @@ class Writer:
                 "connection, or a synchronous sqlite3, psycopg or PyMySQL connection.",
             )
         dialect, name, autocommit = described
+        self._database.follow_test_database()
+        if dialect == "mysql" and self._schema != self._database.name:
+            self._schema, self._compiled = self._database.name, None
         self._check(rows, dialect, name, autocommit=autocommit)
         if self._schema is None:
             with closing(tx.cursor()) as cursor:

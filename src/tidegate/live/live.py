@@ -1,0 +1,218 @@
+"""`Live`: live updates for a SQLAlchemy application on FastAPI or Starlette."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar
+
+# These two name the extra to install if SQLAlchemy or Starlette is missing.
+import tidegate.backends.sql
+import tidegate.stream  # noqa: F401
+
+# isort: split
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
+from sqlalchemy.orm import Mapper, Session, scoped_session
+
+from tidegate.errors import ConfigError, TxRequired
+from tidegate.live.engines import describe_engine
+from tidegate.live.frames import LiveEvent, build_frame
+from tidegate.live.models import ModelEvents
+from tidegate.live.outbox import Outbox
+from tidegate.live.recording import record
+from tidegate.live.routes import add_routes, find_router
+from tidegate.live.schema import add_tables, create_with_any_metadata
+from tidegate.live.service import LiveService
+from tidegate.live.sessions import add_event, listen_to_sessions
+from tidegate.live.watch import watch_model
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from starlette.applications import Starlette
+    from starlette.routing import Router
+
+    from tidegate.events import EventBus
+    from tidegate.gateway import Gateway
+    from tidegate.gateway.brokers.base import Broker
+
+__all__ = ["Live"]
+
+_Function = TypeVar("_Function", bound="Callable[..., Any]")
+
+
+class Live:
+    """Publishes an application's changes in its transactions, and streams them to browsers.
+
+    Creating it does no I/O. Publishing needs no running application.
+
+    Args:
+        engine: the application's engine, sync or async.
+        broker: a broker URL or instance. By default the database itself on PostgreSQL. Otherwise it
+            is this process's memory, which allows one serving process.
+        metadata: receives Tidegate's tables. By default that of the first watched model.
+        schema: the PostgreSQL schema of those tables. By default that of the metadata.
+        url: the URL for Tidegate's own connections. By default it is derived from the engine's URL
+            and ``connect_args``.
+        options: ``max_age``, ``routes`` and ``transports`` of `LiveService`, and those of `Gateway`.
+
+    Raises:
+        ConfigError: an argument is invalid, or the database is not supported.
+    """
+
+    def __init__(
+        self,
+        engine: sa.Engine | AsyncEngine,
+        *,
+        broker: str | Broker | None = None,
+        metadata: sa.MetaData | None = None,
+        schema: str | None = None,
+        url: str | None = None,
+        **options: Any,
+    ) -> None:
+        given: object = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
+        if not isinstance(given, sa.Engine):
+            raise ConfigError(
+                f"Live needs a SQLAlchemy engine, not a {type(given).__name__}. Pass the result "
+                "of create_engine() or create_async_engine()."
+            )
+        self._engine = given
+        self._url = url or describe_engine(given).render_as_string(hide_password=False)
+        self._options = options | {"broker": broker}
+        self._outbox = Outbox(given, self._url)
+        self._schema = schema
+        self._has_tables = self._in_use = False
+        self._assemble()
+        listen_to_sessions()
+        if metadata is None:
+            create_with_any_metadata(self._outbox, schema)
+        else:
+            self._add_tables(metadata)
+
+    @property
+    def gateway(self) -> Gateway:
+        """The gateway. It runs from the end of the application's startup until its shutdown."""
+        return self._get_service().gateway
+
+    @property
+    def bus(self) -> EventBus:
+        """The bus, which runs with the gateway. It routes every event through the outbox to it."""
+        return self._get_service().bus
+
+    def watch(
+        self,
+        model: type,
+        channel: str | Sequence[str],
+        *,
+        fields: Iterable[str] = (),
+        name: str | None = None,
+    ) -> None:
+        """Publish ``NAME.created``, ``.updated`` and ``.deleted`` when a session flushes a model.
+
+        Bulk statements, raw SQL and the database's own cascades are not seen.
+
+        Args:
+            model: a mapped class. Its subclasses are watched too.
+            channel: one or more templates such as ``user:{owner_id}``. A row notifies its old and
+                its new channel. A template with a null field is skipped.
+            fields: the columns to send in addition to the primary key.
+            name: the prefix of the event types; by default the class name in snake case.
+
+        Raises:
+            ConfigError: the class is not mapped, a template is malformed or a column is unknown.
+        """
+        mapper: Any = sa.inspect(model, raiseerr=False)
+        if not isinstance(mapper, Mapper):
+            raise ConfigError(
+                f"{model!r:.80} is not a mapped class. Pass a SQLAlchemy model, or a SQLModel "
+                "class with table=True."
+            )
+        # Unlike `mapper.attrs`, these work before the related classes are defined.
+        keys = [mapper.get_property_by_column(column).key for column in mapper.primary_key]
+        columns = mapper.columns.keys()
+        events = ModelEvents(
+            model.__name__, channel, keys=keys, fields=fields, columns=columns, name=name
+        )
+        if not self._has_tables:
+            self._add_tables(mapper.tables[0].metadata)
+        watch_model(mapper, events, self._outbox)
+
+    def publish(
+        self,
+        session: Session
+        | AsyncSession
+        | scoped_session[Any]
+        | async_scoped_session[Any]
+        | sa.Connection,
+        channel: str,
+        type: str,  # noqa: A002 - the name of the field on the wire
+        data: Any = None,
+    ) -> None:
+        """Add an event to a session's transaction. Like ``session.add``, it is never awaited.
+
+        The event is validated and encoded now, and inserted at the next flush or the commit. On a
+        synchronous ``Connection`` it is inserted now.
+
+        Raises:
+            TxRequired: ``session`` has an unsupported type.
+            TidegateError: the channel, type or data is invalid.
+        """
+        event = LiveEvent(channel, type, data)
+        tx: object = (
+            session() if isinstance(session, scoped_session | async_scoped_session) else session
+        )
+        tx = tx.sync_session if isinstance(tx, AsyncSession) else tx
+        if isinstance(tx, Session):
+            add_event(tx, self._outbox, event)
+        elif isinstance(tx, sa.Connection):
+            frame = build_frame(event)
+            self._outbox.write(tx, [frame])
+            record(event, frame)
+        else:
+            raise TxRequired(
+                type,
+                f"live.publish needs a Session, AsyncSession or Connection first, not {tx!r:.60}. "
+                "With an AsyncConnection, use await connection.run_sync(live.publish, ...).",
+            )
+
+    def channels(
+        self, app: Starlette | Router, path: str = "/live"
+    ) -> Callable[[_Function], _Function]:
+        """Decorate a function that returns the channels that a request may read.
+
+        This adds ``GET path``, ``path/client.js`` and Tidegate's lifespan. Under FastAPI the
+        function is a dependency, and all dependencies are released before streaming. Under
+        Starlette it receives the request. It may be async. Returning ``None`` denies access.
+
+        Raises:
+            ConfigError: ``app`` or ``path`` is invalid.
+        """
+        router = find_router(app, path)
+
+        def decorate(function: _Function) -> _Function:
+            add_routes(router, path, function, self._get_service)
+            return function
+
+        return decorate
+
+    def _get_service(self) -> LiveService:
+        self._in_use = True
+        return self._service
+
+    def _assemble(self) -> None:
+        renamed = self._engine.get_execution_options().get("schema_translate_map") or {}
+        is_postgres = self._engine.dialect.name == "postgresql"
+        schema = renamed.get(self._schema, self._schema) if is_postgres else None
+        self._outbox.use_schema(schema)
+        self._service = LiveService(self._url, schema=schema, **self._options)
+
+    def _add_tables(self, metadata: sa.MetaData) -> None:
+        if self._schema is None and metadata.schema is not None:
+            if self._in_use:
+                raise ConfigError(
+                    f"The models are in the schema {metadata.schema!r}, but live.bus or "
+                    f"live.gateway is already in use. Pass schema={metadata.schema!r} to Live."
+                )
+            self._schema = metadata.schema
+            self._assemble()
+        add_tables(metadata, self._outbox, self._schema)
+        self._has_tables = True

@@ -1,0 +1,94 @@
+"""Writes live events through an application's SQLAlchemy connections."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+from weakref import WeakKeyDictionary
+
+import sqlalchemy as sa
+
+from tidegate.backends.sql import Database
+from tidegate.events.sql.tables import Tables
+from tidegate.events.transports.outbox.writer import Writer
+from tidegate.live.engines import MEMORY, describe_engine
+from tidegate.live.frames import build_outbox_row
+from tidegate.live.recording import is_capturing
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from sqlalchemy.orm import Session
+
+    from tidegate.events.transports.base import Frame
+
+__all__ = ["Outbox"]
+
+_LOG: Final = logging.getLogger("tidegate.live")
+
+
+class Outbox:
+    """The outbox table in an engine's database.
+
+    Args:
+        engine: the application's engine.
+        url: the URL that the relay connects to.
+
+    Raises:
+        InvalidConfig: the URL is invalid, or the database is not supported.
+    """
+
+    def __init__(self, engine: sa.Engine, url: str) -> None:
+        self._engine = engine
+        self._url = describe_engine(engine)
+        self._in_memory = self._url.database == MEMORY
+        # `Database` refuses an in-memory URL, but the writer never connects through it.
+        self._database = Database("sqlite:///unused" if self._in_memory else url)
+        if self._in_memory:
+            self._database.name = MEMORY
+        self._known: WeakKeyDictionary[sa.Pool, bool] = WeakKeyDictionary()
+        self._warned = False
+        self.use_schema(None)
+
+    def use_schema(self, schema: str | None) -> None:
+        """Set the table's PostgreSQL schema. With ``None``, the relay's search path decides."""
+        table = Tables(sa.MetaData(schema=schema)).outbox
+        self._writer = Writer(self._database, table, notify=True)
+
+    def is_reached_by(self, bind: sa.Engine | sa.Connection) -> bool:
+        """Return whether an engine uses this database. Like the bus, this ignores hosts."""
+        pool = bind.engine.pool
+        if pool is self._engine.pool:
+            return True
+        if (known := self._known.get(pool)) is None:
+            own, other = self._url, describe_engine(bind.engine)
+            same = (own.drivername, own.database) == (other.drivername, other.database)
+            known = self._known[pool] = same and not self._in_memory
+        return known
+
+    def find_connection(self, session: Session) -> sa.Connection | None:
+        """Return the session's connection to this database, if it has a bind for it."""
+        # SQLAlchemy 2.0 has no public name for them.
+        binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
+        candidates = [*binds.values()]
+        with suppress(sa.exc.UnboundExecutionError):
+            candidates.insert(0, session.get_bind(clause=self._writer.insert))
+        bind = next(filter(self.is_reached_by, candidates), None)
+        return None if bind is None else session.connection(bind_arguments={"bind": bind})
+
+    def write(self, connection: sa.Connection | None, frames: Iterable[Frame]) -> None:
+        """Insert frames with one statement. Another database, such as a test's, gets none.
+
+        Raises:
+            SchemaMismatch: the table is missing.
+        """
+        if connection is not None and self.is_reached_by(connection):
+            self._writer.write_batch(connection, [*map(build_outbox_row, frames)])
+        elif not self._warned and not is_capturing():
+            self._warned = True
+            _LOG.warning(
+                "A session that is not connected to %s published live events, and no client will "
+                "receive them. Unless this is a test, give Live the engine of that session.",
+                self._database,
+            )

@@ -1,0 +1,113 @@
+"""Puts Tidegate's tables and SQL functions into an application's own schema management.
+
+The PostgreSQL broker's tables and all functions are SQL scripts, which metadata cannot describe.
+Generated migrations call `install` and `uninstall`, so their names and arguments must not change.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+import sqlalchemy as sa
+
+from tidegate.backends.postgres_schema import quote_name
+from tidegate.events.sql.migrations import build_postgres_scripts
+from tidegate.events.sql.tables import Tables
+from tidegate.live.alembic_plugin import OUTBOX_TABLE, register
+
+if TYPE_CHECKING:
+    from tidegate.live.outbox import Outbox
+
+__all__ = ["add_tables", "create_with_any_metadata", "install", "uninstall"]
+
+_LOCK: Final = sa.DDL(
+    "DO 'BEGIN PERFORM pg_advisory_xact_lock(hashtext(''tidegate_schema'')); END'"
+)
+_DROP: Final = """
+DO $drop$ DECLARE
+    home oid := {home};
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT 'DROP FUNCTION ' || oid::regprocedure FROM pg_proc WHERE pronamespace = home
+        AND (proname = 'tidegate_publish' OR starts_with(proname, 'tidegate_broker_'))
+        UNION ALL
+        SELECT 'DROP TABLE ' || oid::regclass FROM pg_class WHERE relnamespace = home
+        AND relkind = 'r' AND starts_with(relname, 'tidegate_broker_')
+    LOOP EXECUTE statement; END LOOP;
+END $drop$"""
+_HOME: Final = "(SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{}'))"
+
+_without_metadata: Final[WeakKeyDictionary[Outbox, str | None]] = WeakKeyDictionary()
+
+
+def install(op: Any, schema: str | None = None) -> None:
+    """In an Alembic migration on PostgreSQL, create the broker's tables and the functions."""
+    if op.get_context().dialect.name == "postgresql":
+        for script in build_postgres_scripts(schema):
+            op.execute(script)
+
+
+def uninstall(op: Any, schema: str | None = None) -> None:
+    """In an Alembic migration, drop what `install` created."""
+    if op.get_context().dialect.name == "postgresql":
+        op.execute(_build_drop(schema))
+
+
+def add_tables(metadata: sa.MetaData, outbox: Outbox, schema: str | None) -> None:
+    """Make ``create_all``, ``drop_all`` and Alembic's autogenerate cover Tidegate."""
+    _without_metadata.pop(outbox, None)
+    if OUTBOX_TABLE not in metadata.info:
+        _define_tables(metadata, schema)
+    if "alembic" in sys.modules:  # before 1.18, it loads no plugins
+        register()
+
+
+def create_with_any_metadata(outbox: Outbox, schema: str | None) -> None:
+    """Until `add_tables`, let every ``create_all`` on the outbox's database create the tables."""
+    _without_metadata[outbox] = schema
+    if not sa.event.contains(sa.MetaData, "after_create", _create_for_outboxes):
+        sa.event.listen(sa.MetaData, "after_create", _create_for_outboxes)
+
+
+def _define_tables(metadata: sa.MetaData, schema: str | None) -> None:
+    if schema in (None, metadata.schema):
+        table = Tables(metadata).outbox
+    else:
+        tables = Tables(sa.MetaData(schema=schema))
+        copies = {one: one.to_metadata(metadata) for one in tables.metadata.sorted_tables}
+        table = copies[tables.outbox]
+    metadata.info[OUTBOX_TABLE] = table
+    sa.event.listen(metadata, "after_create", _after_create)
+    sa.event.listen(table, "before_drop", _before_drop)
+
+
+def _create_for_outboxes(created: sa.MetaData, connection: object, **_: object) -> None:
+    if OUTBOX_TABLE not in created.info and isinstance(connection, sa.Connection):
+        for outbox, schema in list(_without_metadata.items()):
+            if outbox.is_reached_by(connection):
+                metadata = sa.MetaData()
+                _define_tables(metadata, schema)
+                metadata.create_all(connection)
+
+
+def _after_create(metadata: sa.MetaData, connection: object, **_: object) -> None:
+    if isinstance(connection, sa.Connection) and connection.dialect.name == "postgresql":
+        table = metadata.info[OUTBOX_TABLE]
+        schema = connection.schema_for_object(table)
+        if sa.inspect(connection).has_table(table.name, schema):
+            for script in _LOCK, *build_postgres_scripts(schema):
+                connection.execute(script)
+
+
+def _before_drop(table: sa.Table, connection: sa.Connection, **_: object) -> None:
+    if connection.dialect.name == "postgresql":
+        connection.execute(_build_drop(connection.schema_for_object(table)))
+
+
+def _build_drop(schema: str | None) -> sa.DDL:
+    prefix = "" if schema is None else quote_name(schema).replace("'", "''") + "."
+    home = _HOME.format(f"{prefix}tidegate_broker_schema")
+    return sa.DDL(_DROP.format(home=home).replace("%", "%%"))
