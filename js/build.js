@@ -12,6 +12,7 @@ const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.
 for (const [source, target, notice] of [
   ["src/index.ts", "client/index.js", client],
   ["src/shared.ts", "client/shared.js", client],
+  ["src/django.ts", "client/django.js", client],
   ["node_modules/uplot/dist/uPlot.esm.js", "dashboard/vendor/uplot.js", uplot],
   ["node_modules/uplot/dist/uPlot.min.css", "dashboard/vendor/uplot.css", uplot],
 ]) {

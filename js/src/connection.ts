@@ -1,7 +1,7 @@
 import { RESYNC } from "./chain.js";
 import { Decoder, type ServerSentEvent } from "./decoder.js";
 import { TidegateError, wrapError } from "./errors.js";
-import type { Options, Status, StreamEvent } from "./types.js";
+import type { Address, Options, Status, StreamEvent } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
 const MAX_RETRY_MS = 3_600_000;
@@ -11,6 +11,7 @@ export class Connection {
   status: Status = "connecting";
   cursor: string;
   channels: string[] | undefined;
+  #address: Address;
   #url: URL;
   #options: Options;
   #token: string | undefined;
@@ -23,7 +24,8 @@ export class Connection {
   /** Aborted to end the current request or delay. */
   #interrupt = new AbortController();
 
-  constructor(url: string | URL, options: Options) {
+  constructor(url: Address, options: Options) {
+    this.#address = url;
     this.#url = buildUrl(url, options);
     this.#options = options;
     this.#token = options.token;
@@ -122,6 +124,7 @@ export class Connection {
     headers.set("Accept", "text/event-stream");
     if (this.#token) headers.set("Authorization", `Bearer ${this.#token}`);
     if (this.cursor) headers.set("Last-Event-ID", this.cursor);
+    if (typeof this.#address === "function") this.#url = buildUrl(this.#address, this.#options);
     const query = this.#url.searchParams;
     query.delete("channel");
     for (const name of this.channels ?? []) query.append("channel", name);
@@ -176,8 +179,8 @@ export function checkChannels(channels: string | readonly string[]): string[] {
   return [...new Set(names)].sort();
 }
 
-function buildUrl(base: string | URL, { channels, tail, from, tags = {} }: Options): URL {
-  const url = new URL(base, globalThis.location?.href);
+function buildUrl(base: Address, { channels, tail, from, tags = {} }: Options): URL {
+  const url = new URL(typeof base === "function" ? base() : base, globalThis.location?.href);
   const query = url.searchParams;
   if (tail) query.set("tail", String(tail));
   if (from) query.set("from", from);

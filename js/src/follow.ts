@@ -1,6 +1,6 @@
 import { type TidegateError, wrapError } from "./errors.js";
 import { connect, type Stream } from "./stream.js";
-import type { Options } from "./types.js";
+import type { Address, Options } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
 /** How long the first load waits for a stream that neither opens nor fails. */
@@ -21,7 +21,7 @@ export interface Follower extends Pick<Stream, "status" | "setChannels"> {
 }
 
 /** Keeps data current: loads it whenever the stream opens, and after events and resyncs. */
-export function follow<T>(url: string | URL, options: FollowOptions<T>): Follower {
+export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   const { load, onData, ...streamOptions } = options;
   if (typeof load !== "function") {
     throw new TypeError("follow() needs load, a function that returns the current data.");

@@ -1,7 +1,7 @@
 import { Chain, RESYNC, SNAPSHOT } from "./chain.js";
 import { Connection } from "./connection.js";
 import { wrapError } from "./errors.js";
-import type { Options, Snapshot, Status, StreamEvent } from "./types.js";
+import type { Address, Options, Snapshot, Status, StreamEvent } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
 export interface Stream extends AsyncIterable<StreamEvent> {
@@ -15,7 +15,7 @@ export interface Stream extends AsyncIterable<StreamEvent> {
 }
 
 /** Opens a stream: at once if `onEvent` is given, otherwise when iteration starts. */
-export function connect(url: string | URL, options: Options = {}): Stream {
+export function connect(url: Address, options: Options = {}): Stream {
   const { load, onEvent, onError } = options;
   const connection = new Connection(url, options);
   const chain = new Chain(options);

@@ -17,6 +17,9 @@ export interface StreamEvent {
   _meta?: Record<string, unknown>;
 }
 
+/** A URL, or a function that returns one for each request. */
+export type Address = string | URL | (() => string | URL);
+
 export type Status = "connecting" | "open" | "reconnecting" | "idle" | "closed";
 
 export interface Snapshot {

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import sys
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -36,7 +37,15 @@ if TYPE_CHECKING:
 
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-__all__ = ["DIALECTS", "TIMEOUT", "Database", "as_utc", "describe_failure", "is_missing_table"]
+__all__ = [
+    "DIALECTS",
+    "IN_MEMORY",
+    "TIMEOUT",
+    "Database",
+    "as_utc",
+    "describe_failure",
+    "is_missing_table",
+]
 
 DIALECTS: Final = {
     "postgres": "postgresql",
@@ -48,6 +57,8 @@ DIALECTS: Final = {
     "sqlite": "sqlite",
 }
 """The SQL dialect for each URL scheme."""
+
+IN_MEMORY: Final = ":memory:"
 
 TIMEOUT: Final = 30.0
 """Seconds allowed for one unit of work, including the wait for a connection."""
@@ -105,15 +116,13 @@ class Database:
                     "Use a file: sqlite:///PATH."
                 )
             self.name = str(Path(self.name).resolve())
+        self._configured_name = self.name
         self._options = engine_options
         self._engine: AsyncEngine | None = None
         self._watchdog = Watchdog(
             str(self), self.dialect, lambda sql: asyncio.run(self._probe(sql))
         )
-        is_mysql = self.dialect == "mysql"
-        self._connector = (
-            MySqlConnector(self.url, 2 * TIMEOUT) if is_mysql else PostgresConnector(self.url)
-        )
+        self._connector = self._build_connector()
 
     def __str__(self) -> str:
         if self.dialect == "sqlite":
@@ -128,6 +137,14 @@ class Database:
             self._engine = self._create_engine()
         return self._engine
 
+    def follow_test_database(self) -> None:
+        """Switch to Django's test database if ``tidegate.django`` is installed and tests run."""
+        app = sys.modules.get("tidegate.django.databases")
+        name = app and app.find_test_name(self.dialect, self._configured_name)
+        if name and name != self.name:
+            self.name, self.url = name, self.url.set(database=name)
+            self._connector = self._build_connector()
+
     async def close(self) -> None:
         """Close the pool. The next use creates a new one."""
         engine, self._engine = self._engine, None
@@ -137,6 +154,7 @@ class Database:
 
     def create_sync_engine(self) -> sa.Engine:
         """Return a new pool for threads, with the database's default isolation level."""
+        self.follow_test_database()
         drivers = _SYNC_DRIVERS[self.dialect]
         module = next(filter(importlib.util.find_spec, drivers), None)
         if module is None:
@@ -233,7 +251,17 @@ class Database:
             finally:
                 self._connector.abort(connection)
 
+    def _build_connector(self) -> MySqlConnector | PostgresConnector:
+        is_mysql = self.dialect == "mysql"
+        return MySqlConnector(self.url, 2 * TIMEOUT) if is_mysql else PostgresConnector(self.url)
+
     def _create_engine(self) -> AsyncEngine:
+        self.follow_test_database()
+        if self.name == IN_MEMORY:
+            raise InvalidConfig(
+                "A started bus cannot share Django's in-memory test database. "
+                'Set DATABASES[...]["TEST"]["NAME"] to a file.'
+            )
         driver, extra = _DRIVERS[self.dialect]
         if importlib.util.find_spec(driver) is None:
             raise MissingExtra(driver, extra)

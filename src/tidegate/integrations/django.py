@@ -25,14 +25,30 @@ if TYPE_CHECKING:
     from tidegate.channel import Channel
     from tidegate.stream.opening import StreamSource, WireSource
 
-__all__ = ["EventStreamResponse", "StreamMiddleware"]
+__all__ = ["DeferredResponse", "EventStreamResponse", "StreamMiddleware", "can_defer"]
 
 _STREAMS: Final = "tidegate.django.streams"
 _MARKER: Final = b"tidegate-placeholder"
 _PLACEHOLDER_HEADERS: Final = {_MARKER, b"content-encoding", b"content-length", b"content-type"}
 
 
-class EventStreamResponse(StreamingHttpResponse):  # type: ignore[misc]
+def can_defer(request: HttpRequest) -> bool:
+    """Return whether the request passed through `StreamMiddleware`."""
+    return _STREAMS in getattr(request, "scope", {})
+
+
+class DeferredResponse(StreamingHttpResponse):  # type: ignore[misc]
+    """A placeholder that `StreamMiddleware` replaces with an ASGI response. See `can_defer`."""
+
+    def __init__(self, response: ASGIApp, request: HttpRequest) -> None:
+        super().__init__(_empty_body(), content_type="text/event-stream")
+        streams = request.scope[_STREAMS]
+        key = b"%d" % len(streams)
+        streams[key] = response
+        self[_MARKER.decode()] = key
+
+
+class EventStreamResponse(DeferredResponse):
     """Streams `source` from a sync or async view. `options` are those of `EventStream`.
 
     Django middleware can add headers and cookies or replace the response, but never sees events.
@@ -44,17 +60,13 @@ class EventStreamResponse(StreamingHttpResponse):  # type: ignore[misc]
     def __init__(
         self, source: Channel | StreamSource | WireSource, request: HttpRequest, **options: Any
     ) -> None:
-        streams = getattr(request, "scope", {}).get(_STREAMS)
-        if streams is None:
+        if not can_defer(request):
             raise ImproperlyConfigured(
                 "EventStreamResponse needs StreamMiddleware and an ASGI server. In asgi.py, set "
                 "application = StreamMiddleware(get_asgi_application(), gateway), and serve it "
                 "with uvicorn instead of runserver or a WSGI server."
             )
-        super().__init__(_empty_body(), content_type="text/event-stream")
-        key = b"%d" % len(streams)
-        streams[key] = EventStream(source, Request(request.scope), **options)
-        self[_MARKER.decode()] = key
+        super().__init__(EventStream(source, Request(request.scope), **options), request)
 
 
 class StreamMiddleware:
@@ -75,8 +87,8 @@ class StreamMiddleware:
         if scope["type"] == "lifespan":
             await self._gateway(scope, receive, send)
             return
-        streams: dict[bytes, EventStream] = {}
-        stream: EventStream | None = None
+        streams: dict[bytes, ASGIApp] = {}
+        stream: ASGIApp | None = None
         headers: list[tuple[bytes, bytes]] = []
         disconnected = False
 

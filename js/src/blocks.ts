@@ -1,0 +1,54 @@
+// The blocks of Django's {% live %} tag. They are marked by comments, which are valid anywhere:
+// <!--tidegate TAG CHANNEL SIGNATURE--> ... <!--/tidegate-->
+import { listSiblings, morph } from "./morph.js";
+
+export interface Block {
+  /** Identifies the template tag. Blocks in a loop share it. */
+  tag: string;
+  channel?: string;
+  signature?: string;
+  start: Comment;
+  end: Comment;
+  nested: boolean;
+}
+
+export function findBlocks(page: Document): Block[] {
+  const blocks: Block[] = [];
+  const starts: Comment[] = [];
+  const walker = page.createTreeWalker(page, NodeFilter.SHOW_COMMENT);
+  while (walker.nextNode()) {
+    const comment = walker.currentNode as Comment;
+    if (comment.data.startsWith("tidegate ")) starts.push(comment);
+    const start = comment.data === "/tidegate" && starts.pop();
+    if (!start) continue;
+    const [, tag = "", channel, signature] = start.data.split(" ");
+    blocks.push({ tag, channel, signature, start, end: comment, nested: starts.length > 0 });
+  }
+  return blocks;
+}
+
+/** Updates each block from its counterpart in `page`, and empties those that have none. */
+export function updateBlocks(page: Document): void {
+  const [current, fetched] = [findOutermost(document), findOutermost(page)];
+  const unused = new Set(fetched);
+  for (const block of current) {
+    const withTag = (blocks: Block[]) => blocks.filter(({ tag }) => tag === block.tag);
+    const candidates = withTag([...unused]);
+    const isOnly = withTag(current).length === 1 && candidates.length === 1;
+    const source = candidates.find(({ channel }) => isOnly || channel === block.channel);
+    if (source) unused.delete(source);
+    block.start.data = source?.start.data ?? `tidegate ${block.tag}`;
+    const nodes = source ? listSiblings(source.start.nextSibling, source.end) : [];
+    morph(block.start.parentNode as Node, block.start.nextSibling, block.end, nodes);
+  }
+}
+
+function findOutermost(page: Document): Block[] {
+  const blocks = findBlocks(page);
+  // The parser puts the end marker into a <tbody> that it implied, or an element left open.
+  for (const { start, end } of blocks) {
+    const parent = start.parentNode as Node;
+    while (end.parentNode !== parent && parent.contains(end)) end.parentElement?.after(end);
+  }
+  return blocks.filter(({ start, end, nested }) => !nested && start.parentNode === end.parentNode);
+}

@@ -1,0 +1,36 @@
+"""The app's configuration."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from django.apps import AppConfig
+from django.conf import settings
+from django.core import checks
+from django.db.models.signals import pre_migrate
+
+from tidegate.django.checks import check_project
+from tidegate.django.databases import prepare_databases
+from tidegate.django.schema import keep_tables_current
+
+__all__ = ["TidegateConfig"]
+
+_TAGS: Final = "tidegate.django.templatetags.tidegate"
+
+
+class TidegateConfig(AppConfig):  # type: ignore[misc]
+    """Registers the checks and the template tag. It starts nothing."""
+
+    name = "tidegate.django"
+    label = "tidegate"
+
+    def ready(self) -> None:
+        """Run before a test runner switches to the test databases."""
+        prepare_databases()
+        checks.register(check_project, "tidegate")
+        pre_migrate.connect(keep_tables_current, sender=self)
+        for engine in settings.TEMPLATES:
+            if engine.get("BACKEND") == "django.template.backends.django.DjangoTemplates":
+                options = engine.setdefault("OPTIONS", {})
+                # First, so that a project's own tag of this name wins.
+                options["builtins"] = list(dict.fromkeys([_TAGS, *options.get("builtins", ())]))

@@ -1,0 +1,92 @@
+"""System checks."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, Final
+
+from django.conf import settings
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, router
+from django.urls import NoReverseMatch, reverse
+from django.utils.module_loading import import_string
+
+from tidegate.backends.sql import IN_MEMORY
+from tidegate.django.broadcasting import list_broadcasting_models
+from tidegate.django.conf import read_settings
+from tidegate.django.databases import is_test_database, list_aliases, read_name
+from tidegate.errors import TidegateError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+__all__ = ["check_project"]
+
+_DRIVERS: Final = {"postgresql": "asyncpg", "mysql": "asyncmy", "sqlite": "aiosqlite"}
+
+
+def check_project(**_: object) -> list[Any]:
+    """Report what would keep events from reaching a page."""
+    try:
+        aliases = list_aliases()
+    except ImproperlyConfigured as error:
+        return [checks.Error(str(error), id="tidegate.E001")]
+    models = list_broadcasting_models()
+    found = [
+        checks.Error(
+            f"The model is written to the database {alias!r}, which no relay reads.",
+            hint='Add it to TIDEGATE["DATABASES"], and let your routers migrate "tidegate" there.',
+            obj=model,
+            id="tidegate.E002",
+        )
+        for model in models
+        if (alias := router.db_for_write(model)) not in aliases
+    ]
+    if _has_urls():
+        found += _check_serving(connections[aliases[0]])
+    elif models:
+        hint = 'Add path("live/", include("tidegate.django.urls")) to urlpatterns.'
+        found.append(checks.Warning("No URL serves the events.", hint, id="tidegate.W001"))
+    return found
+
+
+def _check_serving(connection: Any) -> Iterator[Any]:
+    if not all(map(find_spec, ["starlette", _DRIVERS[connection.vendor]])):
+        extras = "django,mysql" if connection.vendor == "mysql" else "django"
+        hint = f"Run pip install 'tidegate[{extras}]'."
+        yield checks.Error("A package that streams need is missing.", hint, id="tidegate.E003")
+    elif (given := read_settings()).broker or given.options:
+        from tidegate.django.service import ProjectService  # noqa: PLC0415 - slow to import
+
+        try:
+            ProjectService()
+        except (TidegateError, TypeError, ValueError) as error:
+            yield checks.Error(f"The TIDEGATE setting is invalid: {error}", id="tidegate.E001")
+    if not any(map(_is_session_middleware, settings.MIDDLEWARE)):
+        yield checks.Warning(
+            "Without sessions, anyone who obtains a page's signatures can use them.",
+            "Add django.contrib.sessions.middleware.SessionMiddleware to MIDDLEWARE.",
+            id="tidegate.W002",
+        )
+    if read_name(connection) == IN_MEMORY and not is_test_database(connection):
+        yield checks.Warning(
+            "Pages will not update, because no relay can read an in-memory database.",
+            f"Set the NAME of the database {connection.alias!r} to a file.",
+            id="tidegate.W003",
+        )
+
+
+def _is_session_middleware(path: str) -> bool:
+    try:
+        classes = getattr(import_string(path), "__mro__", ())
+    except ImportError:  # Django reports it
+        return False
+    return any(one.__name__ == "SessionMiddleware" for one in classes)
+
+
+def _has_urls() -> bool:
+    try:
+        return bool(getattr(settings, "ROOT_URLCONF", None) and reverse("tidegate:stream"))
+    except NoReverseMatch:
+        return False

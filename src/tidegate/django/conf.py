@@ -1,0 +1,31 @@
+"""The optional ``TIDEGATE`` setting."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+
+__all__ = ["Settings", "read_settings"]
+
+
+class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="upper"):
+    """The keys of ``TIDEGATE``, which docs/django.md describes."""
+
+    broker: str | None = None
+    databases: Annotated[list[str], msgspec.Meta(min_length=1)] | None = None
+    max_age: Annotated[float, msgspec.Meta(gt=0)] = 300.0
+    options: dict[str, Any] = {}
+
+
+def read_settings() -> Settings:
+    """Return the setting, or raise `ImproperlyConfigured`."""
+    try:
+        return msgspec.convert(getattr(settings, "TIDEGATE", {}), Settings)
+    except msgspec.ValidationError as error:
+        raise ImproperlyConfigured(
+            f"The TIDEGATE setting is invalid: {error}. "
+            "Use a dict with any of BROKER, DATABASES, MAX_AGE and OPTIONS."
+        ) from None

@@ -1,0 +1,128 @@
+"""Translates Django's ``DATABASES`` into Tidegate's terms, also under a test runner."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import unquote
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections, router
+
+from tidegate.backends.sql import IN_MEMORY
+from tidegate.django.conf import read_settings
+
+# isort: split
+# After tidegate.backends.sql, which names the extra to install if SQLAlchemy is missing.
+import sqlalchemy as sa
+
+__all__ = [
+    "VENDORS",
+    "build_url",
+    "find_test_name",
+    "is_test_database",
+    "list_aliases",
+    "prepare_databases",
+    "read_name",
+]
+
+VENDORS: Final = ("postgresql", "mysql", "sqlite")
+
+# The other OPTIONS configure Django or its driver, and would be sent to the server.
+_PASSED: Final = {
+    "postgresql": (
+        *("host", "port", "user", "password", "service", "passfile", "options"),
+        *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl"),
+        *("application_name", "target_session_attrs", "assume_role"),
+    ),
+    "mysql": (
+        *("unix_socket", "read_default_file", "read_default_group"),
+        *("ssl_mode", "ssl_ca", "ssl_capath", "ssl_cert", "ssl_key", "ssl_cipher"),
+    ),
+}
+_configured_names: Final[dict[str, str]] = {}
+
+
+def prepare_databases() -> None:
+    """Remember the configured names, and let SQLite transactions wait for the relay's writes."""
+    for connection in connections.all():
+        _configured_names.setdefault(connection.alias, read_name(connection))
+        if connection.vendor == "sqlite":
+            # A deferred transaction that has read fails at once if another connection writes.
+            connection.settings_dict["OPTIONS"].setdefault("transaction_mode", "IMMEDIATE")
+
+
+def list_aliases() -> list[str]:
+    """Return the databases that carry events. On PostgreSQL, the first also holds the history.
+
+    Raises:
+        ImproperlyConfigured: there is none, or ``TIDEGATE`` names an unusable one.
+    """
+    usable = [one.alias for one in connections.all() if one.vendor in VENDORS]
+    aliases = read_settings().databases or [
+        alias
+        for alias in sorted(usable, key=lambda alias: alias != DEFAULT_DB_ALIAS)
+        if router.allow_migrate(alias, "tidegate")
+        and not connections[alias].settings_dict["TEST"]["MIRROR"]
+    ]
+    if not aliases or set(aliases) - set(usable):
+        raise ImproperlyConfigured(
+            f"Tidegate cannot use the databases {aliases}. It needs a PostgreSQL, MySQL or SQLite "
+            'database in DATABASES that your routers let the app "tidegate" migrate.'
+        )
+    return aliases
+
+
+def read_name(connection: Any) -> str:
+    """Return a database's current name; for SQLite, an absolute path or `IN_MEMORY`."""
+    name = str(connection.settings_dict["NAME"] or "")
+    if connection.vendor != "sqlite":
+        return name
+    if connection.is_in_memory_db() or name.startswith(f"file:{IN_MEMORY}"):
+        return IN_MEMORY
+    if name.startswith("file:"):
+        name = unquote(name.removeprefix("file:").partition("?")[0])
+    return str(Path(name).resolve())
+
+
+def is_test_database(connection: Any) -> bool:
+    """Return whether a test runner has replaced the configured database."""
+    name = read_name(connection)
+    return name != _configured_names.get(connection.alias, name)
+
+
+def find_test_name(dialect: str, name: str) -> str | None:
+    """Return the name of the test database that currently replaces a configured one."""
+    for alias, configured in _configured_names.items():
+        connection = connections[alias]
+        if (connection.vendor, configured) == (dialect, name) and is_test_database(connection):
+            return read_name(connection)
+    return None
+
+
+def build_url(connection: Any) -> str:
+    """Return the URL of a connection's current database."""
+    vendor, given, name = connection.vendor, connection.settings_dict, read_name(connection)
+    if vendor == "sqlite":
+        return sa.URL.create(vendor, database=name).render_as_string()
+    options = dict(given["OPTIONS"])
+    if isinstance(tls := options.get("ssl"), dict):
+        options |= {f"ssl_{key}": value for key, value in tls.items()}
+    query = {key: str(options[key]) for key in _PASSED[vendor] if options.get(key)}
+    if "assume_role" in query:
+        query["role"] = query.pop("assume_role")
+    host, port = given["HOST"] or None, str(given["PORT"] or "")
+    if vendor == "postgresql" and host and (host.startswith("/") or "," in host):
+        query |= {"host": host, "port": port} if port else {"host": host}
+        host, port = None, ""
+    elif host and host.startswith("/"):
+        query["unix_socket"], host = host, None
+    return sa.URL.create(
+        vendor,
+        query.pop("user", given["USER"]) or None,
+        query.pop("password", given["PASSWORD"]) or None,
+        host,
+        int(port) if port else None,
+        name or None,
+        query,
+    ).render_as_string(hide_password=False)

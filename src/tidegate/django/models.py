@@ -1,0 +1,3 @@
+"""The tables have no models. Django sends ``pre_migrate`` only to apps with this module."""
+
+__all__: list[str] = []

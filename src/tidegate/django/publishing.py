@@ -1,0 +1,95 @@
+"""Inserts events into the outbox, in Django's current transaction."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, transaction
+
+from tidegate.backends.sql import IN_MEMORY, Database
+from tidegate.django.databases import build_url, is_test_database, list_aliases
+from tidegate.django.recording import record_on_commit
+from tidegate.errors import SchemaMismatch
+from tidegate.events.sql.tables import Tables
+from tidegate.events.transports.outbox.writer import Writer
+from tidegate.live.frames import LiveEvent, build_frame, build_outbox_row
+from tidegate.live.recording import is_capturing
+
+# isort: split
+import sqlalchemy as sa
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+__all__ = ["join_transaction", "publish", "write_events"]
+
+
+def publish(channel: str, type: str, data: Any = None, *, using: str | None = None) -> None:  # noqa: A002
+    """Publish an event if the current transaction commits, or now if there is none.
+
+    In async code, call it through ``sync_to_async``.
+
+    Args:
+        channel: a name such as ``user:7``.
+        type: a name such as ``loan.renewed``.
+        data: anything that msgspec encodes as JSON, up to 1 MiB.
+        using: the database whose transaction to join; normally ``default``.
+
+    Raises:
+        InvalidChannelName: the channel is invalid.
+        InvalidEventType: the type is invalid.
+        InvalidEvent: the type is reserved.
+        UnknownPayload: the data cannot be encoded.
+        PayloadTooLarge: the data is too large.
+        SchemaMismatch: the migration has not run.
+        ImproperlyConfigured: the app is not installed, or the database carries no events.
+    """
+    write_events(using or list_aliases()[0], [LiveEvent(channel, type, data)])
+
+
+def join_transaction(alias: str) -> AbstractContextManager[Any]:
+    """Return a context for the current transaction, without a savepoint, or for a new one."""
+    context: AbstractContextManager[Any] = transaction.atomic(alias)
+    return nullcontext() if connections[alias].in_atomic_block else context
+
+
+def write_events(alias: str, events: Sequence[LiveEvent]) -> None:
+    """Insert events. Raises the errors of `publish`."""
+    if not events:
+        return
+    if not apps.is_installed("tidegate.django"):
+        raise ImproperlyConfigured('Add "tidegate.django" to INSTALLED_APPS, and run migrate.')
+    if alias not in list_aliases():
+        raise ImproperlyConfigured(
+            f"No relay reads the database {alias!r}, so its events would be lost. "
+            'Add it to TIDEGATE["DATABASES"], and let your routers migrate "tidegate" there.'
+        )
+    frames = [build_frame(event) for event in events]
+    connection = connections[alias]
+    # Tests may count their on_commit callbacks, and a relay also polls.
+    writer = _get_writer(build_url(connection), notify=not is_test_database(connection))
+    with join_transaction(alias):
+        try:
+            writer.write_sync(connection, [build_outbox_row(frame) for frame in frames])
+        except SchemaMismatch as error:
+            raise SchemaMismatch(
+                f"Tidegate's tables are missing in the database {alias!r}. "
+                f"Run `manage.py migrate --database {alias}`."
+            ) from error
+        if is_capturing():
+            record_on_commit(connection, list(zip(events, frames, strict=True)))
+
+
+@lru_cache(maxsize=64)
+def _get_writer(url: str, *, notify: bool) -> Writer:
+    if sa.make_url(url).database == IN_MEMORY:
+        # Database rejects this URL because it could not connect to it. A writer never connects.
+        database = Database("sqlite:///unused")
+        database.name = IN_MEMORY
+    else:
+        database = Database(url)
+    return Writer(database, Tables(sa.MetaData()).outbox, notify=notify)

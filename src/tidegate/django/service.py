@@ -1,0 +1,102 @@
+"""The gateway and the relays of a Django project."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from typing import Final
+
+from django.db import connections
+
+from tidegate.django.conf import read_settings
+from tidegate.django.databases import build_url, list_aliases
+from tidegate.errors import TidegateError
+from tidegate.events.bus import EventBus
+from tidegate.events.transports.live import LiveTransport
+from tidegate.events.transports.outbox import OutboxTransport
+from tidegate.live.service import LiveService
+from tidegate.stream.signals import chain_of_loop
+
+__all__ = ["ProjectService"]
+
+_LOG: Final = logging.getLogger("tidegate.live")
+_RETRY_SECONDS: Final = 30.0
+_STOP_SECONDS: Final = 2.0
+
+
+class ProjectService(LiveService):
+    """Relays every database that carries events. A failing secondary one affects no other."""
+
+    def __init__(self) -> None:
+        given = read_settings()
+        urls = {build_url(connections[alias]): alias for alias in list_aliases()}
+        first = next(iter(urls))
+        super().__init__(first, broker=given.broker, max_age=given.max_age, **given.options)
+        self._secondary = {url: alias for url, alias in urls.items() if url != first}
+        self._supervisor: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Start in this event loop; see `LiveService.start`."""
+        await super().start()
+        if self._supervisor is None:
+            self._supervisor = asyncio.create_task(self._supervise(), context=contextvars.Context())
+
+    async def stop(self) -> None:
+        """Close all streams and stop."""
+        supervisor, self._supervisor = self._supervisor, None
+        if supervisor is not None:
+            supervisor.cancel()
+            await asyncio.wait([supervisor])
+        await super().stop()
+
+    async def _supervise(self) -> None:
+        chain, relays = chain_of_loop(), _Relays(self.bus)
+        chain.add(relays)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for url, alias in self._secondary.items():
+                    tasks.create_task(self._relay(url, alias, relays))
+                await asyncio.Event().wait()
+        finally:
+            chain.remove(relays)
+
+    async def _relay(self, url: str, alias: str, relays: _Relays) -> None:
+        reported = ""
+        while True:
+            try:
+                async with EventBus(
+                    routes=[{"pattern": "*", "transports": ["outbox", "live"]}],
+                    transports=[OutboxTransport(url), LiveTransport(self.gateway)],
+                ) as bus:
+                    relays.buses.append(bus)
+                    await asyncio.Event().wait()
+            except Exception as error:  # noqa: BLE001 - logged and retried
+                if self._supervisor is None or asyncio.current_task().cancelling():  # type: ignore[union-attr]
+                    return
+                if str(error) != reported:
+                    _LOG.warning(
+                        "Events in the database %r are not relayed. If it has none, leave it out "
+                        'of TIDEGATE["DATABASES"]. %s',
+                        alias,
+                        reported := str(error),
+                        exc_info=not isinstance(error, TidegateError),
+                    )
+            await asyncio.sleep(_RETRY_SECONDS)
+
+
+class _Relays:
+    """Releases the outbox on SIGTERM and SIGINT, because Django has no lifespan shutdown."""
+
+    def __init__(self, bus: EventBus) -> None:
+        self.buses = [bus]
+
+    def refuse(self) -> None:
+        """Do nothing; the gateway refuses new streams."""
+
+    async def drain(self) -> None:
+        stops = [bus.stop(_STOP_SECONDS) for bus in self.buses]
+        await asyncio.gather(*stops, return_exceptions=True)  # unreleased leases expire
+
+    def disconnect(self) -> None:
+        """Do nothing; the process is about to exit."""

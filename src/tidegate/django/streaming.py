@@ -1,0 +1,129 @@
+"""Adapts the gateway's ASGI responses to Django's, under both ASGI and ``runserver``."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import connections
+from django.http import StreamingHttpResponse
+
+from tidegate.django.runtime import Runtime, get_runtime
+from tidegate.integrations.django import DeferredResponse, can_defer
+
+# isort: split
+# After the modules that name the extra to install if Starlette is missing.
+from starlette.requests import Request
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
+
+    from starlette.responses import Response
+    from starlette.types import Message, Scope
+
+__all__ = ["open_stream"]
+
+_LOG: Final = logging.getLogger("tidegate.live")
+_TIMEOUT: Final = 120.0
+"""Longer than a start, a heartbeat interval and the write timeout."""
+
+_tasks: Final[set[asyncio.Task[None]]] = set()
+
+
+def open_stream(request: Any, channels: list[str], user: str | None) -> Any:
+    """Return the response for authorized channels. Call it from a synchronous view."""
+    is_asgi = hasattr(request, "scope")
+    runtime = get_runtime(async_to_sync(_get_loop)() if is_asgi else None)
+    scope = request.scope if can_defer(request) else _build_scope(request)
+    opening = runtime.service.stream(Request(scope), channels, user=user)
+    stream = runtime.submit(opening).result(_TIMEOUT)
+    if can_defer(request):
+        return DeferredResponse(stream, request)
+    pipe = _Pipe(stream, scope)
+    start = runtime.submit(pipe.read()).result(_TIMEOUT)
+    headers = {name.decode(): value.decode("latin-1") for name, value in start.get("headers", ())}
+    headers["content-encoding"] = "identity"  # GZipMiddleware would hold events back
+    content = (_iterate_async if is_asgi else _iterate)(runtime, pipe)
+    return StreamingHttpResponse(content, status=start.get("status", 500), headers=headers)
+
+
+class _Pipe:
+    """Runs an ASGI response from the first `read`, and buffers one of its messages."""
+
+    def __init__(self, response: Response, scope: Scope) -> None:
+        self._response, self._scope = response, scope
+        self._messages: asyncio.Queue[Message] = asyncio.Queue(1)
+        self._task: asyncio.Task[None] | None = None
+
+    async def read(self) -> Message:
+        """Return the next message, or an empty one at the end."""
+        if self._task is None:
+            self._task = asyncio.create_task(self._run(), name="tidegate stream")
+            _tasks.add(self._task)
+            self._task.add_done_callback(self._finish)
+        if self._task.done() and self._messages.empty():
+            return {}
+        return await self._messages.get()
+
+    def close(self) -> None:
+        """Release the subscription, from any thread."""
+        if self._task is not None:
+            with suppress(RuntimeError):  # the loop is closed
+                self._task.get_loop().call_soon_threadsafe(self._task.cancel)
+
+    async def _run(self) -> None:
+        # Django detects a disconnect, and then closes the pipe.
+        await self._response(self._scope, asyncio.get_running_loop().create_future, self._send)
+
+    async def _send(self, message: Message) -> None:
+        async with asyncio.timeout(_TIMEOUT):
+            await self._messages.put(message)
+
+    def _finish(self, task: asyncio.Task[None]) -> None:
+        _tasks.discard(task)
+        with suppress(asyncio.QueueFull):
+            self._messages.put_nowait({})
+        if not task.cancelled() and (error := task.exception()):
+            _LOG.error("A stream failed", exc_info=error)
+
+
+def _iterate(runtime: Runtime, pipe: _Pipe) -> Iterator[bytes]:
+    try:
+        connections.close_all()  # Django would hold them until the response ends
+        while not runtime.loop.is_closed() and (
+            message := runtime.submit(pipe.read()).result(_TIMEOUT)
+        ):
+            yield message.get("body", b"")
+    finally:
+        pipe.close()
+
+
+async def _iterate_async(runtime: Runtime, pipe: _Pipe) -> AsyncIterator[bytes]:
+    try:
+        await sync_to_async(connections.close_all)()
+        while message := await asyncio.wrap_future(runtime.submit(pipe.read())):
+            yield message.get("body", b"")
+    finally:
+        pipe.close()
+
+
+async def _get_loop() -> asyncio.AbstractEventLoop:
+    return asyncio.get_running_loop()
+
+
+def _build_scope(request: Any) -> Scope:
+    """Describe the request without the server's extensions, which would bypass Django."""
+    return {
+        "type": "http",
+        "method": "GET",
+        "path": request.path,
+        "query_string": request.GET.urlencode().encode(),
+        "headers": [
+            (name.lower().encode(), value.encode("latin-1", "replace"))
+            for name, value in request.headers.items()
+        ],
+        "client": (request.META.get("REMOTE_ADDR", ""), 0),
+    }

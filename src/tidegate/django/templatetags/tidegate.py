@@ -1,0 +1,92 @@
+"""``{% live "user" user.pk %}…{% endlive %}``. js/src/blocks.ts reads its markers."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any, Final
+
+from django import template
+from django.contrib.messages.storage import default_storage
+from django.core.exceptions import ImproperlyConfigured
+from django.urls import NoReverseMatch, reverse
+from django.utils.html import format_html
+
+from tidegate.django.signing import sign_channel
+from tidegate.live.channels import ChannelTemplate, encode_channel
+
+__all__ = ["register"]
+
+register: Final = template.Library()
+
+
+class _LiveNode(template.Node):  # type: ignore[misc]
+    def __init__(self, parts: list[Any], nodelist: Any, tag: int) -> None:
+        self.nodelist = nodelist
+        self._parts = {f"p{index}": part for index, part in enumerate(parts)}
+        self._channel = ChannelTemplate(":".join(f"{{{name}}}" for name in self._parts))
+        self._tag = tag
+
+    def render(self, context: Any) -> str:
+        content: str = self.nodelist.render(context)
+        request = getattr(context, "request", None) or context.get("request")
+        # Fetching the page again would not reproduce an email, or the response to a POST.
+        if getattr(request, "method", None) != "GET":
+            return content
+        _prepare_request(request)
+        values = {name: part.resolve(context, True) for name, part in self._parts.items()}
+        channel = self._channel.fill(
+            {name: getattr(one, "pk", one) for name, one in values.items()}
+        )
+        marker, script = f"{self._tag:x}", ""
+        if channel is not None:
+            encode_channel(channel)  # fail here rather than in the browser
+            marker = " ".join([marker, *sign_channel(request, channel)])
+            script = _render_script(context, request)
+        return f"<!--tidegate {marker}-->{content}<!--/tidegate-->{script}"
+
+
+def _parse_live(parser: Any, token: Any) -> _LiveNode:
+    parts = [parser.compile_filter(part) for part in token.split_contents()[1:]]
+    if not parts:
+        raise template.TemplateSyntaxError(
+            '{% live %} needs a channel, as in {% live "user" user.pk %}.'
+        )
+    nodelist = parser.parse(["endlive"])
+    parser.delete_first_token()
+    # The position tells equal tags apart. Unlike a line number, it survives most deploys.
+    earlier = parser.extra_data.setdefault("tidegate", [])
+    earlier.append(token.contents)
+    name = getattr(parser.origin, "template_name", "")
+    tag = zlib.crc32(f"{name} {token.contents} {earlier.count(token.contents)}".encode())
+    return _LiveNode(parts, nodelist, tag)
+
+
+register.tag("live", _parse_live)
+
+
+def _prepare_request(request: Any) -> None:
+    request._cache_update_cache = False  # a cached page would never change
+    if "Tidegate-Refresh" in request.headers and hasattr(request, "_messages"):
+        # Nobody sees this response's messages, so leave them for the next page.
+        request._messages = default_storage(request)
+
+
+def _render_script(context: Any, request: Any) -> str:
+    """Return the script element, once per page."""
+    page = context.render_context.dicts[0]  # shared with included templates
+    if page.get(_LiveNode):
+        return ""
+    page[_LiveNode] = True
+    try:
+        url = reverse("tidegate:script")
+    except NoReverseMatch:
+        raise ImproperlyConfigured(
+            '{% live %} needs its URLs. Add path("live/", include("tidegate.django.urls")) to the '
+            "project's urlpatterns."
+        ) from None
+    # django-csp's and Django's nonces are lazy, and false until they are converted.
+    nonce = getattr(request, "csp_nonce", context.get("csp_nonce"))
+    attribute = "" if nonce is None else format_html(' nonce="{}"', str(nonce))
+    return str(
+        format_html('<script type="module" src="{}" data-tidegate{}></script>', url, attribute)
+    )

@@ -1,0 +1,14 @@
+"""The stream and its scripts. Include them with ``path("live/", include(...))``."""
+
+from django.urls import path
+
+from tidegate.django.views import serve_script, serve_stream
+
+__all__ = ["app_name", "urlpatterns"]
+
+app_name = "tidegate"
+urlpatterns = [
+    path("", serve_stream, name="stream"),
+    path("live.js", serve_script, {"name": "django.js"}, name="script"),
+    path("client.js", serve_script, {"name": "index.js"}, name="client"),
+]

@@ -1,0 +1,87 @@
+"""The views behind `tidegate.django.urls`."""
+
+from __future__ import annotations
+
+import threading
+from importlib.resources import files
+from typing import Any, Final, TypeVar
+
+from django.core.signing import BadSignature
+from django.db import connections
+from django.http import HttpResponse, JsonResponse
+from django.utils.cache import get_conditional_response, set_response_etag
+from django.views.decorators.http import require_GET, require_safe
+
+from tidegate.backends.sql import IN_MEMORY
+from tidegate.django.databases import list_aliases, read_name
+from tidegate.django.signing import verify_channels
+
+__all__ = ["serve_script", "serve_stream"]
+
+_View = TypeVar("_View")
+
+_MAX_CHANNELS: Final = 100
+_DEVELOPMENT_SERVERS: Final = ("WSGIServer/", "Werkzeug/")
+
+
+def _exempt(view: _View) -> _View:
+    """Apply ``login_not_required`` and, for every database, ``non_atomic_requests``."""
+    vars(view).update(login_required=False, _non_atomic_requests=connections)
+    return view
+
+
+@_exempt
+@require_safe  # type: ignore[untyped-decorator]
+def serve_script(request: Any, name: str) -> Any:
+    """Return a built script. It needs neither ``staticfiles`` nor ``collectstatic``."""
+    body = files("tidegate").joinpath("web", "client", name).read_bytes()
+    response = HttpResponse(body, "text/javascript", headers={"Cache-Control": "no-cache"})
+    set_response_etag(response)
+    return get_conditional_response(request, response["ETag"], response=response)
+
+
+@_exempt
+@require_GET  # type: ignore[untyped-decorator]
+def serve_stream(request: Any) -> Any:
+    """Stream the channels that a page has signed for this session."""
+    signed = request.GET.getlist("signed")
+    # Loading the user and the session discards a session that has ended.
+    user = getattr(getattr(request, "user", None), "pk", None)
+    is_locked_out = "_auth_user_id" in getattr(request, "session", ()) and user is None
+    try:
+        channels = [] if is_locked_out else verify_channels(request, signed)
+    except BadSignature:
+        channels = []
+    if not channels:
+        problem = "The signature is missing, expired or for another session. Load the page again."
+        return _refuse(403, "access_denied", problem)
+    if len(channels) > _MAX_CHANNELS:
+        problem = (
+            f"The page has {len(channels)} channels, and the limit is {_MAX_CHANNELS}. "
+            "Put one {% live %} block around the list instead of one around each row."
+        )
+        return _refuse(400, "bad_request", problem)
+    if read_name(connections[list_aliases()[0]]) == IN_MEMORY:
+        return HttpResponse(status=204)  # no relay can read it; this stops the client
+    if not _can_stream(request):
+        problem = (
+            "A stream would block this WSGI worker. Run `manage.py tidegate` and proxy "
+            f"{request.path} to it, or use ASGI. In development, use runserver with threads."
+        )
+        return _refuse(503, "broker_unavailable", problem)
+    # Imported here, so that management commands and WSGI workers do not load the gateway.
+    from tidegate.django.streaming import open_stream  # noqa: PLC0415
+
+    return open_stream(request, channels, None if user is None else str(user))
+
+
+def _can_stream(request: Any) -> bool:
+    return hasattr(request, "scope") or (
+        request.META.get("SERVER_SOFTWARE", "").startswith(_DEVELOPMENT_SERVERS)
+        and threading.current_thread().name not in ("MainThread", "django-main-thread")
+    )
+
+
+def _refuse(status: int, code: str, error: str) -> Any:
+    headers = {"Cache-Control": "no-store"}
+    return JsonResponse({"error": error, "code": code}, status=status, headers=headers)
