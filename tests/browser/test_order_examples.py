@@ -1,4 +1,4 @@
-"""The commit-to-browser examples: the README's, FastAPI and Django."""
+"""The Django example."""
 
 import os
 import shlex
@@ -11,7 +11,7 @@ from playwright.async_api import expect
 
 from tests.redis_servers import free_port
 from tests.servers import serve_command, serve_process
-from tests.test_readme import ROOT, SERVER, fences, lay_out
+from tests.test_readme import ROOT
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]
 
@@ -58,36 +58,6 @@ async def check_shop(page, url, gateway):
     assert (await page.request.get(f"{gateway}/v1/stream?channel=customer:2")).status == 403
     await page.context.clear_cookies()
     assert (await page.request.get(own)).status == 401
-
-
-async def test_readme(page, tmp_path):
-    lay_out(ROOT / "README.md", tmp_path)
-    last = {fence.language: fence.text for fence in fences(ROOT / "README.md")}
-    upgrade, serve, publish = (line.partition("#")[0] for line in last["sh"].splitlines())
-    run_python(f"-m {upgrade}")
-    with serve_process(*serve.split()[2:]) as url:
-        run_python(publish.removeprefix("python"))
-        await page.goto(f"{url}/healthz")
-        async with page.expect_console_message(
-            lambda m: m.type == "log", timeout=TIMEOUT_MS
-        ) as log:
-            await page.evaluate(last["js"].replace(SERVER, url))
-        assert await (await log.value).args[0].json_value() == {"customer": 7, "item": "rope"}
-
-
-@pytest.mark.parametrize("shared", [False, pytest.param(True, marks=pytest.mark.backends)])
-async def test_fastapi(page, shared, request):
-    page.set_default_timeout(TIMEOUT_MS)
-    copy_example("fastapi_orders")
-    env = {}
-    if shared:
-        env["DATABASE_URL"] = request.getfixturevalue("postgres_url").replace("://", "+asyncpg://")
-        env["BROKER_URL"] = request.getfixturevalue("redis_url")
-    options = ["--http", "tidegate.stream:DetachProtocol", "--port", "0"]
-    with serve_command(
-        sys.executable, "-m", "uvicorn", "app:app", *options, alive="/", env=env
-    ) as url:
-        await check_shop(page, url, f"{url}/live")
 
 
 async def test_django(page, tmp_path):
