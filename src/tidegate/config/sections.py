@@ -178,6 +178,11 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The tolerated clock skew of the issuer."""
     cookie: Annotated[str, string("a cookie's name", r"[A-Za-z0-9_.-]{1,128}")] = "tidegate_token"
     """The name of the JWT cookie."""
+    subscribe: Annotated[
+        tuple[str, ...],
+        strings('a list of channel patterns, such as ["user:{sub}"]', r"[!-+\--~]{1,256}"),
+    ] = ()
+    """The channels that a JWT without a ``tidegate`` claim may read."""
     api_keys: Annotated[
         tuple[str, ...],
         strings(

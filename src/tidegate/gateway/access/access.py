@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
+from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from tidegate.errors import AccessDenied
@@ -45,7 +47,7 @@ AUTHORIZATION: Final = "tidegate.authorization"
 COOKIE: Final = "tidegate_token"
 """The default name of the JWT cookie."""
 
-Authorize = Callable[[Request, Sequence[str]], Awaitable[Grant | None]]
+Authorize = Callable[[Request, Sequence[str]], Awaitable[Grant | None] | Grant | None]
 """Returns the grant for a request and its channels, or ``None`` if it is unauthenticated."""
 
 OriginCheck = Callable[[str, str], bool]
@@ -263,9 +265,17 @@ async def _call_authorize(authorize: Authorize, request: Request, channels: Sequ
     """Call the application's ``authorize``, failing closed on any error."""
     try:
         async with asyncio.timeout(_SECONDS):
-            grant: object = await authorize(request, channels)
+            grant: object
+            if inspect.iscoroutinefunction(authorize):
+                grant = authorize(request, channels)
+            else:
+                grant = await asyncio.to_thread(authorize, request, channels)
+            if inspect.isawaitable(grant):
+                grant = await grant
     except AccessDenied:
         raise
+    except HTTPException as refusal:
+        raise _convert_refusal(refusal) from None
     except Exception:  # noqa: BLE001 - application code
         _log.exception("authorize failed")
         raise AccessDenied(503, "access_unavailable", UNAVAILABLE) from None
@@ -275,6 +285,15 @@ async def _call_authorize(authorize: Authorize, request: Request, channels: Sequ
         _log.error("authorize must return a Grant or None, not %s", type(grant).__name__)
         raise AccessDenied(503, "access_unavailable", UNAVAILABLE)
     return grant
+
+
+def _convert_refusal(refusal: HTTPException) -> AccessDenied:
+    status, detail = refusal.status_code, str(refusal.detail)
+    if status >= 500:
+        return AccessDenied(503, "access_unavailable", UNAVAILABLE)
+    if status == 401 or status < 400:  # a redirect leads to a login page, which no stream can use
+        return AccessDenied(401, "unauthorized", detail)
+    return AccessDenied(status, "access_denied", detail)
 
 
 def is_reading(scope: Scope) -> bool:

@@ -83,6 +83,11 @@ def _build_verifier(
     config: AccessConfig, key: str | None, clock: Callable[[], float]
 ) -> TokenVerifier | None:
     if key is None and config.jwks_url is None:
+        if config.subscribe:
+            raise ConfigError(
+                "access.subscribe applies to JWTs, but no key verifies them. Set access.jwt_key, "
+                "jwt_key_file or jwks_url."
+            )
         return None
     setting = "jwt_key" if config.jwt_key_file is None else "jwt_key_file"
     if key is not None and config.jwks_url is not None:
@@ -106,7 +111,12 @@ def _build_verifier(
         assert config.jwks_url is not None  # noqa: S101 - one of them is given
         keys = KeySet(Fetcher(config.jwks_url, seconds=5.0))
     return tokens.TokenVerifier(
-        keys, issuer=config.issuer, audience=config.audience, leeway=config.leeway, clock=clock
+        keys,
+        issuer=config.issuer,
+        audience=config.audience,
+        leeway=config.leeway,
+        subscribe=config.subscribe,
+        clock=clock,
     )
 
 

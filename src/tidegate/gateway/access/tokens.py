@@ -10,7 +10,7 @@ import jwt
 
 from tidegate.errors import AccessDenied
 from tidegate.gateway.access.cache import TTLCache
-from tidegate.gateway.access.grant import parse_claims
+from tidegate.gateway.access.grant import CLAIM, parse_claims
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -52,6 +52,7 @@ class TokenVerifier:
         issuer: the required ``iss``; ``None`` accepts any.
         audience: the required ``aud``; ``None`` rejects tokens that have one.
         leeway: tolerated clock skew in seconds.
+        subscribe: the patterns that a token without a permissions claim may read.
         clock: returns Unix time.
     """
 
@@ -62,11 +63,13 @@ class TokenVerifier:
         issuer: str | None = None,
         audience: str | None = None,
         leeway: float = 0.0,
+        subscribe: Sequence[str] = (),
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._keys = keys
         self._expected: dict[str, Any] = {"issuer": issuer, "audience": audience}
         self.leeway = leeway
+        self._default_claims = {CLAIM: {"subscribe": subscribe}}
         self._clock = clock
         self._cache: TTLCache[tuple[Grant, str | None]] = TTLCache(_CACHE_SIZE)
         self._changes = 0
@@ -125,7 +128,7 @@ class TokenVerifier:
         return key_id if isinstance(key_id, str) else None
 
     def _verify(self, token: str, digest: bytes, key_id: str | None, keys: Sequence[Key]) -> Grant:
-        claims = self._decode_claims(token, keys)
+        claims = {**self._default_claims, **self._decode_claims(token, keys)}
         # Exclude the signature, which has several valid encodings.
         signed = _digest_of(token.rpartition(".")[0]).hex()
         grant = parse_claims(claims, now=self._clock(), leeway=self.leeway, token_id=signed)
