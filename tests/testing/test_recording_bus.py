@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from tests.events.support import UserCreated
-from tidegate.errors import ShutdownTimeout
+from tidegate.errors import ShutdownTimeout, TidegateError
 from tidegate.events import RawEvent, Retry, event
 from tidegate.testing import RecordingBus
 
@@ -116,3 +116,31 @@ async def test_a_handler_that_never_ends_fails_the_test():
     with pytest.raises(ShutdownTimeout, match="hang") as caught:
         await handled_by(hang, timeout=0.05)
     assert isinstance(caught.value.__context__, TimeoutError)
+
+
+@event("loan.changed", channel="user:{borrower}")
+class LoanChanged(msgspec.Struct):
+    borrower: str | None
+
+
+@pytest.mark.parametrize("borrower", [None, "no name"])
+def test_a_channel_that_production_rejects_is_rejected(borrower):
+    bus = RecordingBus()
+    bus.publish_sync(LoanChanged("7"), tx=object())
+    with pytest.raises(TidegateError, match="channel"):
+        bus.publish_sync(LoanChanged(borrower), tx=object())
+    assert bus.events(LoanChanged) == [LoanChanged("7")]
+
+
+def test_the_configured_routes_validate_a_publish():
+    events = {
+        "database": {"url": "sqlite:///unused.db"},
+        "transports": {"outbox": {"enabled": True}, "live": {"enabled": True}},
+        "routing": [{"pattern": "room.*", "transports": ["outbox", "live"], "channel": "r:{id}"}],
+    }
+    bus = RecordingBus.from_config({"events": events})
+    bus.publish_sync(RawEvent("room.opened", {"id": 1}), tx=object())
+    for kind, problem in ("room.opened", "field 'id'"), ("unrouted", "no transactional"):
+        with pytest.raises(TidegateError, match=problem):
+            bus.publish_sync(RawEvent(kind, {"id": None}), tx=object())
+    assert len(bus.published) == 1

@@ -9,20 +9,25 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from msgspec.structs import replace
 
+from tidegate.channel.names import event_type_problem
 from tidegate.config.events import EventsConfig
-from tidegate.errors import HandlerCrashed
+from tidegate.errors import HandlerCrashed, InvalidEvent, TidegateError
 from tidegate.events.bus import EventBus
 from tidegate.events.configured import resolve_config
+from tidegate.events.declaration import RawEvent, declaration_of
 from tidegate.events.middleware import Middleware
 from tidegate.events.threads import running_loop
 from tidegate.events.transports import Capabilities, MemoryTransport
+from tidegate.gateway.names import checked_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+    from datetime import datetime
     from types import TracebackType
 
     from tidegate.events.envelope import Envelope
     from tidegate.events.middleware import Answers, Delivery, Handle, Send
+    from tidegate.events.publisher import Options
     from tidegate.events.transports import Deliver, Frame, SubscriptionSpec, TransportSubscription
 
 __all__ = ["RecordingBus"]
@@ -48,7 +53,8 @@ class RecordingBus(EventBus):
 
     Args:
         middlewares: see `EventBus`.
-        config: see `EventBus` and `from_config`. Its routes and transports are ignored.
+        config: see `EventBus` and `from_config`. Its routes validate each publish, as in
+            production, but its transports are never started.
         timeout: total seconds to wait for handlers.
 
     Attributes:
@@ -68,10 +74,14 @@ class RecordingBus(EventBus):
         self._timeout = timeout
         self._memory = _Memory()
         self._recorder = _Recorder(self.published)
-        here = EventsConfig()
+        here, config = EventsConfig(), resolve_config(config)
+        self._production: EventBus | None = None
+        if config.routing:
+            with contextlib.suppress(TidegateError):  # it may need a custom transport or an extra
+                self._production = EventBus(config=replace(config, middleware=here.middleware))
         super().__init__(
             config=replace(
-                resolve_config(config),
+                config,
                 routing=here.routing,
                 default_transport=here.default_transport,
                 transports=here.transports,
@@ -80,6 +90,13 @@ class RecordingBus(EventBus):
             middlewares=[*middlewares, self._recorder],
             error_sink=lambda error, _: self.errors.append(error),
         )
+
+    def _prepare(
+        self, event: Any, options: Options, tx: Any, deliver_at: datetime | None
+    ) -> tuple[Frame, tuple[str, ...]] | None:
+        if self._production is not None:
+            self._production._prepare(event, options, tx, deliver_at)  # noqa: SLF001
+        return super()._prepare(event, options, tx, deliver_at)
 
     @overload
     def events(self, of: type[_EventT]) -> list[_EventT]: ...
@@ -149,6 +166,15 @@ class _Memory(MemoryTransport):
     async def start(self) -> None:
         self._loop = asyncio.get_running_loop()
         await super().start()
+
+    def resolve_channels(self, frame: Frame, templates: Sequence[str]) -> tuple[str, ...]:
+        """Reject the declared channels that the ``live`` transport would reject."""
+        del templates
+        event = frame.envelope.payload
+        channels = [] if type(event) is RawEvent else declaration_of(type(event)).channels_of(event)
+        if channels and (problem := event_type_problem(frame.envelope.type)) is not None:
+            raise InvalidEvent(*problem)
+        return tuple(map(checked_name, channels))
 
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:
         if spec.retry is not None:
