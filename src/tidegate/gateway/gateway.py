@@ -22,6 +22,7 @@ from tidegate.gateway.service import GatewayService
 from tidegate.stream import STATE_KEY, Drain
 from tidegate.stream.engine import MAX_BACKLOG_BYTES
 from tidegate.stream.responses import json_errors
+from tidegate.web import build_client_routes
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Mapping
@@ -77,9 +78,9 @@ class Gateway(GatewayService):
         max_history_bytes: sets the process-wide budget for in-memory history on start.
         unsubscribe_delay: seconds to stay subscribed after a channel's last stream closes.
         open_to_all: serve unknown namespaces with the default options.
-        authorize: an async callback that receives the request and its channel names, and returns a
-            `Grant`, or ``None`` if unauthenticated. Without this or ``access``, the routes are
-            unprotected.
+        authorize: a callback that receives the request and its channel names, and returns a
+            `Grant`, or ``None`` if unauthenticated. It may raise ``HTTPException``. A plain
+            function runs in a thread. Without this or ``access``, the routes are unprotected.
         allow_unauthenticated: confirms that running without ``authorize`` and ``access`` is
             intended. Otherwise the first unauthenticated request logs a warning.
         allow_origins: other origins, such as ``https://app.example``, that may send
@@ -196,7 +197,9 @@ class Gateway(GatewayService):
             rng=rng,
         ).routes
         self._app = Starlette(
-            routes=self._routes, exception_handlers=json_errors(), lifespan=self._lifespan
+            routes=[*self._routes, *build_client_routes()],
+            exception_handlers=json_errors(),
+            lifespan=self._lifespan,
         )
         self._app.router.redirect_slashes = False
 

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final
 
-from starlette.routing import Route
+from starlette.routing import Route, Router
 
 from tidegate.channel import Channel
 from tidegate.errors import AccessDenied, BrokerUnavailable
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
     from starlette.responses import Response
+    from starlette.types import Receive, Scope, Send
 
     from tidegate.gateway import Gateway
     from tidegate.gateway.access.access import Access
@@ -42,29 +43,37 @@ _SUBSCRIBE_DELAY: Final = 0.1
 
 
 class Dashboard:
-    """Samples the cluster once for all open dashboards, and only while there are any."""
+    """Samples the cluster once for all open dashboards, and only while there are any.
 
-    def __init__(self, gateway: Gateway, access: Access) -> None:
+    Mounted in an application in place of its gateway, it serves the gateway's routes too.
+    """
+
+    def __init__(self, gateway: Gateway, access: Access | None = None) -> None:
         self._gateway = gateway
-        self._policy = AccessPolicy(access, gateway.namespaces)
+        self._policy = AccessPolicy(access or gateway.access, gateway.namespaces)
         self._samples = Channel("dashboard", ring_size=1)
-        self._requested = asyncio.Event()
+        self._requested = False
+        self._sampler: asyncio.Task[None] | None = None
         self.routes = [
             *build_client_routes(),
             *build_page_routes(),
             Route("/dashboard/login-hint", self._login_hint, methods=["GET"]),
             Route("/v1/dashboard/stream", self._stream, methods=["GET"]),
         ]
+        self._router = Router(self.routes, redirect_slashes=False, default=gateway)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle an HTTP request. The gateway must be running."""
+        await self._router(scope, receive, send)
 
     @asynccontextmanager
     async def run(self) -> AsyncIterator[None]:
-        """Run the sampler. The gateway must be running."""
-        task = asyncio.create_task(self._sample_on_demand(), name="dashboard sampler")
+        """Stop the sampler at the end of the block. Otherwise it ends with the last stream."""
         try:
             yield
         finally:
-            task.cancel()
-            await asyncio.wait([task])
+            if self._sampler is not None and self._sampler.cancel():
+                await asyncio.wait([self._sampler])
 
     async def _login_hint(self, request: Request) -> Response:
         """Let the page skip a request that would get a 401, which browsers log as an error."""
@@ -82,38 +91,40 @@ class Dashboard:
             self._policy.check_admin(grant)
         except AccessDenied as denied:
             return denial_response(denied, request.scope, form="status")
-        self._requested.set()
+        self._requested = True
+        if self._sampler is None or self._sampler.done():
+            self._sampler = asyncio.create_task(self._sample(), name="dashboard sampler")
         return EventStream(
             self._samples,
             request,
             retry_ms=1000,
+            drain=self._gateway.drain,
             expires=grant.expires,
             # Registering the stream lets a revocation close it.
             place=self._gateway.place_of(request, grant, ("/dashboard",)),
         )
 
-    async def _sample_on_demand(self) -> None:
-        while await self._requested.wait():
-            await asyncio.sleep(_SUBSCRIBE_DELAY)
-            previous: dict[str, NodeStats] = {}
-            faults: list[dict[str, str]] = []
-            while self._requested.is_set() or self._samples.statistics().subscribers:
-                self._requested.clear()
-                nodes: list[NodeStats] = []
-                try:
-                    nodes, unreachable = await self._gateway.cluster.stats()
-                    self._samples.publish("sample", _summarize(nodes, previous, unreachable))
-                    previous = {node.id: node for node in nodes}
-                except BrokerUnavailable:
-                    self._samples.publish("sample_failed", "The broker is unavailable.")
-                except Exception:  # noqa: BLE001 - the sampler must keep running
-                    _log.exception("the dashboard could not sample the cluster")
-                    self._samples.publish("sample_failed", "Sampling failed; see the server log.")
-                # One more event after the last fault clears the list.
-                if (current := list_faults(self._gateway, nodes)) or faults:
-                    self._samples.publish("faults", current)
-                faults = current
-                await asyncio.sleep(_INTERVAL)
+    async def _sample(self) -> None:
+        await asyncio.sleep(_SUBSCRIBE_DELAY)
+        previous: dict[str, NodeStats] = {}
+        faults: list[dict[str, str]] = []
+        while self._requested or self._samples.statistics().subscribers:
+            self._requested = False
+            nodes: list[NodeStats] = []
+            try:
+                nodes, unreachable = await self._gateway.cluster.stats()
+                self._samples.publish("sample", _summarize(nodes, previous, unreachable))
+                previous = {node.id: node for node in nodes}
+            except BrokerUnavailable:
+                self._samples.publish("sample_failed", "The broker is unavailable.")
+            except Exception:  # noqa: BLE001 - the sampler must keep running
+                _log.exception("the dashboard could not sample the cluster")
+                self._samples.publish("sample_failed", "Sampling failed; see the server log.")
+            # One more event after the last fault clears the list.
+            if (current := list_faults(self._gateway, nodes)) or faults:
+                self._samples.publish("faults", current)
+            faults = current
+            await asyncio.sleep(_INTERVAL)
 
 
 def _summarize(
