@@ -430,7 +430,8 @@ class EventBus:
 
         With ``tx`` it publishes in the calling thread and needs no started bus, which suits
         scripts, Flask and Celery. ``tx`` must be synchronous, not an ``AsyncSession``. Without
-        ``tx`` the bus must be running. SQLAlchemy's flush hooks may call it in any thread.
+        ``tx`` the bus must be running. With a SQLAlchemy ``tx`` it works in any thread, and also
+        after `stop`, so flush hooks may call it.
 
         Raises:
             RuntimeError: called in the event loop's thread, or with ``tx`` while a transport or
@@ -439,10 +440,10 @@ class EventBus:
                 the message says that nothing was done.
             Exception: see `publish`.
         """
-        if self._state in ("stopping", "stopped") or tx is NO_TX:
-            self._check(tx, background=False)
-        # SQLAlchemy's hooks run in the event loop's thread, and cannot await.
+        # SQLAlchemy's hooks cannot await, and run whatever the thread and the state of the bus.
         may_be_hook = any(cls.__module__.startswith("sqlalchemy.") for cls in type(tx).__mro__)
+        if (self._state in ("stopping", "stopped") and not may_be_hook) or tx is NO_TX:
+            self._check(tx, background=False)
         # This would also deadlock between two runs of this thread's event loop.
         if (self._is_here() and not may_be_hook) or (tx is NO_TX and self._thread == get_ident()):
             raise RuntimeError(
