@@ -66,8 +66,8 @@ SCRIPTS = [
     and following.language == "text"
     and not following.before
 ]
-# tests/browser/test_order_examples.py runs place_order.py.
-APPS = {"place_order.py", "app.py", "billing.py", "chat.py", "shop.py"}
+# tests/live/test_examples.py runs live_list.py.
+APPS = {"live_list.py", "app.py", "billing.py", "chat.py", "shop.py"}
 TESTS = [
     pytest.param(fence, following.text, id=str(fence))
     for fence, following in FOLLOWED

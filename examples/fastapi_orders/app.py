@@ -1,28 +1,22 @@
-"""FastAPI and SQLAlchemy, with the relay and the gateway in the application's process."""
+"""FastAPI and SQLAlchemy, with a live list of each customer's orders."""
 
 import hashlib
 import os
 import secrets
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated
 
 from fastapi import Body, Depends, FastAPI, HTTPException, Request
 from fastapi.responses import FileResponse
-from msgspec import Struct
 from sqlalchemy import select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from tidegate import EventBus, Gateway, event
-from tidegate.events import Route
-from tidegate.events.sql import upgrade
-from tidegate.events.transports import LiveTransport, OutboxTransport
-from tidegate.gateway import Grant
+from tidegate import Live
 
 DATABASE_URL = os.environ.get("DATABASE_URL", "sqlite+aiosqlite:///shop.db")
-BROKER_URL = os.environ.get("BROKER_URL", "sqlite:///history.db")
 SOLD_OUT = {"anchor"}
 
 
@@ -38,13 +32,6 @@ class Order(Base):
     item: Mapped[str]
 
 
-@event("order.placed", key="customer", channel="customer:{customer}")
-class OrderPlaced(Struct):
-    id: int
-    customer: str
-    item: str
-
-
 def identify_customer(request: Request) -> str | None:
     """Derive a public id from the guest's secret cookie. Replace this with your own login."""
     secret = request.cookies.get("guest")
@@ -57,35 +44,28 @@ def require_customer(request: Request) -> str:
     return customer
 
 
-async def authorize(request: Request, _channels: Sequence[str]) -> Grant | None:
-    """Let customers read their own channel and nothing else."""
-    customer = identify_customer(request)
-    return Grant(user=customer, subscribe=("customer:{sub}",)) if customer else None
-
-
 Customer = Annotated[str, Depends(require_customer)]
 
 engine = create_async_engine(DATABASE_URL)
 sessions = async_sessionmaker(engine, expire_on_commit=False)
-gateway = Gateway(BROKER_URL, authorize=authorize)
-bus = EventBus(
-    routes=[Route("order.*", ["outbox", "live"])],
-    transports=[OutboxTransport(DATABASE_URL), LiveTransport(gateway)],
-)
+live = Live(engine)
+live.watch(Order, channel="customer:{customer}")
 
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    await upgrade(DATABASE_URL)  # in production, run `tidegate db upgrade` with your migrations
     async with engine.begin() as connection:
         await connection.run_sync(Base.metadata.create_all)
-    async with gateway, bus:
-        yield
+    yield
     await engine.dispose()
 
 
 app = FastAPI(lifespan=lifespan)
-app.mount("/live", gateway)
+
+
+@live.channels(app, "/live")
+def choose_channels(customer: Customer) -> list[str]:
+    return [f"customer:{customer}"]
 
 
 @app.get("/")
@@ -97,15 +77,11 @@ async def show_page(request: Request) -> FileResponse:
     return response
 
 
-@app.get("/channel")
-async def get_channel(customer: Customer) -> str:
-    return f"customer:{customer}"
-
-
 @app.get("/orders")
 async def list_orders(customer: Customer) -> list[dict[str, object]]:
     async with sessions() as session:
-        orders = await session.scalars(select(Order).where(Order.customer == customer))
+        query = select(Order).where(Order.customer == customer).order_by(Order.id)
+        orders = await session.scalars(query)
         return [{"id": order.id, "item": order.item} for order in orders]
 
 
@@ -117,7 +93,6 @@ async def place_order(
         order = Order(customer=customer, item=item)
         session.add(order)
         await session.flush()
-        await bus.publish(OrderPlaced(order.id, customer, item), tx=session)
         if item in SOLD_OUT:  # a late failure rolls back both the order and its event
             raise HTTPException(409, "Sold out.")
     return {"id": order.id}

@@ -48,7 +48,7 @@ class ChannelTemplate:
         ConfigError: the template is malformed.
     """
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: object) -> None:
         if not isinstance(text, str) or not is_channel_name(_FIELD.sub("x", text)):
             raise ConfigError(
                 f"The channel template {text!r:.80} is invalid. Use A-Z a-z 0-9 . _ ~ : @ | + = - "

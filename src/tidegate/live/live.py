@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 # These two name the extra to install if SQLAlchemy or Starlette is missing.
 import tidegate.backends.sql
@@ -53,7 +53,7 @@ class Live:
         schema: the PostgreSQL schema of those tables. By default that of the metadata.
         url: the URL for Tidegate's own connections. By default it is derived from the engine's URL
             and ``connect_args``.
-        options: ``max_age``, ``routes`` and ``transports`` of `LiveService`, and those of `Gateway`.
+        options: ``max_age``, ``routes`` and ``transports`` of `LiveService`, and any of `Gateway`.
 
     Raises:
         ConfigError: an argument is invalid, or the database is not supported.
@@ -77,7 +77,7 @@ class Live:
             )
         self._engine = given
         self._url = url or describe_engine(given).render_as_string(hide_password=False)
-        self._options = options | {"broker": broker}
+        self._options: dict[str, Any] = options | {"broker": broker}
         self._outbox = Outbox(given, self._url)
         self._schema = schema
         self._has_tables = self._in_use = False
@@ -133,7 +133,7 @@ class Live:
             model.__name__, channel, keys=keys, fields=fields, columns=columns, name=name
         )
         if not self._has_tables:
-            self._add_tables(mapper.tables[0].metadata)
+            self._add_tables(cast("sa.Table", mapper.tables[0]).metadata)
         watch_model(mapper, events, self._outbox)
 
     def publish(

@@ -58,7 +58,7 @@ class ModelEvents:
         in_channels = [field for template in self._templates for field in template.fields]
         self.needed = tuple(dict.fromkeys([*self._sent, *in_channels]))
         for field in self.needed:
-            if not isinstance(field, str) or field not in columns:
+            if field not in columns:
                 raise ConfigError(
                     f"{model} has no column {field!r}. In channel and fields, use the names "
                     f"{', '.join(columns)}."

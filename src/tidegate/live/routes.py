@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 __all__ = ["add_routes", "find_router"]
 
 _MAX_LOGINS: Final = 16
-"""Well below FastAPI's 40 threads. If all of those wait for a database connection, the requests that
-hold one cannot finish, so the clients that reconnect after a restart would block the worker."""
+"""Well below FastAPI's 40 threads. If all of those wait for a database connection, the requests
+that hold one cannot finish, so clients that reconnect after a restart would block the worker."""
 
 _LOGIN_WAIT_SECONDS: Final = 30.0
 _logins: Final[RunVar[asyncio.Semaphore]] = RunVar("tidegate logins")
 
 
-def find_router(app: object, path: str) -> Router:
+def find_router(app: object, path: object) -> Router:
     """Return the router of an application or the router itself, or raise `ConfigError`."""
     router = app if isinstance(app, Router) else getattr(app, "router", None)
     if not isinstance(router, Router) or not isinstance(path, str) or path[:1] not in ("", "/"):

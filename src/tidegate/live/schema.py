@@ -22,9 +22,7 @@ if TYPE_CHECKING:
 
 __all__ = ["add_tables", "create_with_any_metadata", "install", "uninstall"]
 
-_LOCK: Final = sa.DDL(
-    "DO 'BEGIN PERFORM pg_advisory_xact_lock(hashtext(''tidegate_schema'')); END'"
-)
+_LOCK: Final = sa.text("SELECT pg_advisory_xact_lock(hashtext('tidegate_schema'))")
 _DROP: Final = """
 DO $drop$ DECLARE
     home oid := {home};
@@ -98,7 +96,8 @@ def _after_create(metadata: sa.MetaData, connection: object, **_: object) -> Non
         table = metadata.info[OUTBOX_TABLE]
         schema = connection.schema_for_object(table)
         if sa.inspect(connection).has_table(table.name, schema):
-            for script in _LOCK, *build_postgres_scripts(schema):
+            connection.execute(_LOCK)
+            for script in build_postgres_scripts(schema):
                 connection.execute(script)
 
 
@@ -107,7 +106,7 @@ def _before_drop(table: sa.Table, connection: sa.Connection, **_: object) -> Non
         connection.execute(_build_drop(connection.schema_for_object(table)))
 
 
-def _build_drop(schema: str | None) -> sa.DDL:
+def _build_drop(schema: str | None) -> sa.TextClause:
     prefix = "" if schema is None else quote_name(schema).replace("'", "''") + "."
     home = _HOME.format(f"{prefix}tidegate_broker_schema")
-    return sa.DDL(_DROP.format(home=home).replace("%", "%%"))
+    return sa.text(_DROP.format(home=home))

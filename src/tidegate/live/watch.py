@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import sqlalchemy as sa
-from sqlalchemy.orm.attributes import PASSIVE_NO_INITIALIZE, get_history
+from sqlalchemy.orm import PassiveFlag
+from sqlalchemy.orm.attributes import get_history
 
 from tidegate.live.sessions import add_change
 
@@ -63,24 +64,22 @@ class _Change:
     def _read_new(self) -> dict[str, Any] | None:
         if self.instance is None:
             return None
-        state = sa.inspect(self.instance)
-        known = {name: state.dict[name] for name in self.events.needed if name in state.dict}
+        state, names = sa.inspect(self.instance), self.events.needed
+        known = {name: state.dict[name] for name in names if name in state.dict}
+        mapper, identity = state.mapper, state.identity
         if state.pending and self.old is None:
-            for name in set(self.events.needed) - state.expired_attributes:
-                column = state.mapper.columns[name]
-                if (
-                    isinstance(column, sa.Column)
-                    and column.server_default is column.default is None
-                ):
+            for name in set(names) - state.expired_attributes:
+                if _defaults_to_null(mapper.columns[name]):
                     known.setdefault(name, None)
-        mapper = state.mapper
-        identity = [
-            state.dict.get(mapper.get_property_by_column(column).key, stored)
-            for column, stored in zip(
-                mapper.primary_key, state.identity or [None] * len(mapper.primary_key), strict=True
-            )
-        ]
-        return _complete(self.connection, state, identity, known, self.events.needed)
+        keys = [mapper.get_property_by_column(column).key for column in mapper.primary_key]
+        identity = [known[key] if key in known else identity[n] for n, key in enumerate(keys)]
+        return _complete(self.connection, state, identity, known, names)
+
+
+def _defaults_to_null(column: object) -> bool:
+    return (
+        isinstance(column, sa.Column) and column.server_default is None and column.default is None
+    )
 
 
 def _is_modified(instance: Any) -> bool:
@@ -93,7 +92,7 @@ def _read_stored(
     """Return the values that the row has before this flush."""
     state, known = sa.inspect(instance), {}
     for name in names:
-        history = get_history(instance, name, PASSIVE_NO_INITIALIZE)
+        history = get_history(instance, name, PassiveFlag.PASSIVE_NO_INITIALIZE)
         if stored := history.deleted or history.unchanged:
             known[name] = stored[0]
     return _complete(connection, state, state.identity, known, names)
