@@ -194,6 +194,8 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
 
     async def open_stage(self, connection: AsyncConnection) -> Stage | None:
         """See `StagingStore.open_stage`. URLs prove nothing, but a lock is seen only there."""
+        if connection.dialect.name != "postgresql":
+            return None
         state, key = self._running, secrets.randbits(63)
         lock = sa.func.pg_advisory_xact_lock(sa.literal(key, sa.BigInteger))
         user = await connection.scalar(sa.select(sa.func.current_user(), lock))
