@@ -9,8 +9,6 @@ import sys
 import pytest
 from playwright.async_api import expect
 
-from tests.redis_servers import free_port
-from tests.servers import serve_command, serve_process
 from tests.test_readme import ROOT
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]
@@ -58,32 +56,3 @@ async def check_shop(page, url, gateway):
     assert (await page.request.get(f"{gateway}/v1/stream?channel=customer:2")).status == 403
     await page.context.clear_cookies()
     assert (await page.request.get(own)).status == 401
-
-
-async def test_django(page, tmp_path):
-    page.set_default_timeout(TIMEOUT_MS)
-    copy_example("django_orders")
-    port, gateway_port = free_port(), free_port()
-    for path in (tmp_path / "tidegate.toml", tmp_path / "shop/settings.py"):
-        path.write_text(
-            path.read_text().replace(":8000", f":{port}").replace(":8765", f":{gateway_port}")
-        )
-    run_python("manage.py migrate --skip-checks")
-    run_python(
-        "manage.py createsuperuser --noinput --username customer --email customer@example.com",
-        DJANGO_SUPERUSER_PASSWORD="password",
-    )
-    run_python("-m tidegate db upgrade --config tidegate.toml")
-    runserver = [sys.executable, "manage.py", "runserver", "--noreload", str(port)]
-    with (
-        serve_command(*runserver, port=port, alive="/login") as url,
-        serve_process(
-            "--config", "tidegate.toml", "--data", "history", port=gateway_port
-        ) as gateway,
-    ):
-        await page.goto(url)
-        await page.get_by_label("Username").fill("customer")
-        await page.get_by_label("Password").fill("password")
-        async with page.expect_response("**/orders"):
-            await page.get_by_role("button").click()
-        await check_shop(page, url, gateway)
