@@ -161,7 +161,7 @@ def test_a_restart_does_not_repeat_events(live, engine):
             publish(live, engine, "user:1", kind)
             assert next_event(frames) == ("user:1", kind, None)
             history = url.call(lambda: live.gateway.history("user:1"))
-            print(len(history.publications))
+            assert len(history.publications) == 1
 
 
 @pytest.mark.parametrize("kind", ["memory", "no tables", "unreachable"])

@@ -223,6 +223,9 @@ def test_sqlmodel(engine):
         id: uuid.UUID = sqlmodel.Field(default_factory=uuid.uuid4, primary_key=True)
         team: str
 
+    Live(engine, metadata=Base.metadata)
+    Base.metadata.clear()  # as test suites do
+    Hero.__table__.to_metadata(Base.metadata)
     Live(engine).watch(Hero, channel="team:{team}", fields="team", name="member")
     Base.metadata.create_all(engine)
     with sqlmodel.Session(engine) as session:

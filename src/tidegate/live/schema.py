@@ -57,7 +57,8 @@ def uninstall(op: Any, schema: str | None = None) -> None:
 def add_tables(metadata: sa.MetaData, outbox: Outbox, schema: str | None) -> None:
     """Make ``create_all``, ``drop_all`` and Alembic's autogenerate cover Tidegate."""
     _without_metadata.pop(outbox, None)
-    if OUTBOX_TABLE not in metadata.info:
+    table = metadata.info.get(OUTBOX_TABLE)
+    if table is None or table.key not in metadata.tables:  # `MetaData.clear` keeps the info
         _define_tables(metadata, schema)
     if "alembic" in sys.modules:  # before 1.18, it loads no plugins
         register()

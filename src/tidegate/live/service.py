@@ -39,6 +39,7 @@ MAX_AGE: Final = 300.0
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 2.0
+_MIGRATE: Final = " Your application's own migrations can create them too."
 _IDLE_CHANNEL: Final = "tidegate-idle"
 _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
 _STREAM_OPTIONS: Final = ("heartbeat", "retry_ms", "write_timeout", "max_age", "refusal")
@@ -204,7 +205,8 @@ class LiveService:
         if not task.cancelled() and (error := task.exception()) and str(error) != self._problem:
             self._problem = str(error)
             trace = None if isinstance(error, TidegateError) else error
-            _LOG.error("Live updates are not running: %s", error, exc_info=trace)
+            hint = _MIGRATE if "tables are missing" in self._problem else ""
+            _LOG.error("Live updates are not running: %s%s", error, hint, exc_info=trace)
 
 
 def _choose_broker(url: str, schema: str | None) -> str:

@@ -56,7 +56,7 @@ async def awaited(request, channels):
     return Grant(user=7, subscribe=("user:{sub}",))
 
 
-@pytest.mark.parametrize("authorize", [plain, partial(awaited), lambda *given: awaited(*given)])
+@pytest.mark.parametrize("authorize", [plain, partial(awaited), lambda one, _: awaited(one, ())])
 async def test_any_callable_authorizes(authorize):
     assert await read_statuses(Gateway(authorize=authorize)) == [200, 403]
 
