@@ -51,7 +51,9 @@ def test_every_metric_of_a_server_moves_with_its_clients(tmp_path):
     with serve_process("--dev", "--config", str(config)) as url:
         first = scrape(url)
         assert {name for name, value in first.items() if value and name[0][:8] != "process_"} == {
-            ("broker_up",)
+            ("broker_up",),
+            ("part_up", "broker"),
+            ("part_up", "cluster state"),
         }
 
         clients = [Client(url, "room:1") for _ in range(3)]

@@ -236,7 +236,7 @@ class Writer:
         connection = open_writer(self._path, self._synchronous)
         self._identity = _identity(self._path)
         self._store = SqliteStore(connection, random_bytes=self._random_bytes)
-        with contextlib.suppress(sqlite3.OperationalError):  # a full disk must stay readable
+        with contextlib.suppress(sqlite3.DatabaseError):  # a full or damaged file may be readable
             self._store.read_checkpoint("")
         return self._store
 
