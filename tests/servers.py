@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Self
 
@@ -233,6 +233,8 @@ def serve_command(
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait(10)
+        with suppress(ProcessLookupError):  # a surviving child would keep the pipe open
+            os.killpg(process.pid, signal.SIGKILL)
         reader.join(10)
         process.stdout.close()
 

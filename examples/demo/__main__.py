@@ -66,9 +66,9 @@ async def demo(port: int) -> int:
         for task in done - {tasks[1]}:
             task.result()
     finally:
-        for task in tasks:
+        for task in reversed(tasks):  # the publisher needs the server for its last event
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.gather(task, return_exceptions=True)
     return 0 if told_to_stop.is_set() else 1
 
 

@@ -21,6 +21,7 @@ SOME = re.compile(r"^[1-9]\d*$")
 def demo():
     with serve_command(sys.executable, "-m", "examples.demo", "--port", "0", alive="/") as url:
         yield url
+        assert url.terminate(60) == 0
 
 
 class Visit:

@@ -482,6 +482,17 @@ async def test_a_signal_after_the_commands_end_gives_up_on_a_server_that_is_away
     assert "1 line of the output could not be published" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+async def test_one_signal_stops_the_pipe_during_an_outage(session_id, number):
+    app = Stubborn()
+    with serve_app(app) as url:
+        command = shell("echo a; exec sleep 1000")
+        async with piping(url, session_id, command, patience=1000.0) as running:
+            await eventually(lambda: app.bodies > 0)
+            os.kill(os.getpid(), number)
+            assert await ended(running) == 128 + number
+
+
 async def test_a_signal_gives_up_on_telling_a_server_that_there_is_no_such_command(session_id):
     app = Stubborn()
     with serve_app(app) as url:

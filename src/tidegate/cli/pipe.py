@@ -55,6 +55,8 @@ _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 # Idle and total time limits for descendants that keep the output open after the command exits.
 _SILENT_SECONDS = 2.0
 _GRACE_SECONDS = 5.0
+# How long to retry after a signal has stopped the command. Service managers kill after 10 s.
+_STOP_SECONDS = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +114,8 @@ def pipe(
 
     The command runs in its own process group and cannot read from the terminal. SIGINT, SIGTERM,
     SIGHUP and SIGQUIT are forwarded to the group. After it exits, output from its descendants is
-    read for up to 5 seconds, or until 2 seconds of silence or one of those signals.
+    read for up to 5 seconds, or until 2 seconds of silence or one of those signals. If a signal
+    stopped the command, an unavailable server is retried for 3 seconds instead of --patience.
 
     The exit status is the command's, 128 + N after signal N, 127 if it is not found, or 126 if it
     cannot be executed. Status 0 becomes 1 if lines could not be published or echoed, except for a
@@ -168,6 +171,7 @@ class _Run:
         self._running = False
         # Signals received before the command started; None afterwards.
         self._early: set[int] | None = set()
+        self._forwarded: set[int] = set()
         self._interrupted = asyncio.Event()
 
     async def run(self) -> int:
@@ -196,6 +200,9 @@ class _Run:
                 self._forward_early_signals()
                 self._apply_backpressure()
                 code = await child.wait()
+                # A command that survives SIGHUP was asked to reload, not to stop.
+                if self._forwarded - {signal.SIGHUP} or -code in self._forwarded:
+                    asyncio.get_running_loop().call_later(_STOP_SECONDS, self._feed.abandon)
                 await self._unless_interrupted(child.drain(_SILENT_SECONDS, _GRACE_SECONDS))
                 self._running = False
         except FileNotFoundError:
@@ -259,6 +266,7 @@ class _Run:
             self._early.add(number)
             return
         if self._running:
+            self._forwarded.add(number)
             self._child.send_signal(number)
         if not self._running or self._child.exited:
             # The command has exited, so stop waiting for the server and remaining output.
