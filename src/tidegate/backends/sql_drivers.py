@@ -6,6 +6,7 @@ import asyncio
 import importlib
 import re
 import ssl
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
@@ -20,6 +21,7 @@ __all__ = ["CONNECT_TIMEOUT", "MySqlConnector", "PostgresConnector", "parse_url"
 
 CONNECT_TIMEOUT: Final = 10
 
+_CANCEL_DELAY: Final = 0.25
 _HOST_LIST: Final = re.compile(
     r"(post[\w+]+://(?:[^@]*@)?)([^/?@]*(?:,|%2[Ff])[^/?@]*)([/?][^@]*|)"
 )
@@ -92,7 +94,7 @@ class PostgresConnector:
         # One by one, because asyncpg would spend its whole timeout on a silent first host.
         for tried, (host, port) in enumerate(addresses, 1):
             try:
-                return await importlib.import_module("asyncpg").connect(
+                return await _connect_asyncpg(
                     url.render_as_string(hide_password=False),
                     host=host or None,
                     port=int(port) if port else None,
@@ -233,6 +235,21 @@ class MySqlConnector:
         if "sslcipher" in tls:
             context.set_ciphers(tls["sslcipher"])
         return context
+
+
+async def _connect_asyncpg(url: str, **options: Any) -> Any:
+    """Delay a cancellation briefly. asyncpg leaks an exception if it comes as the socket opens."""
+    connecting = asyncio.create_task(importlib.import_module("asyncpg").connect(url, **options))
+    try:
+        return await asyncio.shield(connecting)
+    except asyncio.CancelledError:
+        try:
+            await asyncio.wait([connecting], timeout=_CANCEL_DELAY)
+        finally:
+            connecting.cancel()
+            with suppress(Exception, asyncio.CancelledError):
+                (await connecting).terminate()
+        raise
 
 
 def _normalize_tls_mode(mode: str) -> str:

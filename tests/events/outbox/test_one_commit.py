@@ -49,9 +49,11 @@ async def test_no_event_is_stored_unless_its_row_is_recorded(url, gateway, other
 
 async def test_middleware_runs_and_a_dead_row_leaves_a_gap(url, gateway, caplog):
     class Negate(Middleware):
-        async def send(self, _transport, frames, call_next):
+        async def around_send(self, transport, frames, send):
+            if transport != "live":
+                return await send(frames)
             changed = [replace(one, body=one.body.replace(b'"n":', b'"n":-')) for one in frames]
-            return [error for one in changed for error in await call_next([one])]
+            return [error for one in changed for error in await send([one])]
 
     for sign, channel, middlewares in (1, "a", []), (-1, "b", [Negate()]):
         async with live_bus(url, LiveTransport(gateway), middlewares=middlewares) as bus:

@@ -45,9 +45,9 @@ async def test_the_option_reaches_the_file(tmp_path):
 @pytest.mark.parametrize(
     ("url", "words"),
     [
-        ("", "memory:, sqlite:///PATH, redis://"),
-        ("memory", "memory:, sqlite:///PATH, redis://"),
-        ("kafka://x", "memory:, sqlite:///PATH, redis://"),
+        ("", "memory:, sqlite:///PATH, postgresql://HOST/NAME, redis://"),
+        ("memory", "memory:, sqlite:///PATH, postgresql://HOST/NAME, redis://"),
+        ("kafka://x", "memory:, sqlite:///PATH, postgresql://HOST/NAME, redis://"),
         ("memory:x", "nothing after the colon"),
         ("sqlite:", "sqlite:///PATH"),
         ("sqlite:history.db", "sqlite:///PATH"),

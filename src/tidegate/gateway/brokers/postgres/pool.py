@@ -165,6 +165,9 @@ class Pool:
                 await session.open(self.on_notify)
                 sent = True
                 return await session.fetch(statement, arguments, reuse=reuse)
+        except asyncio.CancelledError:
+            await session.close()  # at once, before asyncpg connects to cancel the statement
+            raise
         except Exception as error:
             await session.close(error if isinstance(error, TimeoutError) else None)
             raise self._translate(error, sent=sent) from error
