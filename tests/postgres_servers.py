@@ -1,7 +1,10 @@
 """PostgreSQL as a broker: a database of an ordinary user, and faults of its server."""
 
+import os
 import shutil
+import signal
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import psycopg
@@ -29,10 +32,11 @@ class BrokerDatabase:
     """Tidegate connects to `url`, which may be a pooler in front of `direct`."""
 
     def __init__(self, server, folder):
-        self.server, self._folder = server, folder
+        self.server, self._folder, self._frozen = server, folder, []
         self.url = self.direct = create_owned_database(server)
         self.name = urlsplit(self.url).path[1:]
         self.kill, self.restart = server.stop, server.start
+        self.drop_connections = self.kill_backends
         query(self.url, schema_sql("postgresql"))
 
     def create_schema(self, name):
@@ -43,6 +47,18 @@ class BrokerDatabase:
         self.server.execute(
             f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{self.name}'"
         )
+
+    def freeze(self):
+        """Stop the postmaster first, so that it starts no further process."""
+        postmaster = int((self._find_data() / "postmaster.pid").read_text().split()[0])
+        os.kill(postmaster, signal.SIGSTOP)
+        children = Path(f"/proc/{postmaster}/task/{postmaster}/children").read_text()
+        self._frozen = [*map(int, children.split()), postmaster]
+        self._signal(signal.SIGSTOP)
+
+    def thaw(self):
+        self._signal(signal.SIGCONT)
+        self._frozen = []
 
     def dump(self):
         self._run("pg_dump", "--format=custom", "--no-sync", "--file=dump", self.name)
@@ -60,13 +76,20 @@ class BrokerDatabase:
 
     def promote_standby(self):
         """Start the standby at the primary's address, read-only at first."""
-        admin = self.direct.replace(f"{self.name}@", "postgres@")
-        ((data,),) = query(admin, "SHOW data_directory")
+        data = self._find_data()
         self.server.stop()
         shutil.rmtree(data)
         (self._folder / "standby").rename(data)
         self.server.start()
         self.server.execute("SELECT pg_sleep(1), pg_promote()")
+
+    def _find_data(self):
+        admin = self.direct.replace(f"{self.name}@", "postgres@")
+        return Path(query(admin, "SHOW data_directory")[0][0])
+
+    def _signal(self, number):
+        for pid in self._frozen:
+            os.kill(pid, number)
 
     def _run(self, program, *arguments):
         address = ["--host=127.0.0.1", f"--port={self.server.port}", "--username=postgres"]
@@ -77,6 +100,7 @@ class BrokerDatabase:
 def postgres_broker(*, pooled=False):
     with postgres_server() as server, _create_directory() as folder, ExitStack() as stack:
         database = BrokerDatabase(server, folder)
+        stack.callback(database.thaw)
         if pooled:
             database.url = stack.enter_context(pgbouncer(database.direct))
         yield database

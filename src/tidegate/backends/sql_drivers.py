@@ -32,6 +32,7 @@ _FOREIGN_OPTIONS: Final = (
     *("prepare_threshold", "prepared_statement_cache_size", "statement_cache_size", "pool"),
     *("allowPublicKeyRetrieval", "serverTimezone", "parseTime", "connect_timeout", "encoding"),
     *("command_timeout", "timeout", "conn_max_age", "conn_health_checks"),
+    "listen_url",  # the broker's
 )
 _LIBPQ_OPTIONS: Final = (
     *("channel_binding", "gssencmode", "tcp_user_timeout", "load_balance_hosts", "sslsni"),

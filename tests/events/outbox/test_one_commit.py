@@ -65,6 +65,19 @@ async def test_middleware_runs_and_a_dead_row_leaves_a_gap(url, gateway, caplog)
     assert "has lost events" not in caplog.text
 
 
+async def test_a_mixed_case_schema_and_a_serializable_default(url):
+    query(url, "ALTER ROLE CURRENT_USER SET default_transaction_isolation = serializable")
+    query(url, "DROP TABLE tidegate_broker_event CASCADE")
+    await upgrade(url, schema="Live")
+    others = "SELECT pid FROM pg_stat_activity WHERE usename = user AND pid <> pg_backend_pid()"
+    query(url, f"SELECT pg_terminate_backend(pid) FROM ({others}) pooled")
+    gateway = Gateway(f"{url}?schema=Live", drain_seconds=0)
+    async with gateway, live_bus(url, LiveTransport(gateway)) as bus:
+        await bus.publish(to_channels(1))
+        await until_history(gateway, [1])
+    assert query(url, SEPARATE_COMMITS.replace("FROM ", 'FROM "Live".', 1)) == [(0,)]
+
+
 async def test_a_broker_in_another_database_gets_the_events(gateway, postgres_url):
     await upgrade(postgres_url)
     async with live_bus(postgres_url, LiveTransport(gateway)) as bus:

@@ -94,7 +94,7 @@ async def test_errors_name_the_fix(url, postgres_url):
         query(url, "DROP TABLE tidegate_broker_event CASCADE")
         with pytest.raises(BrokerUnavailable, match="tidegate db upgrade"):
             await broker.history("a")
-        await upgrade(url)
+        await upgrade(f"{url}?listen_url={quote(url)}")
         stored(await broker.publish(requests_for("a", [1])))
     query(url, "UPDATE tidegate_broker_schema SET version = 99")
     await refused(url, "version 99")

@@ -42,7 +42,7 @@ def broker_from_url(url: str) -> Broker:
         from tidegate.gateway.brokers.redis import RedisBroker  # noqa: PLC0415 - optional extra
 
         return RedisBroker(url)
-    if scheme.partition("+")[0] in {"postgres", "postgresql", "postgis", "pgsql", "timescale"}:
+    if scheme.partition("+")[0] in {"postgres", "postgresql", "postgis"}:
         from tidegate.gateway.brokers.postgres import PostgresBroker  # noqa: PLC0415 - extra
 
         return PostgresBroker(url)

@@ -34,7 +34,16 @@ _TRANSACTION_IDS: Final = sa.text(
 _SETTINGS: Final = (
     *("enable_seqscan = off", "enable_bitmapscan = off", "enable_sort = off", "jit = off"),
     *("max_parallel_workers_per_gather = 0", "plan_cache_mode = force_generic_plan"),
-    f"idle_in_transaction_session_timeout = '{TIMEOUT:.0f}s'",
+    "default_transaction_isolation = 'read committed'",
+)
+# Until it commits, a staged append holds up every publisher, even if this process is frozen.
+_IDLE_LIMIT: Final = "3s"
+_BEGIN: Final = "; SET LOCAL ".join(
+    (
+        "BEGIN ISOLATION LEVEL READ COMMITTED",
+        f"idle_in_transaction_session_timeout = '{_IDLE_LIMIT}'",
+        *_SETTINGS,
+    )
 )
 
 
@@ -81,8 +90,9 @@ class PostgresStore(Store):
 
     async def _before_commit(self, connection: AsyncConnection, effect: Effect | None) -> None:
         if isinstance(effect, JournalWrite) and (staged := effect.staged):
-            # If this process froze before the commit, it would hold up every publisher.
-            limit = sa.func.set_config("idle_in_transaction_session_timeout", "3s", sa.true())
+            limit = sa.func.set_config(
+                "idle_in_transaction_session_timeout", _IDLE_LIMIT, sa.true()
+            )
             await connection.execute(sa.select(limit, staged.function.is_(None)), staged.values)
 
     def _build_completion(self, journal: JournalWrite | None) -> sa.Select[Any]:
@@ -134,7 +144,7 @@ class PostgresStore(Store):
 
     async def _run(self, statement: sa.ClauseElement, sql: str, arguments: list[Any]) -> Any:
         if self._prepared is None:
-            await self._driver.execute("; SET LOCAL ".join(("BEGIN", *_SETTINGS)))
+            await self._driver.execute(_BEGIN)
             rows = await self._driver.fetch(sql, *arguments)
             await self._driver.execute("COMMIT")
             return rows

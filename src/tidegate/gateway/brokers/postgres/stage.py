@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
+from tidegate.backends.postgres_schema import quote_name
 from tidegate.backends.postgres_staging import Stage, StagedCall
 from tidegate.gateway.brokers.base import PublishResult
 from tidegate.gateway.brokers.postgres.rows import encode_batch
@@ -29,9 +30,10 @@ class AppendStage(Stage):
     def __init__(self, broker: object, schema: str, on_stored: Callable[[], None]) -> None:
         self._broker = broker
         self._on_stored = on_stored
-        self._function: sa.Function[Any] = sa.Function(
-            "tidegate_broker_append", *map(sa.bindparam, _ARGUMENTS), packagenames=(schema,)
-        )
+        # As text, because sa.Function does not quote a mixed-case schema.
+        prefix = quote_name(schema).replace(":", r"\:")
+        call = sa.text(f"{prefix}.tidegate_broker_append(:{', :'.join(_ARGUMENTS)})")
+        self._function = sa.type_coerce(call, sa.ARRAY(sa.LargeBinary))
         self._events: list[Event] = []
         self._fence: list[str] = []
         self._collecting = False
