@@ -85,7 +85,8 @@ class Lane:
         self._wakeup = asyncio.Event()
         self._stop = asyncio.Event()
         self._poll = _MIN_POLL
-        self._limit = config.batch_size
+        # By whether rows are retried: those of a failing shard must not shrink the others' batches.
+        self._limits = dict.fromkeys((False, True), config.batch_size)
         self._suspects = 0  # rows still to be sent one by one after a takeover
         self._failing_since = self._assigned_at = self._busy_at = 0.0
         self._step_started = math.inf
@@ -169,9 +170,10 @@ class Lane:
         if not self._may_send():
             return "idle"
         await self._sender.verify()
-        due = await self._holds.take_due(self._batch_limit())
+        due = await self._holds.take_due(self._batch_limit(retrying=True))
         busy = await self._process(due, retrying=True)
-        pending = [] if self._holds.full else await store.read_pending(self._batch_limit())
+        limit = self._batch_limit(retrying=False)
+        pending = [] if self._holds.full else await store.read_pending(limit)
         if not due and not pending:
             self._suspects = 0
             if not self._holds.waiting:
@@ -180,8 +182,8 @@ class Lane:
             return "busy"
         return "stalled" if pending else "idle"
 
-    def _batch_limit(self) -> int:
-        return 1 if self._suspects else self._limit
+    def _batch_limit(self, *, retrying: bool) -> int:
+        return 1 if self._suspects else self._limits[retrying]
 
     async def _process(self, rows: list[Row], *, retrying: bool) -> bool:
         """Send rows and record the results; return whether the lane made progress."""
@@ -212,7 +214,7 @@ class Lane:
             counted = await self._count_suspect(items[0])
             started = time.monotonic()
             results = await self._sender.send(items, frames)
-            available = self._observe(results, time.monotonic() - started)
+            available = self._observe(results, time.monotonic() - started, retrying=retrying)
             progress |= available
             dead = self._apply(items, frames, results, available=available)
             changed += [
@@ -232,17 +234,17 @@ class Lane:
         await self._record([Item(item.row, item.status, item.attempts + 1, item.accepted, 0, note)])
         return True
 
-    def _observe(self, results: Results, seconds: float) -> bool:
+    def _observe(self, results: Results, seconds: float, *, retrying: bool) -> bool:
         """Adapt the batch size, and return whether the target is at least partly available."""
-        first = results[0]
+        first, limit = results[0], self._limits[retrying]
         if first is None or not all(isinstance(one, UNAVAILABLE) for one in results):
             if seconds < self._context.config.events.publish_timeout / 4:
-                self._limit = min(self._limit * 2, self._config.batch_size)
+                self._limits[retrying] = min(limit * 2, self._config.batch_size)
             self._report_recovery()
             return True
         if self._sender.partly_available:
             return True
-        self._limit = max(1, self._limit // 2)  # it may be too slow or too full for a whole batch
+        self._limits[retrying] = max(1, limit // 2)  # it may be too slow or full for a whole batch
         if not isinstance(first, NotSent):
             self._report_outage(first)
         return False
@@ -266,7 +268,7 @@ class Lane:
             if isinstance(error, UNAVAILABLE):
                 # During a short outage the queue stays as it is. Otherwise the row steps aside,
                 # so that rows for other shards can pass.
-                if available or item.status == "failed" or self._outage_seconds() > _LONG_OUTAGE:
+                if available or self._holds.waiting or self._outage_seconds() > _LONG_OUTAGE:
                     self._defer(item, min(_LONG_OUTAGE, 0.5 + self._outage_seconds() / 4))
             elif (delay := self._retry.delay(error, item.attempts + 1, random.random())) is None:  # noqa: S311
                 dead.append((item, frame, error))
