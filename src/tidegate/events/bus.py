@@ -612,7 +612,8 @@ class EventBus:
                     "Use datetime.now(UTC) + timedelta(...)."
                 )
             deliver_at = deliver_at.astimezone(UTC)
-        frame, channels = encode_frame(envelope), ()
+        frame = encode_frame(envelope)
+        channels: tuple[str, ...] = ()
         for name in route.relayed or names:
             if name in self._channel_resolvers:
                 channels = self._channel_resolvers[name](frame, route.channel)

@@ -94,7 +94,7 @@ def _statements(tables: Tables, dialect: str, *, upgrade: bool) -> Iterator[sa.C
 def _do(block: str) -> sa.DDL:
     """Quote a PL/pgSQL block so that it survives tools that split scripts at semicolons."""
     escapes = str.maketrans({"\\": r"\\", "'": "''", ";": r"\073", "%": r"\045"})
-    return sa.DDL(f"DO E'{block.translate(escapes)}'")
+    return sa.DDL(f"DO E'{block.translate(escapes)}'")  # type: ignore[no-untyped-call]
 
 
 def _upgrade(connection: sa.Connection, database: Database) -> None:

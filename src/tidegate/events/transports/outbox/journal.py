@@ -8,7 +8,7 @@ from __future__ import annotations
 import uuid
 import zlib
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import sqlalchemy as sa
@@ -87,7 +87,7 @@ class Progress(msgspec.Struct):
     partitions: dict[int, Partition]
 
 
-class JournalWrite(NamedTuple):
+class JournalWrite(msgspec.Struct, frozen=True):
     """Adds a batch. It fails if the database no longer has the previous one, as after a restore."""
 
     advance: sa.Update
@@ -163,7 +163,7 @@ class Journal:
         """Return the key, channels and frame of those rows that still exist, by original id."""
         outbox, history = self._tables.outbox, self._tables.history
         missing = {one.row: one for one in entries if one.size}
-        found = {}
+        found: dict[int, tuple[bytes | None, str, bytes]] = {}
 
         async def search(table: sa.Table, *where: Any, recent: bool = False) -> None:
             query = sa.select(*table.c["event_id", "event_key", "channels", "frame"]).where(*where)

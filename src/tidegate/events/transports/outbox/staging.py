@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from tidegate.backends.postgres_staging import StagingStore
 from tidegate.events.transports.outbox.appender import Appender
 from tidegate.events.transports.outbox.journal import JournalWrite
@@ -59,7 +61,7 @@ class StagingAppender(Appender):
     def take_effect(self) -> Effect | None:
         """Return the journal entry with the staged append. Without an entry, no row succeeded."""
         effect, staged = super().take_effect(), self._stage.take() if self._stage else None
-        return effect._replace(staged=staged) if isinstance(effect, JournalWrite) else effect
+        return replace(effect, staged=staged) if isinstance(effect, JournalWrite) else effect
 
     def recorded(self) -> None:
         """Let this process deliver the events without waiting for its next poll."""
