@@ -30,6 +30,10 @@ groups:
       - alert: TidegateOutboxDeadRows
         expr: max(tidegate_outbox_dead) > 0
         annotations: {summary: "The relay gave up on events: run tidegate outbox list --status dead."}
+      - alert: TidegateUnclaimedEvents
+        expr: max(tidegate_outbox_unclaimed) > 0
+        for: 1h
+        annotations: {summary: "No handler claims some events: run tidegate outbox list --status unclaimed."}
       - alert: TidegateTargetLostEvents
         expr: increase(tidegate_outbox_resent_total[15m]) > 0
         annotations: {summary: "{{ $labels.target }} lost events, which were sent again: check its replication."}

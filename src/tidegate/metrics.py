@@ -127,6 +127,7 @@ METRICS: Final[Mapping[str, Metric]] = {
     "outbox_backlog": Metric("gauge", "Outbox rows that are due and not delivered yet."),
     "outbox_oldest_age_seconds": Metric("gauge", "Age of the oldest row in the outbox backlog."),
     "outbox_dead": Metric("gauge", "Outbox rows that the relay has given up on."),
+    "outbox_unclaimed": Metric("gauge", "Events for in-process handlers that no handler claims."),
     "outbox_resent": Metric(
         "counter", "Events sent again because a target lost them.", ("target",)
     ),

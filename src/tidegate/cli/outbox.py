@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.outbox import OutboxAdmin
 
-__all__ = ["list_rows", "outbox", "purge", "replay", "requeue", "status"]
+__all__ = ["forget", "list_rows", "outbox", "purge", "replay", "requeue", "status"]
 
 outbox = typer.Typer(help="Inspect and repair the outbox.", no_args_is_help=True)
 
@@ -40,12 +40,12 @@ _Type = Annotated[str | None, typer.Option("--type", metavar="TYPE", help="Only 
 
 @outbox.command()
 def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOption = False) -> None:
-    """Show the backlog, its age and the running relays."""
+    """Show the backlog, its age, the running relays and the durable handlers."""
     found = _run(config, url, lambda admin: admin.status())
     if as_json:
         print_json(found)
         return
-    names = ("pending", "failed", "blocked", "delayed", "dead")
+    names = ("pending", "failed", "blocked", "delayed", "dead", "queued", "unclaimed")
     print_table(("STATUS", "ROWS"), [(name, getattr(found, name)) for name in names])
     age = f"The oldest waiting row is {found.oldest_seconds:.1f} s old."
     write_line(f"\n{age if found.backlog else 'There is no backlog.'}\n")
@@ -54,14 +54,26 @@ def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOpti
         print_table(("RELAY", "PID", "SLOTS", "SERVES"), rows)
     else:
         write_line("No relay is running. Start one with `tidegate serve` or `tidegate relay`.")
+    if found.handlers:
+        write_line("")
+        print_table(
+            ("ID", "HANDLER", "GROUP", "PATTERN", "STATE", "JOBS"),
+            [
+                (h.id, h.name, h.group, h.pattern, "running" if h.running else h.state, h.jobs)
+                for h in found.handlers
+            ],
+        )
 
 
 @outbox.command("list")
 def list_rows(
     *,
     status: Annotated[
-        Literal["pending", "failed", "blocked", "delayed", "dead", "completed"] | None,
-        typer.Option(help="Only this status. By default, all but completed."),
+        Literal[
+            "pending", "failed", "blocked", "delayed", "dead", "completed", "queued", "unclaimed"
+        ]
+        | None,
+        typer.Option(help="Only this status. By default, all but the last three."),
     ] = None,
     event_type: _Type = None,
     after: Annotated[int, typer.Option(min=0, max=_MAX_ID, help="Start after this row id.")] = 0,
@@ -116,7 +128,7 @@ def purge(
     *,
     everything: _All = False,
     status: Annotated[
-        Literal["dead", "delayed", "completed"], typer.Option(help="Which rows.")
+        Literal["dead", "delayed", "completed", "unclaimed"], typer.Option(help="Which rows.")
     ] = "dead",
     event_type: _Type = None,
     older_than: Annotated[
@@ -126,7 +138,7 @@ def purge(
     url: UrlOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Permanently delete dead, delayed or completed rows."""
+    """Permanently delete dead, delayed, completed or unclaimed rows."""
     if not (ids or everything or event_type or older_than):
         raise CommandFailed("Select rows by id, or with --type, --older-than or --all.", 2)
     age = duration(zero=True).check(older_than or 0)
@@ -135,7 +147,9 @@ def purge(
     count = _run(
         config,
         url,
-        lambda admin: admin.purge(ids or None, status=status, event_type=event_type, older_than=age),
+        lambda admin: admin.purge(
+            ids or None, status=status, event_type=event_type, older_than=age
+        ),
     )
     _report("purged", count, status, ids, as_json=as_json)
 
@@ -166,6 +180,19 @@ def replay(
         config, url, lambda admin: admin.replay(start, event_type=event_type, transport=transport)
     )
     _report("replayed", count, "completed", None, as_json=as_json)
+
+
+@outbox.command()
+def forget(
+    handler_id: Annotated[str, typer.Argument(metavar="ID", help="From `outbox status`.")],
+    config: ConfigOption = None,
+    url: UrlOption = None,
+) -> None:
+    """Stop queueing events for a handler that was removed. Its jobs become unclaimed."""
+    if not _run(config, url, lambda admin: admin.forget(handler_id)):
+        problem = f"Handler {handler_id!a} is unknown or running. Check `tidegate outbox status`."
+        raise CommandFailed(problem, 1)
+    write_line(f"Handler {handler_id} gets no more events.")
 
 
 def _run(

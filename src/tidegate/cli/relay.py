@@ -26,7 +26,7 @@ def relay(
     Several relays can run at once and share the work.
     """
     from tidegate.events import EventBus, transports  # noqa: PLC0415 - needs extras
-    from tidegate.events.standalone import check_standalone_relay  # noqa: PLC0415
+    from tidegate.events.standalone import mark_standalone  # noqa: PLC0415
 
     configure_logging()
     settings = load_database_config(config, url)
@@ -35,7 +35,7 @@ def relay(
         bus = EventBus.from_config(settings, transports=[outbox], relay=True)
         if not any(route.relay for route in bus.inspector.routes):
             raise CommandFailed("No route uses the outbox. Pass the application's --config.", 2)
-        check_standalone_relay(bus)
+        mark_standalone(bus)
         run_service(bus, "The outbox relay is running.", metrics_host, metrics_port)
     except (ConfigError, TransportNotFound) as error:
         raise CommandFailed(str(error), 2) from None

@@ -131,6 +131,8 @@ class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     """The interval between cleanups."""
     completed_ttl: Annotated[float, duration(zero=True)] = 604800.0
     """How long relayed events are retained; 0 retains none."""
+    unclaimed_ttl: Annotated[float, duration()] = 604800.0
+    """How long events for in-process handlers are retained while no handler claims them."""
     notify: Annotated[Literal["on", "off"], choice("on", "off")] = "on"
     """Whether a commit wakes the relays, where the database can do that."""
 

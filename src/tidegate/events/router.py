@@ -122,7 +122,7 @@ class Router:
             NoRouteMatched: all the transports are publish-only.
             InvalidConfig: the pattern is malformed.
         """
-        ways = self._matching_routes(Pattern(wanted)) if is_pattern(wanted) else [self.way(wanted)]
+        ways = self.find_routes(wanted)
         found = dict.fromkeys(way.subscribe for way in ways if way.subscribe is not None)
         if not found:
             named = ", ".join(dict.fromkeys(name for way in ways for name in way.transports))
@@ -131,6 +131,10 @@ class Router:
             )
             raise NoRouteMatched(wanted, problem)
         return tuple(found)
+
+    def find_routes(self, wanted: str) -> list[ResolvedRoute]:
+        """Return the route of an event type, or all that a pattern's types can take."""
+        return self._matching_routes(Pattern(wanted)) if is_pattern(wanted) else [self.way(wanted)]
 
     def _matching_routes(self, wanted: Pattern) -> list[ResolvedRoute]:
         ways: list[ResolvedRoute] = []

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from tidegate.errors import InvalidConfig
 from tidegate.events.bus import EventBus
 from tidegate.events.transports.hooks import find_readings
 
@@ -15,7 +14,7 @@ if TYPE_CHECKING:
 
     from tidegate.config.events import EventsConfig
 
-__all__ = ["build_admin_bus", "check_standalone_relay", "collect_readings"]
+__all__ = ["build_admin_bus", "collect_readings", "mark_standalone"]
 
 
 def build_admin_bus(config: EventsConfig, *, outbox: bool = True) -> EventBus:
@@ -35,13 +34,8 @@ def collect_readings(bus: EventBus) -> list[Callable[[], Any]]:
     return [found for one in bus.transports.values() if (found := find_readings(one))]
 
 
-def check_standalone_relay(bus: EventBus) -> None:
-    """Raise `InvalidConfig` if a route needs handlers in the relay's own process."""
-    for route in bus.inspector.routes:
-        if "memory" in route.relayed:
-            raise InvalidConfig(
-                f"The route {route.rule!a} relays to memory, but this process has no handlers, so "
-                "its events would be lost. Route them to live or redis_stream, or relay in the "
-                "application only: set relay = false in [events.transports.outbox] and pass "
-                "relay=True to its EventBus."
-            )
+def mark_standalone(bus: EventBus) -> None:
+    """Make the outbox refuse to start if it would complete rows that are meant for handlers."""
+    outbox: Any = bus.transports.get("outbox")
+    if outbox is not None:
+        outbox.standalone = True

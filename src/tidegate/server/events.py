@@ -77,7 +77,7 @@ class ServerEvents:
         recorder = middleware.PrometheusRecorder(self.registry) if measured else None
         self.bus = EventBus.from_config(self._config, transports=local, recorder=recorder)
         if outbox.relay:
-            standalone.check_standalone_relay(self.bus)
+            standalone.mark_standalone(self.bus)
         self.readings = standalone.collect_readings(self.bus)
         gateway.node.health.sources.append(self.bus.inspector.health.find_problems)
         gateway.stream_inspector = self.bus.stream_inspector

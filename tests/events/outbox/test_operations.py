@@ -112,14 +112,18 @@ async def test_the_outbox_commands(tmp_path, cli, monkeypatch):
 
 @pytest.mark.parametrize("command", [["relay"], ["serve", "--port", "0"]])
 @pytest.mark.parametrize(
-    ("target", "message"), [("memory", b"would be lost"), ("live", b"tidegate db upgrade")]
+    ("target", "message"), [("memory", b"has no handlers"), ("live", b"tables are missing")]
 )
 async def test_a_standalone_relay_reports_why_it_cannot_start(tmp_path, command, target, message):
+    if target == "memory":
+        url = f"sqlite:///{tmp_path}/shop.db"
+        await upgrade(url)
+        await sql(url, "DROP TABLE tidegate_outbox_job")
     (tmp_path / "tidegate.toml").write_text(f"""
         [events]
-        database.url = "sqlite:///missing.db"
+        database.url = "sqlite:///shop.db"
         transports.outbox.enabled = true
-        transports.live.enabled = true
+        transports.live.enabled = {json.dumps(target == "live")}
         routing = [{{ pattern = "*", transports = ["outbox", "{target}"] }}]
     """)
     process = await asyncio.create_subprocess_exec(
@@ -130,4 +134,5 @@ async def test_a_standalone_relay_reports_why_it_cannot_start(tmp_path, command,
     _, errors = await process.communicate()
     assert process.returncode
     assert message in errors
+    assert b"tidegate db upgrade" in errors
     assert b"Traceback" not in errors

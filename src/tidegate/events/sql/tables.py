@@ -112,7 +112,38 @@ class Tables:
             sa.Column("sent_at", _TIME, nullable=False),
             sa.Column("entries", _BLOB, nullable=False),  # MessagePack, without payloads
         )
-        self.added = [self.relay_version, self.claim, self.target, self.journal]
+        self.handler = self._table(  # see outbox/handlers/registry.py
+            "tidegate_outbox_handler",
+            sa.Column("id", sa.String(32), primary_key=True),
+            sa.Column("target", sa.String(255), nullable=False),
+            sa.Column("name", sa.Text, nullable=False),
+            sa.Column("group_name", sa.String(128)),
+            sa.Column("pattern", sa.Text, nullable=False),
+            sa.Column("state", sa.String(16), nullable=False),  # active, replaced or ended
+            sa.Column("successors", sa.Text, nullable=False),  # ids, separated by spaces
+            sa.Column("revision", sa.String(32), nullable=False),  # changes with each new job
+            # The last job that its successors have; in the lock row, the last job of all.
+            sa.Column("last_job", sa.BigInteger, nullable=False, server_default="0"),
+            sa.Column("created_at", _TIME, nullable=False),
+            sa.Column("seen_at", _TIME, nullable=False),
+            sa.Column("newest_peer_at", _TIME, nullable=False),  # latest created_at in its process
+        )
+        self.job = self._table(
+            "tidegate_outbox_job",
+            sa.Column("handler", sa.String(32), primary_key=True),
+            sa.Column("id", sa.BigInteger, primary_key=True, autoincrement=False),
+            sa.Column("attempts", sa.Integer, nullable=False, server_default="0"),
+            sa.Column("crashes", sa.Integer, nullable=False, server_default="0"),
+            sa.Column("last_error", sa.Text),
+            sa.Column("due_at", _TIME),  # failed jobs
+            sa.Column("failed_key", _KEY),  # likewise
+            *_event_columns()[1:],
+            _sparse_index("due_at", "handler", table="tidegate_outbox_job"),
+            _sparse_index("failed_key", "handler", table="tidegate_outbox_job"),
+        )
+        self.added = [
+            *(self.relay_version, self.claim, self.target, self.journal, self.handler, self.job)
+        ]
 
     def _table(self, name: str, *items: sa.schema.SchemaItem, **options: Any) -> sa.Table:
         return sa.Table(name, self.metadata, *items, keep_existing=True, **_OPTIONS, **options)
@@ -137,7 +168,7 @@ def _event_columns() -> list[sa.Column[Any]]:
     ]
 
 
-def _sparse_index(*columns: str) -> sa.Index:
+def _sparse_index(*columns: str, table: str = "tidegate_outbox") -> sa.Index:
     present = sa.text(f"{columns[0]} IS NOT NULL")
-    name = f"tidegate_outbox_{columns[0]}"
+    name = f"{table}_{columns[0]}"
     return sa.Index(name, *columns, postgresql_where=present, sqlite_where=present)

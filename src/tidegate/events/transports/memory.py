@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from contextlib import nullcontext
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 from tidegate.errors import BusStopped, EventBusError, QueueFull
 from tidegate.events.dispatch import Dispatcher, finish
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Deliver, SubscriptionSpec, TransportSubscription
 
-__all__ = ["FullPolicy", "MemoryTransport"]
+__all__ = ["FullPolicy", "JobSource", "JobWorker", "MemoryTransport", "add_job_source"]
 
 FullPolicy = Literal["error", "block", "drop_oldest"]
 """What happens to a publish when a subscription's queue is full."""
@@ -34,11 +34,45 @@ _BURST: Final = 64
 """A publisher yields to handlers after this many consecutive events."""
 
 
+class JobWorker(Protocol):
+    """Calls a subscription's handler for the events that an outbox holds for it."""
+
+    dispatcher: Dispatcher
+
+    async def deliver(self, frame: Frame, attempt: int = 1) -> None:
+        """Call the handler, sharing its concurrency and keys with the jobs."""
+
+    def unsubscribe(self) -> None:
+        """Start no more jobs. Idempotent."""
+
+
+class JobSource(Protocol):
+    """An outbox's queue for in-process handlers."""
+
+    def add(self, target: str, spec: SubscriptionSpec, deliver: Deliver) -> JobWorker:
+        """Return the worker of a new subscription."""
+
+    async def register(self) -> None:
+        """Make the added subscriptions known to other processes."""
+
+
+def add_job_source(transport: object, outbox: str, source: JobSource) -> bool:
+    """Add a memory transport's new subscriptions to ``source`` until the transport stops.
+
+    Returns false for other transports, and for a subclass whose ``publish`` jobs would bypass.
+    """
+    if not isinstance(transport, MemoryTransport):
+        return False
+    if plain := type(transport).publish is MemoryTransport.publish:
+        transport._job_sources[outbox] = source  # noqa: SLF001 - a method could clash in a subclass
+    return plain
+
+
 class MemoryTransport:
     """Delivers in this process. Each subscription gets every event, regardless of its group.
 
-    Accepted events are lost if the process dies. An event that fails its last attempt goes to
-    subscribers of ``tidegate-dlq.TYPE``.
+    Events that did not come through an outbox are lost if the process dies. An event that fails its
+    last attempt goes to subscribers of ``tidegate-dlq.TYPE``.
 
     Args:
         name: the name used in routes.
@@ -75,6 +109,7 @@ class MemoryTransport:
         # Ended subscriptions whose handlers are still running.
         self._leaving: list[_Subscription] = []
         self._matching: dict[str, tuple[_Subscription, ...]] = {}
+        self._job_sources: dict[str, JobSource] = {}
         self._stopping = False
 
     @property
@@ -95,7 +130,7 @@ class MemoryTransport:
     @property
     def dispatchers(self) -> list[Dispatcher]:
         """All dispatchers, including those of ended subscriptions with running handlers."""
-        return [one.dispatcher for one in [*self._subscriptions, *self._leaving]]
+        return [d for one in [*self._subscriptions, *self._leaving] for d in one.dispatchers]
 
     async def start(self) -> None:
         """Start accepting events. Also works after `stop`."""
@@ -115,6 +150,7 @@ class MemoryTransport:
         finally:
             self._subscriptions.clear()
             self._leaving.clear()
+            self._job_sources.clear()
             self._matching.clear()
 
     async def publish(
@@ -170,11 +206,22 @@ class MemoryTransport:
         """
         if self._stopping:
             raise BusStopped
+        workers = {}
+        for source in self._job_sources.values():
+            workers[source] = source.add(self.name, spec, deliver)
+            deliver = workers[source].deliver
         subscription = _Subscription(
             spec, deliver, self._queue_size, self._deliver_dead_letter, self._leave
         )
+        subscription.workers += workers.values()
         self._subscriptions.append(subscription)
         self._matching.clear()
+        try:
+            for source in workers:
+                await source.register()
+        except Exception:
+            await subscription.unsubscribe()
+            raise
         return subscription
 
     async def _accept(self, frame: Frame) -> BaseException | None:
@@ -258,7 +305,7 @@ class MemoryTransport:
         if subscription in self._subscriptions:
             self._subscriptions.remove(subscription)
             self._matching.clear()
-            self._leaving = [one for one in self._leaving if one.dispatcher.size]
+            self._leaving = [one for one in self._leaving if any(d.size for d in one.dispatchers)]
             self._leaving.append(subscription)
 
 
@@ -308,6 +355,7 @@ class _Subscription:
         "limit",
         "line",
         "matches",
+        "workers",
         "yield_at",
     )
 
@@ -341,6 +389,12 @@ class _Subscription:
         self._group = spec.group
         self._deliver_dead_letter = deliver_dead_letter
         self._leave = leave
+        self.workers: list[JobWorker] = []
+
+    @property
+    def dispatchers(self) -> list[Dispatcher]:
+        """The dispatcher of direct events, and those of outbox jobs."""
+        return [self.dispatcher, *(worker.dispatcher for worker in self.workers)]
 
     @property
     def full(self) -> bool:
@@ -354,6 +408,8 @@ class _Subscription:
     async def unsubscribe(self) -> None:
         """Stop delivering and report the waiting events as failed. Idempotent."""
         self._leave(self)
+        for worker in self.workers:
+            worker.unsubscribe()
         reason = EventBusError(f"handler {self.dispatcher.name} was unsubscribed before delivery")
         self.dispatcher.close(reason)
 

@@ -11,6 +11,12 @@ import sqlalchemy as sa
 from tidegate.backends.sql import as_utc
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.migrations import is_upgraded
+from tidegate.events.transports.outbox.handlers.admin import (
+    HandlerInfo,
+    has_job_status,
+    list_handlers,
+)
+from tidegate.events.transports.outbox.handlers.registry import addressees
 from tidegate.events.transports.outbox.lease import has_claims
 from tidegate.events.transports.outbox.store import CHUNK
 
@@ -20,11 +26,13 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.sql.tables import Tables
+    from tidegate.events.transports.outbox.handlers.registry import Registry
     from tidegate.events.transports.outbox.writer import Writer
 
 __all__ = ["OutboxAdmin", "OutboxRecord", "OutboxStatus", "RelayInfo"]
 
 _WAITING: Final = ("pending", "failed", "blocked")
+_JOBS: Final = ("queued", "unclaimed")
 
 
 class RelayInfo(msgspec.Struct, frozen=True):
@@ -37,20 +45,29 @@ class RelayInfo(msgspec.Struct, frozen=True):
 
 
 class OutboxStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Row counts by status. ``backlog`` and ``oldest_seconds`` leave out delayed and dead rows."""
+    """Row counts by status; ``queued`` and ``unclaimed`` count the jobs of in-process handlers.
+
+    ``backlog`` and ``oldest_seconds`` leave out delayed, dead and unclaimed rows.
+    """
 
     pending: int = 0
     failed: int = 0
     blocked: int = 0
     delayed: int = 0
     dead: int = 0
+    queued: int = 0
+    unclaimed: int = 0
     backlog: int = 0
     oldest_seconds: float = 0.0
     relays: Sequence[RelayInfo] = ()
+    handlers: Sequence[HandlerInfo] = ()
 
 
 class OutboxRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A row of the outbox or its history, without the payload."""
+    """A row of the outbox or its history, or a job, without the payload.
+
+    ``handler`` and ``group`` name the subscription of a job, or the one on which a row has failed.
+    """
 
     id: int
     event_id: str
@@ -63,6 +80,8 @@ class OutboxRecord(msgspec.Struct, frozen=True, kw_only=True):
     last_error: str | None
     created_at: datetime
     due_at: datetime | None
+    handler: str | None = None
+    group: str | None = None
 
 
 class OutboxAdmin:
@@ -71,7 +90,11 @@ class OutboxAdmin:
     An empty ``ids`` selects no rows.
     """
 
-    def __init__(self, database: BackgroundDatabase, tables: Tables, writer: Writer) -> None:
+    def __init__(
+        self, database: BackgroundDatabase, tables: Tables, writer: Writer, registry: Registry
+    ) -> None:
+        self._registry = registry
+        self._upgraded = False
         self._database = database
         self._tables = tables
         self._writer = writer
@@ -79,24 +102,36 @@ class OutboxAdmin:
     @unit_of_work
     async def is_upgraded(self) -> bool:
         """Return false if the database needs ``tidegate db upgrade``."""
-        return await is_upgraded(self._database, self._tables)
+        self._upgraded = self._upgraded or await is_upgraded(self._database, self._tables)
+        return self._upgraded
 
     @unit_of_work
     async def status(self) -> OutboxStatus:
-        """Count the rows and list the relays."""
-        outbox = self._tables.outbox
-        now = self._database.now()
-        counts = sa.select(outbox.c.status, sa.func.count(), sa.func.min(outbox.c.id))
+        """Count the rows, and list the relays and the subscriptions."""
+        outbox, job = self._tables.outbox, self._tables.job
+        upgraded = await self.is_upgraded()
+        # One statement, because events move between the two tables.
+        counts = [_count(outbox.c.status), *([_count(job.c.handler)] if upgraded else [])]
         async with self._database.connect() as connection:
-            groups = (await connection.execute(counts.group_by(outbox.c.status))).all()
-            heads = [first for status, _, first in groups if status in _WAITING]
-            times = sa.select(sa.func.min(outbox.c.created_at), now).where(outbox.c.id.in_(heads))
-            oldest, current = (await connection.execute(times)).one()
+            groups = (await connection.execute(sa.union_all(*counts))).all()
+            rows = {name: count for name, count, *_ in groups if not name.startswith("@")}
+            jobs = {name: count for name, count, *_ in groups if name.startswith("@")}
+            handlers = []
+            if upgraded:
+                running = await self._registry.running(connection)
+                handlers = await list_handlers(connection, self._tables, running, jobs)
+            active = {one.id for one in handlers if one.state == "active"}
+            waiting = [one for one in groups if one[0] in _WAITING or one[0] in active]
+            queued = sum(jobs.get(one, 0) for one in active)
+            now = (await connection.execute(sa.select(self._database.now()))).scalar_one()
             return OutboxStatus(
-                **{status: count for status, count, _ in groups},
-                backlog=sum(count for status, count, _ in groups if status in _WAITING),
-                oldest_seconds=(current - (oldest or current)).total_seconds(),
+                **rows,
+                queued=queued,
+                unclaimed=sum(jobs.values()) - queued,
+                backlog=sum(one[1] for one in waiting),
+                oldest_seconds=max([0, *((now - one[2]).total_seconds() for one in waiting)]),
                 relays=await self._list_relays(connection),
+                handlers=handlers,
             )
 
     @unit_of_work
@@ -109,27 +144,42 @@ class OutboxAdmin:
         after: int = 0,
         limit: int = 50,
     ) -> list[OutboxRecord]:
-        """List rows in id order. The status ``completed`` lists the history."""
+        """List rows in id order.
+
+        The status ``completed`` lists the history; ``queued`` and ``unclaimed`` list jobs.
+        """
+        if status in _JOBS and not await self.is_upgraded():
+            return []
         table, conditions = self._filter(status, ids, event_type)
         query = sa.select(*(column for column in table.c if column.name != "frame"))
         query = query.where(table.c.id > after, *conditions).order_by(table.c.id).limit(limit)
         async with self._database.connect() as connection:
             rows = (await connection.execute(query)).mappings().all()
+            owners = [
+                row.get("handler") or next(iter(addressees(row.get("delivered"))), None)
+                for row in rows
+            ]
+            handlers: dict[Any, Any] = {}
+            if any(owners):
+                found = await connection.execute(sa.select(self._tables.handler))
+                handlers = {one.id: one for one in found}
         return [
             OutboxRecord(
                 id=row["id"],
                 event_id=row["event_id"],
                 type=row["event_type"],
                 key=row["event_key"] and row["event_key"].decode(errors="replace"),
-                status=row.get("status", "completed"),
+                status=row.get("status", status),
                 attempts=row.get("attempts", 0),
                 targets=row["targets"].split(),
                 channels=row["channels"].split(),
                 last_error=row.get("last_error"),
                 created_at=as_utc(row["created_at"]),
                 due_at=row.get("due_at") and as_utc(row["due_at"]),
+                handler=handlers[owner].name if owner in handlers else None,
+                group=handlers[owner].group_name if owner in handlers else None,
             )
-            for row in rows
+            for row, owner in zip(rows, owners, strict=True)
         ]
 
     @unit_of_work
@@ -149,7 +199,8 @@ class OutboxAdmin:
     ) -> int:
         """Append dead rows to the queue, or retry failed rows now. Return their number.
 
-        Without ``ids`` this applies to all such rows. Targets that accepted an event are skipped.
+        Without ``ids`` this applies to all such rows, and to failed jobs. Targets that accepted an
+        event are skipped.
         """
         outbox, conditions = self._filter(status, ids, event_type)
 
@@ -160,23 +211,34 @@ class OutboxAdmin:
             copy = self._writer.copy(outbox, chunk, delivered=outbox.c.delivered)
             return [copy, self._writer.delete(outbox, chunk)]
 
-        return await self._in_chunks(outbox, conditions, statements)
+        count = await self._in_chunks(outbox, conditions, statements)
+        if status == "failed" and ids is None and await self.is_upgraded():
+            count += await self._registry.retry_now(*self._filter("queued", None, event_type)[1])
+        return count
+
+    async def forget(self, handler_id: str) -> bool:
+        """End a subscription, which makes its jobs unclaimed; false if it is unknown or running."""
+        return await self.is_upgraded() and await self._registry.end(handler_id)
 
     async def purge(
         self,
         ids: Sequence[int] | None = None,
         *,
-        status: Literal["dead", "delayed", "completed"] = "dead",
+        status: Literal["dead", "delayed", "completed", "unclaimed"] = "dead",
         event_type: str | None = None,
         older_than: float = 0.0,
     ) -> int:
         """Delete rows and return their number. Without ``ids`` this applies to all such rows."""
-        if status not in ("dead", "delayed", "completed"):
-            raise ValueError(f"Cannot purge {status!r} rows. Use dead, delayed or completed.")
+        if status not in ("dead", "delayed", "completed", "unclaimed"):
+            raise ValueError(
+                f"Cannot purge {status!r} rows. Use dead, delayed, completed or unclaimed."
+            )
         table, conditions = self._filter(status, ids, event_type)
         if older_than:
             time = table.c.completed_at if status == "completed" else table.c.created_at
             conditions.append(time < self._database.now(-older_than))
+        if status == "unclaimed":
+            return await self._registry.purge(*conditions) if await self.is_upgraded() else 0
         return await self._in_chunks(
             table, conditions, lambda chunk: [self._writer.delete(table, chunk)]
         )
@@ -221,10 +283,16 @@ class OutboxAdmin:
     def _filter(
         self, status: str | None, ids: Sequence[int] | None, event_type: str | None
     ) -> tuple[sa.Table, list[Any]]:
-        table = self._tables.history if status == "completed" else self._tables.outbox
-        conditions: list[Any] = [] if ids is None else [table.c.id.in_(ids)]
-        if status not in (None, "completed"):
-            conditions.append(table.c.status == status)
+        conditions: list[Any]
+        if status in _JOBS:
+            table, conditions = self._tables.job, [has_job_status(self._tables, status)]
+        elif status == "completed":
+            table, conditions = self._tables.history, []
+        else:
+            table = self._tables.outbox
+            conditions = [] if status is None else [table.c.status == status]
+        if ids is not None:
+            conditions.append(table.c.id.in_(ids))
         if event_type is not None:
             conditions.append(table.c.event_type == event_type)
         return table, conditions
@@ -254,3 +322,13 @@ class OutboxAdmin:
             first = chunk[-1] + 1
             total += len(chunk)
         return total
+
+
+def _count(column: sa.Column[Any]) -> sa.Select[*tuple[Any, ...]]:
+    """Select each value of a column, its number of rows and the creation time of the first."""
+    table = column.table
+    first = sa.func.min(table.c.id).label("first")
+    groups = sa.select(column, sa.func.count().label("size"), first).group_by(column).subquery()
+    name = groups.c[column.name]
+    head = (table.c.id == groups.c.first) & (column == name)
+    return sa.select(name, groups.c.size, table.c.created_at).join_from(groups, table, head)

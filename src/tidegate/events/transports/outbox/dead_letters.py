@@ -54,11 +54,11 @@ def _row_id(text: str) -> int:
 def _letter(row: OutboxRecord) -> DeadLetter:
     return DeadLetter(
         id=str(row.id),
-        kind="relay",
+        kind="relay" if row.handler is None else "handler",
         type=row.type,
         event_id=row.event_id,
         key=row.key,
-        group=None,
+        group=row.group,
         attempts=row.attempts,
         error=row.last_error or "",
         time=row.created_at,

@@ -57,8 +57,6 @@ def lease_seconds(config: OutboxTransportConfig) -> float:
 class Relay:
     """Call `add_lanes`, `register`, `start`, `stop_lanes` and `close`, each once and in that order.
 
-    Without lanes it only maintains the lease, for other claims.
-
     Attributes:
         upgraded: whether the database has the tables for claims and the journal.
         lanes: by target.
@@ -104,12 +102,13 @@ class Relay:
         for name, transport in context.transports.items():
             local = isinstance(transport, MemoryTransport)
             spare = name not in routed and (local or bool(routed))
-            if transport.capabilities.relays or (spare and local and queue is None):
+            queued = queue is not None and name in queue.targets
+            if transport.capabilities.relays or (spare and local and not queued):
                 continue
-            exclusive = isinstance(transport, RelayTarget) or (local and queue is not None)
+            exclusive = isinstance(transport, RelayTarget) or queued
             claim = self.lease.join(name, exclusive=exclusive, spare=spare, outbox=True)
             sender, limit = Sender(name, context), config.batch_size
-            if local and queue is not None:
+            if queue is not None and queued:
                 sender = QueueSender(name, context, queue)
             elif isinstance(transport, RelayTarget) and not _bypasses_publish(transport):
                 journal, limit = None, min(limit, _MAX_APPEND_ROWS)
@@ -148,8 +147,6 @@ class Relay:
         lease, jobs = self.lease, self._lane_jobs
         self._jobs.repeat("lease renewal", lease.renew, min(lease.seconds / 5, 5.0))
         self._jobs.repeat("rebalance", self._rebalance, min(_REBALANCE_INTERVAL, lease.seconds / 3))
-        if not self._claims:
-            return
         for name, lane in self.lanes.items():
             self._tasks.append(asyncio.create_task(lane.run(), name=f"tidegate relay to {name}"))
         jobs.repeat(

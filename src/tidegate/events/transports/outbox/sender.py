@@ -200,7 +200,12 @@ def _find_owners(items: list[Item], frames: list[Frame], given: Sequence[Frame])
 
 
 class Enqueue(Protocol):
-    """A queue in the outbox's database."""
+    """A queue in the outbox's database, for the transports that ``targets`` names."""
+
+    targets: set[str]
+
+    def expect(self, target: str, frames: Sequence[Frame], /) -> None:
+        """Prepare for `enqueue`, in the bus's event loop."""
 
     async def enqueue(
         self, connection: AsyncConnection, target: str, events: Sequence[tuple[Row, Frame]], /
@@ -223,6 +228,7 @@ class QueueSender(Sender):
         """Collect the events that pass the middleware."""
 
         async def collect(owners: list[Item], given: Sequence[Frame]) -> Results:
+            self._queue.expect(self._target, given)
             self._events += zip((item.row for item in owners), given, strict=True)
             return [None] * len(given)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import sqlalchemy as sa
@@ -21,8 +22,11 @@ from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.migrations import check_schema, is_upgraded
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.base import Capabilities, PreparesRelay
+from tidegate.events.transports.memory import add_job_source
 from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxStatus
 from tidegate.events.transports.outbox.dead_letters import OutboxDeadLetters
+from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
+from tidegate.events.transports.outbox.handlers.registry import Registry
 from tidegate.events.transports.outbox.lane import retry_policy
 from tidegate.events.transports.outbox.periodic import PeriodicJobs
 from tidegate.events.transports.outbox.relay import Relay, lease_seconds
@@ -46,6 +50,8 @@ __all__ = ["OutboxTransport"]
 _LOG: Final = logging.getLogger("tidegate.events")
 _STATUS_INTERVAL: Final = 2.0
 _RESTART_TIMEOUT: Final = 20.0
+_HANDOVER_TIMEOUT: Final = 0.1
+"""Allowed for returning jobs to other processes, even if handlers have used up the timeout."""
 _COUNTERS: Final = (
     *("outbox_resent", "outbox_unrecoverable", "outbox_target_resets", "outbox_database_rewinds"),
 )
@@ -62,6 +68,7 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     Attributes:
         admin: lists, requeues, purges and replays rows.
+        standalone: this process has no application code, and so no handlers.
     """
 
     capabilities = Capabilities(
@@ -88,10 +95,12 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._database = database = BackgroundDatabase(url, schema)
         self._tables = tables = Tables(sa.MetaData(schema=schema))
         self._writer = Writer(database, tables.outbox, notify=config.notify == "on")
-        self.admin = OutboxAdmin(database, tables, self._writer)
+        self._registry = Registry(database, tables, config.unclaimed_ttl)
+        self.admin = OutboxAdmin(database, tables, self._writer, self._registry)
         self.dead_letters = OutboxDeadLetters(self.admin)
         self._context: BusContext | None = None
-        self._running = self._upgraded = False
+        self.standalone = self._running = self._upgraded = False
+        self._queue: HandlerQueue | None = None
         self._relay: Relay | None = None
         self._jobs = PeriodicJobs()
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -127,21 +136,37 @@ class OutboxTransport(PreparesRelay, Monitored):
             await self._database.close()
             raise
         self._running = True
+        if self.runs_relay and (context := self._context) is not None:
+            parts = self._database, self._tables, self._writer, self._registry, context.router
+            self._queue = queue = HandlerQueue(*parts)
+            for name, transport in context.transports.items():
+                if add_job_source(transport, self.name, queue):
+                    queue.targets.add(name)
 
     async def prepare_relay(self) -> None:
         """Register the relay, unless `runs_relay` is off."""
-        if not self.runs_relay or self._context is None:
+        if self._queue is None or self._context is None:
             return
+        if self._upgraded:
+            await self._queue.start()
+        elif self.standalone:
+            for route in self._context.router.ways:
+                if "memory" in route.relayed:
+                    raise InvalidConfig(
+                        f"The route {route.rule!a} relays to memory, but this process has no "
+                        "handlers, and the database has no tables to keep events for them. "
+                        "Run `tidegate db upgrade`."
+                    )
         parts = self._database, self._tables, self._writer, self._context, self._config
         self._relay = Relay(*parts, upgraded=self._upgraded)
-        self._relay.add_lanes(self._counts, None)
+        self._relay.add_lanes(self._counts, self._queue if self._upgraded else None)
         await self._relay.register()
 
     def start_relay(self) -> None:
         """Start the relay that `prepare_relay` has registered."""
         if self._relay is None:
             return
-        self._relay.start()
+        self._start_relay()
         self._jobs.repeat("cleanup", self._clean_up, self._config.cleanup_interval)
         self._jobs.repeat("status query", self._refresh_status, _STATUS_INTERVAL)
         if not self._upgraded:
@@ -153,9 +178,17 @@ class OutboxTransport(PreparesRelay, Monitored):
             self._jobs.repeat("schema check", self._follow_upgrade, _STATUS_INTERVAL)
 
     async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
-        """Finish the sends in flight and release the slots. Unsent rows stay in the table."""
+        """Finish the sends in flight and release the slots. Unsent rows stay in the table.
+
+        Running handlers keep their jobs, and with them the lease, until `stop`.
+        """
         jobs = self._jobs.cancel()
-        await self._stop_relay(timeout)
+        if self._queue is not None:
+            self._queue.close()
+        if self._queue is not None and self._relay is not None and self._queue.busy:
+            await self._relay.stop_lanes(timeout / 2)
+        else:
+            await self._stop_relay(timeout)
         if jobs:
             await asyncio.wait(jobs, timeout=timeout / 4)
 
@@ -163,8 +196,10 @@ class OutboxTransport(PreparesRelay, Monitored):
         """Stop the relay and close all connections."""
         self._running = False
         try:
-            await self.stop_relay(timeout)
+            await self.stop_relay(timeout / 2)
+            await self._stop_relay(timeout / 2)
         finally:
+            self._queue = None
             await self._database.close()
 
     async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
@@ -188,8 +223,9 @@ class OutboxTransport(PreparesRelay, Monitored):
         raise SubscribeUnsupported(self.name)
 
     def find_problems(self) -> Problems:
-        """Return the state of the database and the relay's lanes."""
-        return {} if (relay := self._relay) is None else relay.find_problems()
+        """Return the state of the database, the relay's lanes and the durable handlers."""
+        relay, queue = self._relay, self._queue
+        return {**relay.find_problems(), **queue.find_problems()} if relay and queue else {}
 
     def readings(self) -> dict[str, Any]:
         """Return the backlog and repair metrics, for ``gateway.metrics(outbox.readings)``."""
@@ -203,6 +239,7 @@ class OutboxTransport(PreparesRelay, Monitored):
             found["outbox_backlog"] = status.backlog
             found["outbox_oldest_age_seconds"] = round(status.oldest_seconds)
             found["outbox_dead"] = status.dead
+            found["outbox_unclaimed"] = status.unclaimed
         return found
 
     @unit_of_work
@@ -223,13 +260,24 @@ class OutboxTransport(PreparesRelay, Monitored):
         if (relay := self._relay) is not None:
             relay.note_insert()
 
+    def _start_relay(self) -> None:
+        if self._relay is not None and self._queue is not None:
+            self._relay.start()
+            if self._relay.upgraded:
+                self._jobs.repeat("handler queue", partial(self._queue.poll, self._relay.lease), 1)
+
     async def _stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         relay, self._relay = self._relay, None
-        if relay is not None:
-            try:
-                await relay.stop_lanes(timeout / 2)
-            finally:
-                await relay.close(timeout / 4)
+        if relay is None:
+            return
+        share = timeout / 4
+        try:
+            await relay.stop_lanes(timeout / 2)
+            if relay.upgraded and self._queue is not None and self._queue.started:
+                share = max(share, _HANDOVER_TIMEOUT)
+                await self._queue.stop(share)
+        finally:
+            await relay.close(share)
 
     async def _follow_upgrade(self) -> None:
         if self._upgraded or not await self._database.run(
@@ -243,11 +291,12 @@ class OutboxTransport(PreparesRelay, Monitored):
         except Exception:
             self._upgraded = False
             raise
-        if self._relay is not None:
-            self._relay.start()
+        self._start_relay()
 
     async def _clean_up(self) -> None:
         await self.admin.purge(status="completed", older_than=self._config.completed_ttl)
+        if self._upgraded:
+            await self._registry.expire()
 
     async def _refresh_status(self) -> None:
         clock = asyncio.get_running_loop().time

@@ -1,0 +1,3 @@
+"""Durable in-process handlers: the database holds a job per event and subscription."""
+
+__all__: list[str] = []

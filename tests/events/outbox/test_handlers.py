@@ -1,0 +1,303 @@
+"""In-process handlers behind the outbox."""
+
+import asyncio
+import sys
+import tracemalloc
+
+import pytest
+
+from tests.events.consumers.support import until
+from tests.events.outbox.support import item, sql, until_status
+from tidegate import EventBus
+from tidegate.events import RawEvent, Retry, Route, ShutdownTimeout
+from tidegate.events.transports import MemoryTransport, OutboxTransport
+
+on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+on_postgres = pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+
+
+def make_bus(url, **outbox):
+    errors = []
+    events = {
+        "database": {"url": url},
+        "inbox": {"mode": "transactional"},
+        "transports": {"outbox": {"enabled": True, **outbox}},
+        "routing": [{"pattern": "item", "transports": ["outbox", "memory"]}],
+    }
+    bus = EventBus.from_config({"events": events}, error_sink=lambda e, _: errors.append(e))
+    bus.admin, bus.errors = bus.transports["outbox"].admin, errors
+    return bus
+
+
+def record(bus, name="handler", pattern="item", *, fail=(), hang=(), **options):
+    seen = []
+
+    async def handler(data):
+        seen.append(data)
+        if data in fail:
+            raise OSError("failed\0")
+        if data in hang:
+            await asyncio.Event().wait()
+
+    handler.__qualname__ = name
+    bus.subscribe(pattern, handler, **options)
+    return seen
+
+
+@pytest.mark.parametrize("name", ["handler", "renamed"])
+async def test_a_stop_keeps_the_backlog_and_the_cancelled_job(url, name):
+    old, new = make_bus(url), make_bus(url)
+    before, after = record(old, hang=[2]), record(new, name)
+    async with old:
+        await old.publish_batch(map(item, range(300)), key="k")
+        await until(lambda: 2 in before)
+        await until_status(old, backlog=298, queued=298)
+        with pytest.raises(ShutdownTimeout, match="handler"):
+            await old.stop(0.5)
+    async with new:
+        await new.publish(item(300), key="k")
+        await until(lambda: 300 in after)
+        await until_status(new, backlog=0, dead=0)
+    assert (after, old.errors) == (list(range(2, 301)), [])
+
+
+async def test_each_subscription_gets_each_event_once_whoever_relays(url):
+    script, a, b = make_bus(url), make_bus(url), make_bus(url)
+    shared = record(a, group="g"), record(b, group="g")
+    same_name, other = record(a, group="g"), record(b, "other", retry=Retry(attempts=None))
+    async with script, a, b:
+        await script.publish_batch(map(item, range(200)))
+        await until_status(script, backlog=0, unclaimed=0)
+    assert sorted(shared[0] + shared[1]) == sorted(same_name) == sorted(other) == list(range(200))
+
+
+async def test_unclaimed_events_are_reported_and_adopted_in_order(url, caplog):
+    async with make_bus(url) as script:
+        await script.publish_batch(map(item, range(250)), key="k")
+        await until_status(script, unclaimed=250, backlog=0)
+        assert "No handler is registered for item" in caplog.text
+        assert {row.status for row in await script.admin.records("unclaimed")} == {"unclaimed"}
+        bus = make_bus(url)
+        first, second = record(bus), record(bus, "second", "*")
+        async with bus:
+            await script.publish(item(250), key="k")
+            await until_status(script, unclaimed=0, backlog=0)
+    assert first == second == list(range(251))
+
+
+async def test_a_removed_handlers_jobs_stay_visible_until_they_expire(url, caplog):
+    old = make_bus(url)
+    record(old)
+    async with old:
+        pass
+    async with make_bus(url) as bus:
+        await bus.publish_batch([item(1), item(2)])
+        [handler] = (await until_status(bus, queued=2, backlog=2)).handlers
+        assert (handler.running, handler.jobs) == (False, 2)
+        assert await bus.admin.purge(status="unclaimed") == 0
+        assert await bus.admin.forget(handler.id)
+        row, _ = await bus.admin.records("unclaimed")
+        assert await bus.admin.purge([row.id], status="unclaimed") == 1
+    async with make_bus(url, unclaimed_ttl=0.05, cleanup_interval=0.05) as bus:
+        await until_status(bus, unclaimed=0, handlers=[])
+    assert "Deleted 1 events that no handler claimed" in caplog.text
+
+
+async def test_requeueing_a_dead_job_runs_only_its_handler(url):
+    bus, broken = make_bus(url), [1]
+    good, bad = record(bus, "good"), record(bus, "bad", fail=broken, group="g")
+    notices = record(bus, pattern="tidegate-dlq.item")
+    async with bus:
+        await bus.publish_batch([item(1), item(2)], key="k")
+        await until_status(bus, dead=1, backlog=0)
+        [letter] = [one async for one in bus.transports["outbox"].dead_letters.scan(None)]
+        assert (letter.kind, letter.group, letter.attempts) == ("handler", "g", 1)
+        broken.clear()
+        await bus.admin.requeue()
+        await until_status(bus, dead=0, backlog=0)
+    assert (good, bad, notices, len(bus.errors)) == ([1, 2], [1, 2, 1], [1], 1)
+
+
+async def test_attempts_and_delays_survive_a_restart(url):
+    bus = make_bus(url)
+    seen = record(bus, fail=[1], retry=Retry(attempts=2, base=3000))
+    async with bus:
+        await bus.publish_batch([item(1), item(2)], key="k")
+        await until(lambda: seen)
+    async with bus:
+        await bus.publish(item(3))
+        await until(lambda: 3 in seen)
+        assert await bus.admin.requeue(status="failed") == 1
+        await until_status(bus, dead=1, backlog=0)
+    assert seen == [1, 3, 1, 2]
+
+
+@on_postgres
+async def test_slow_and_failing_keys_delay_nothing_else_and_are_not_loaded(url):
+    bus, big = make_bus(url), "x" * 500_000
+    async with bus:
+        await bus.publish_batch(map(item, ["slow"] + [big] * 80 + [0] * 300), key="k")
+        await bus.publish_batch(map(item, ["bad"] * 150 + ["last"]))
+        await until_status(bus, backlog=0)
+        tracemalloc.start()
+        try:
+            seen = record(bus, hang=["slow"], fail=["bad"], concurrency=2, retry=Retry(base=3000))
+            await until(lambda: "last" in seen)
+            assert tracemalloc.get_traced_memory()[1] < 25_000_000
+        finally:
+            tracemalloc.stop()
+        with pytest.raises(ShutdownTimeout):
+            await bus.stop(0.2)
+
+
+@on_sqlite
+@pytest.mark.parametrize(("concurrency", "key"), [(1, None), (4, "k")])
+async def test_jobs_and_direct_events_share_the_limits(url, concurrency, key):
+    bus, calls = make_bus(url), []
+
+    @bus.on("*", concurrency=concurrency)
+    async def handler(data):
+        calls.append(data)
+        if data == "job":
+            await bus.publish(RawEvent("direct", "direct"), key=key)
+            await bus.admin.status()
+        calls.append(data)
+
+    async with bus:
+        await bus.publish(item("job"), key=key)
+        await until(lambda: len(calls) == 4)
+    assert calls == ["job", "job", "direct", "direct"]
+
+
+@on_sqlite
+async def test_subscribing_and_unsubscribing_at_runtime(url):
+    async with make_bus(url) as bus:
+        first = record(bus)
+        await bus.publish(item(1))
+        await until_status(bus, backlog=0, unclaimed=0)
+        await bus.subscriptions[0].unsubscribe()
+        await bus.publish(item(2))
+        await until_status(bus, backlog=0, unclaimed=1)
+        second = record(bus)
+        await until_status(bus, backlog=0, unclaimed=0)
+    assert (first, second) == ([1], [2])
+
+
+@on_sqlite
+@pytest.mark.parametrize("write", ["DELETE ON tidegate_outbox_job", "INSERT ON tidegate_inbox"])
+async def test_a_database_failure_neither_repeats_a_job_nor_uses_its_attempt(url, write, caplog):
+    await sql(url, f"CREATE TRIGGER broken BEFORE {write} BEGIN SELECT RAISE(ABORT, 'no'); END")
+    bus, in_tx = make_bus(url), []
+    seen = record(bus)
+
+    @bus.on("item", group="g")
+    async def handler(data, tx):
+        in_tx.append(data)
+
+    async with bus:
+        await bus.publish(item(1))
+        await until(lambda: "is waiting" in caplog.text)
+        await sql(url, "DROP TRIGGER broken")
+        await until_status(bus, backlog=0, dead=0)
+    assert seen == in_tx == [1]
+
+
+@on_sqlite
+async def test_handlers_run_on_a_database_without_the_job_tables(url):
+    for table in ("job", "handler"):
+        await sql(url, f"DROP TABLE tidegate_outbox_{table}")
+    bus = make_bus(url)
+    seen = record(bus)
+    async with bus:
+        await bus.publish(item(1))
+        await until_status(bus, backlog=0)
+    assert seen == [1]
+
+
+@on_sqlite
+async def test_a_bus_without_a_relay_runs_no_jobs(url):
+    web, worker = make_bus(url, relay=False), make_bus(url)
+    in_web, in_worker = record(web), record(worker)
+    async with web, worker:
+        await web.publish_batch(map(item, range(100)))
+        await until_status(web, backlog=0)
+    assert (in_web, sorted(in_worker)) == ([], list(range(100)))
+
+
+@on_sqlite
+async def test_an_unrouted_subscription_is_registered_only_for_a_row_from_elsewhere(url):
+    bus = EventBus(transports=[OutboxTransport(url)])
+    bus.admin, seen = bus.transports["outbox"].admin, record(bus)
+    async with bus:
+        await bus.publish(item("direct"))
+        await until_status(bus, handlers=[])
+        async with make_bus(url, relay=False) as other:
+            await other.publish(item("stored"))
+        await until_status(bus, backlog=0, unclaimed=0)
+    assert seen == ["direct", "stored"]
+
+
+@on_sqlite
+async def test_a_memory_subclass_with_its_own_publish_still_sees_every_event(url):
+    published = []
+
+    class Counting(MemoryTransport):
+        async def publish(self, frames, **options):
+            published.extend(frames)
+            return await super().publish(frames, **options)
+
+    transports = [OutboxTransport(url), Counting(name="counting")]
+    bus = EventBus(transports=transports, routes=[Route("*", ["outbox", "counting"])])
+    seen = record(bus)
+    async with bus:
+        await bus.publish(item(1))
+        await until(lambda: seen)
+    assert len(published) == 1
+
+
+PROGRAM = """
+import asyncio, os, signal, sys
+from tidegate import EventBus
+from tidegate.events import Route
+from tidegate.events.transports import OutboxTransport
+
+outbox = OutboxTransport(sys.argv[1])
+bus = EventBus(transports=[outbox], routes=[Route("*", ["outbox", "memory"])])
+
+@bus.on("item", concurrency=3)
+async def handle(number):
+    if number == 5:
+        os.kill(os.getpid(), signal.SIGKILL)
+    await asyncio.sleep(0.02)
+    print(number, flush=True)
+
+async def main():
+    async with bus:
+        while (await outbox.admin.status()).backlog:
+            await asyncio.sleep(0.05)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.timeout(180)
+async def test_jobs_survive_sigkill_and_only_its_cause_ends_dead(url):
+    handled = set()
+    async with make_bus(url, relay=False) as bus:
+        for number in range(20):
+            await bus.publish(item(number), id=str(number))
+        for _ in range(7):
+            process = await asyncio.create_subprocess_exec(
+                sys.executable, "-c", PROGRAM, url, stdout=asyncio.subprocess.PIPE
+            )
+            try:
+                output, _ = await asyncio.wait_for(process.communicate(), 60)
+            finally:
+                if process.returncode is None:
+                    process.kill()
+                    await process.wait()
+            handled.update(map(int, output.split()))
+            if process.returncode == 0:
+                break
+        assert [row.event_id for row in await bus.admin.records("dead")] == ["5"]
+    assert handled == set(range(20)) - {5}
