@@ -22,6 +22,7 @@ from tidegate.errors import BrokerUnavailable, ConfigError
         ("rediss+cluster://:s3%2Fcret@a:1,b", "rediss+cluster://a:1,b:6379", 0),
         ("valkeys://:s3%2Fcret@h/1/?ssl_cert_reqs=CERT_REQUIRED", "rediss://h:6379", 1),
         ("valkey://:s3%2Fcret@h?ssl=True&health_check_interval=30", "rediss://h:6379", 0),
+        ("redis://h?username=app&password=s3%2Fcret&pool_size=5", "redis://h:6379", 0),
         ("redis+socket:///r.sock?virtual_host=2&password=s3%2Fcret", "redis+unix:///r.sock", 2),
     ],
 )
@@ -45,7 +46,8 @@ def test_url_forms(text, shown, db):
         ("redis+cluster://host/1", "database"),
         ("redis+sentinel://host", "service name"),
         ("redis+unix://relative", "absolute path"),
-        ("redis://host?password=s3cret", "unknown option"),
+        ("redis://host?passwd=s3cret", "unknown option"),
+        ("rediss://host?ssl_min_version=1.2", "771 for TLS 1.2"),
         ("redis://host?ssl_ca_certs=ca.pem", "unknown option"),
         ("redis://host?prefix={app}", "prefix may contain"),
         ("rediss://host?ssl_cert_reqs=maybe", "required or none"),

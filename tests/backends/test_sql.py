@@ -357,6 +357,7 @@ async def check_url(url):
         "postgresql+asyncpg://postgres@/{name}?host={down}&host={up}&ssl=false",
         "postgresql://postgres@/{name}?host=127.0.0.1,127.0.0.1&port={closed},{port}",
         "postgres://postgres:a%2Fb,c@{down},{up}/{name}?target_session_attrs=read-write",
+        "pgsql://{up}/{name}?user=postgres&prepareThreshold=0&options=-csearch_path%3Dpublic",
         "postgis://postgres@{up}/{name}?currentSchema=public&tcp_user_timeout=9000",
         "postgresql://postgres@{up}/{name}?schema=public&pgbouncer=true&connection_limit=1",
     ],
@@ -368,6 +369,15 @@ async def test_postgres_url_forms(postgres_url, form):
         closed = refuses.getsockname()[1]
         hosts = {"up": f"127.0.0.1:{url.port}", "down": f"127.0.0.1:{closed}"}
         await check_url(form.format(name=url.database, port=url.port, closed=closed, **hosts))
+
+
+@pytest.mark.parametrize("scheme", ["timescale", "mysqlgis"])
+def test_ignored_options_are_reported_once(scheme, caplog):
+    for _ in range(2):
+        Database(f"{scheme}://app:hunter2@127.0.0.1/shop?pool_timeout=1&sslmode=require")
+    (message,) = caplog.messages
+    assert message.startswith("Ignored the URL options pool_timeout for")
+    assert "hunter2" not in message
 
 
 @LONG

@@ -53,6 +53,9 @@ _SCHEMES: Final[dict[str, _Topology]] = {
 }
 _TLS_OPTIONS: Final = (
     "ssl_ca_certs",
+    "ssl_ca_data",
+    "ssl_ciphers",
+    "ssl_min_version",
     "ssl_certfile",
     "ssl_keyfile",
     "ssl_cert_reqs",
@@ -60,23 +63,13 @@ _TLS_OPTIONS: Final = (
 )
 # Options of other libraries that share the URL. Tidegate's connection policy replaces them.
 _IGNORED_OPTIONS: Final = frozenset(
-    {
-        "client_name",
-        "decode_responses",
-        "encoding",
-        "encoding_errors",
-        "family",
-        "health_check_interval",
-        "max_connections",
-        "protocol",
-        "retry_on_error",
-        "retry_on_timeout",
-        "socket_connect_timeout",
-        "socket_keepalive",
-        "socket_read_size",
-        "socket_timeout",
-        "timeout",
-    }
+    (
+        *("client_name", "decode_responses", "encoding", "encoding_errors", "lib_name"),
+        *("health_check_interval", "max_connections", "protocol", "retry_on_error", "timeout"),
+        *("retry_on_timeout", "socket_connect_timeout", "socket_keepalive", "socket_read_size"),
+        *("socket_timeout", "lib_version", "client_class", "family", "conn_timeout"),
+        *("dial_timeout", "read_timeout", "write_timeout", "max_retries", "pool_size"),
+    )
 )
 _BOOLEANS: Final = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 _ERROR_CODES: Final[dict[type, str]] = {  # redis-py removes them from the message
@@ -151,6 +144,7 @@ class RedisUrl:
         if not scheme.endswith("unix") and _parse_boolean("ssl", options.pop("ssl", "false")):
             scheme = re.sub(r"^redis\b", "rediss", scheme)
         _check_options(options, scheme)
+        username = username or options.get("username", "")
         password = password or options.get("password", "")
         service = ""
         if scheme.endswith("unix"):
@@ -208,9 +202,9 @@ def _parse_address(text: str, default_port: int) -> Address:
 
 
 def _check_options(options: dict[str, str], scheme: str) -> None:
-    allowed = ["prefix", "db", "wait_replicas"]
+    allowed = ["prefix", "db", "wait_replicas", "username", "password"]
     if scheme.endswith("unix"):
-        allowed += ["password", "virtual_host"]
+        allowed += ["virtual_host"]
     if scheme.startswith("rediss"):
         allowed += _TLS_OPTIONS
     if scheme.endswith("sentinel"):
@@ -234,8 +228,13 @@ def _parse_tls(options: dict[str, str]) -> dict[str, Any]:
     if verify not in {"required", "optional", "none"}:  # for a client, optional means required
         raise _invalid("ssl_cert_reqs is required or none")
     check_hostname = _parse_boolean("ssl_check_hostname", options.get("ssl_check_hostname", "true"))
+    given: dict[str, Any] = {name: options[name] for name in _TLS_OPTIONS if name in options}
+    if "ssl_min_version" in given:
+        if given["ssl_min_version"] not in {"771", "772"}:
+            raise _invalid("ssl_min_version is 771 for TLS 1.2 or 772 for TLS 1.3")
+        given["ssl_min_version"] = int(given["ssl_min_version"])
     return {
-        **{name: options[name] for name in _TLS_OPTIONS if name in options},
+        **given,
         "ssl": True,
         "ssl_cert_reqs": "none" if verify == "none" else "required",
         "ssl_check_hostname": check_hostname and verify != "none",

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import logging
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
@@ -41,7 +43,8 @@ __all__ = ["DIALECTS", "TIMEOUT", "Database", "as_utc", "describe_failure", "is_
 DIALECTS: Final = {
     "postgres": "postgresql",
     "postgresql": "postgresql",
-    "postgis": "postgresql",
+    **dict.fromkeys(("postgis", "pgsql", "psql", "timescale", "timescalegis"), "postgresql"),
+    "mysqlgis": "mysql",
     "mysql2": "mysql",
     "mariadb": "mysql",
     "mysql": "mysql",
@@ -52,6 +55,7 @@ DIALECTS: Final = {
 TIMEOUT: Final = 30.0
 """Seconds allowed for one unit of work, including the wait for a connection."""
 
+_LOG: Final = logging.getLogger("tidegate.events")
 _CANCEL_TIMEOUT: Final = 1.0
 _DRIVERS: Final = {
     "postgresql": ("asyncpg", "postgres"),
@@ -114,6 +118,8 @@ class Database:
         self._connector = (
             MySqlConnector(self.url, 2 * TIMEOUT) if is_mysql else PostgresConnector(self.url)
         )
+        if self._connector.ignored and self.dialect != "sqlite":
+            _report_ignored(str(self), self._connector.ignored)
 
     def __str__(self) -> str:
         if self.dialect == "sqlite":
@@ -256,6 +262,15 @@ class Database:
         if self.dialect == "postgresql":  # asyncpg would wait for the server, with no timeout
             sa.event.listen(engine.pool, "close", lambda connection, _: self._abort(connection))
         return engine
+
+
+@lru_cache(maxsize=64)  # one process opens several pools for a URL
+def _report_ignored(database: str, options: tuple[str, ...]) -> None:
+    _LOG.warning(
+        "Ignored the URL options %s for the database %s: Tidegate manages its own connections.",
+        ", ".join(options),
+        database,
+    )
 
 
 def as_utc(time: datetime) -> datetime:

@@ -31,7 +31,8 @@ _FOREIGN_OPTIONS: Final = (
     *("connection_limit", "pool_timeout", "socket_timeout", "pgbouncer", "supa", "reconnect"),
     *("prepare_threshold", "prepared_statement_cache_size", "statement_cache_size", "pool"),
     *("allowPublicKeyRetrieval", "serverTimezone", "parseTime", "connect_timeout", "encoding"),
-    *("command_timeout", "timeout", "conn_max_age", "conn_health_checks"),
+    *("command_timeout", "timeout", "conn_max_age", "conn_health_checks", "pool_max_conns"),
+    *("autoReconnect", "characterEncoding", "useUnicode", "prepareThreshold", "connectTimeout"),
     "listen_url",  # the broker's
 )
 _LIBPQ_OPTIONS: Final = (
@@ -83,6 +84,7 @@ class PostgresConnector:
             del query["schema"]
         if schema := query.pop("schema", None) or query.pop("currentSchema", None):
             query["search_path"] = schema
+        self.ignored = tuple(sorted(query.keys() & {*_FOREIGN_OPTIONS, *_LIBPQ_OPTIONS}))
         url = sa.URL.create("postgresql", url.username, url.password, database=url.database)
         self._url = url.set(query=query).difference_update_query(_FOREIGN_OPTIONS)
 
@@ -142,6 +144,7 @@ class MySqlConnector:
         names = [name for name in url.query if spelled[name] in _MYSQL_TLS_OPTIONS]
         self._tls = tls = {spelled[name]: str(url.query[name]) for name in names}
         self._url = url.difference_update_query([*names, *_FOREIGN_OPTIONS])
+        self.ignored = tuple(sorted(url.query.keys() & _FOREIGN_OPTIONS))
         self._idle_timeout = idle_timeout
         flags = {name: _normalize_tls_mode(value) for name, value in tls.items()}
         mode = next((flags[name] for name in _MYSQL_MODE_OPTIONS if name in tls), None)

@@ -38,6 +38,10 @@ FullPolicy = Literal["error", "block", "drop_oldest"]
 
 _MAX_SOURCE: Final = 128
 _NAME: Final = r"[A-Za-z0-9_.-]{1,64}"
+_DATABASES: Final = (
+    "postgresql|postgres|mysql|mariadb|sqlite|postgis|mysql2"
+    "|pgsql|psql|timescale|timescalegis|mysqlgis"
+)
 _transport = string("the name of a transport", _NAME)
 _transports = strings("a list of names of transports", _NAME)
 _channels = strings("a list of channels", r"[!-~]{1,256}")
@@ -262,9 +266,7 @@ class MiddlewareConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields
 class DatabaseConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events.database]``: the database of the outbox and inbox."""
 
-    url: Annotated[str | None, _url("postgresql|postgres|mysql|mariadb|sqlite|postgis|mysql2")] = (
-        None
-    )
+    url: Annotated[str | None, _url(_DATABASES)] = None
     """Its URL, with or without a driver name."""
     schema: Annotated[str | None, string("a schema name", r"[A-Za-z0-9_-]{1,63}")] = None
     """The PostgreSQL schema of the tables; by default the search path decides."""
@@ -280,7 +282,7 @@ class RedisConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
 class NatsConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events.nats]``."""
 
-    url: Annotated[str | None, _url("nats|tls|ws|wss")] = None
+    url: Annotated[str | None, _url("nats|tls")] = None
     """The server URL."""
 
 

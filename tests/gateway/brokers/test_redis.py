@@ -69,6 +69,7 @@ async def test_tls_acl_user_database_and_prefix(tmp_path, monkeypatch):
         with pytest.raises(BrokerUnavailable, match="certificate verify failed"):
             await RedisBroker(f"rediss://127.0.0.1:{port}").start(RecordingSink())
         tls = f"ssl_ca_certs={certificate}&ssl_certfile={certificate}&ssl_keyfile={key}"
+        tls += "&ssl_min_version=772&ssl_ciphers=HIGH"
         await assert_delivers(Gateway(f"rediss://app:p%40ss@127.0.0.1:{port}/2?prefix=shop:&{tls}"))
 
 
