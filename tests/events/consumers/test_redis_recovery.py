@@ -136,6 +136,17 @@ async def test_only_entries_that_every_group_acknowledged_are_trimmed(redis, cau
     assert (command("XLEN", STREAM), command("XLEN", "tidegate:events:groupless")) == (7, 1)
 
 
+async def test_memory_pressure_trims_nothing_if_trimming_is_off(redis):
+    command = redis.server.command
+    async with make_bus(redis, max_len_approx=0) as bus:
+        await bus.publish_batch(map(item, range(10)))
+        command("XGROUP", "CREATE", STREAM, "g", "$")
+        command("CONFIG", "SET", "maxmemory", 1)
+        with pytest.raises(TransportUnavailable, match="maxmemory"):
+            await bus.publish(item(10))
+    assert command("XLEN", STREAM) == 10
+
+
 @pytest.mark.parametrize("stop_recorded", [True, False])
 async def test_a_stopped_group_is_removed_with_its_unread_count(redis, caplog, stop_recorded):
     bus = make_bus(redis)

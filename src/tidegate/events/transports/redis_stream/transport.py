@@ -272,6 +272,7 @@ class RedisStreamTransport(RelayTarget, Monitored):
 
     async def _trim(self, streams: Iterable[str], *, pressure: bool) -> None:
         """Apply the limits. Under memory pressure, drop all that every group has acknowledged."""
+        pressure = pressure and self._config.max_len_approx > 0  # 0 asks to keep everything
         age = 0 if pressure else math.ceil(self._config.max_age * 1000) or ""
         for stream in streams:
             group = await self._store.run("trim", [stream], self._config.max_len_approx, age)
