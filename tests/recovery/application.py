@@ -2,6 +2,7 @@
 
 import os
 from dataclasses import dataclass
+from pathlib import Path
 
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -36,8 +37,14 @@ def consume_plain(one: Streamed, tx: Session):
     tx.execute(INSERT, {"path": "plain consumer", "number": one.number})
 
 
+def consume_leased(one: Streamed):
+    with Path(os.environ["CHAOS_RECORDS"]).open("a") as records:
+        records.write(f'["lease consumer", {one.number}]\n')
+
+
 def build():
     bus = EventBus.from_config(os.environ["CHAOS_CONFIG"], relay=False)
-    for kind, handler in (Relayed, relayed), (Streamed, consume), (Streamed, consume_plain):
-        bus.subscribe(kind, handler, group=handler.__name__)
+    bus.subscribe(Relayed, relayed, group="relayed")
+    for handler in consume, consume_plain, consume_leased:
+        bus.subscribe(Streamed, handler, group=handler.__name__)
     return bus

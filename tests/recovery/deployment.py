@@ -4,7 +4,8 @@ import asyncio
 import itertools
 import json
 from collections import defaultdict
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
+from functools import partial
 
 import httpx
 
@@ -13,11 +14,20 @@ from tests.chaos.processes import Process, start
 from tests.recovery.application import Relayed, Streamed
 from tests.redis_servers import HOST, free_port
 from tidegate import EventBus
+from tidegate.client import Publisher
 from tidegate.errors import TidegateError
 from tidegate.events.sql import upgrade
 from tidegate.sse import Decoder
 
-PATHS = ["broker", "relay to live", "relay to stream", "async consumer", "plain consumer"]
+RELAYS = ["relay to live", "relay to stream"]
+CONSUMERS = ["async consumer", "plain consumer", "lease consumer"]
+# The publishers behind the fault proxy: the role of their server, and where their events arrive.
+PUBLISHERS = {
+    "broker publisher": ("broker", "broker"),
+    "outbox publisher": ("database", "relay to live"),
+    "stream publisher": ("streams", "async consumer"),
+}
+PATHS = ["broker", *RELAYS, *CONSUMERS, *PUBLISHERS]
 CONFIG = """
 gateway.broker = "{broker}"
 [events]
@@ -35,7 +45,10 @@ routing = [
 
 
 class Deployment:
-    """All timeouts and limits have their defaults. `accepted` has the events sent on each path."""
+    """All timeouts and limits have their defaults.
+
+    `accepted` has the events sent on each path, and `errors` what each publisher has raised.
+    """
 
     def __init__(self, stack, folder, *, broker, streams, database):
         def configure(path, way):
@@ -67,10 +80,13 @@ class Deployment:
             stack.callback(process.kill)
         self.urls = {name: f"http://{HOST}:{port}" for name, port in ports.items()}
         self.accepted = {path: [] for path in PATHS}
+        self.errors = defaultdict(set)
         self.numbers = itertools.count()
         self._streamed = []
         self._database, self._broker = database, broker
         self._bus = EventBus.from_config(configure(folder / "test.toml", "direct"), relay=False)
+        self._proxied_bus = EventBus.from_config(node.config, relay=False)
+        self._publisher = Publisher(broker=broker.url, retries=False)
         self._http = httpx.AsyncClient(trust_env=False, timeout=180)
 
     @asynccontextmanager
@@ -81,7 +97,13 @@ class Deployment:
         self._database.query("CREATE TABLE handled (path TEXT, number INT, id SERIAL)")
         await asyncio.to_thread(start, *self._processes)
         url = f"{self.urls['node']}/v1/stream?channel=direct&channel=relayed"
-        async with self._bus, self._http, self._http.stream("GET", url) as response:
+        async with (
+            self._bus,
+            self._proxied_bus,
+            self._publisher,
+            self._http,
+            self._http.stream("GET", url) as response,
+        ):
             opened = asyncio.Event()
             async with asyncio.TaskGroup() as group:
                 reader = group.create_task(self._read(response, opened))
@@ -91,18 +113,29 @@ class Deployment:
 
     @asynccontextmanager
     async def traffic(self):
-        async def repeat(send):
+        async def repeat(paths, send):
             while not done.is_set():
                 number = next(self.numbers)
-                with suppress(TidegateError, httpx.HTTPStatusError):
-                    for path in await send(number):
+                try:
+                    await send(number)
+                except (TidegateError, TimeoutError, httpx.HTTPStatusError) as error:
+                    self.errors[paths[0]].add(str(error))
+                else:
+                    for path in paths:
                         self.accepted[path].append(number)
                 await asyncio.sleep(0.25)
 
         done = asyncio.Event()
         async with asyncio.TaskGroup() as group:
-            for send in self._publish, self._commit, self._append:
-                group.create_task(repeat(send))
+            for paths, send in (
+                (["broker"], self._post),
+                (RELAYS, partial(_publish, self._bus, Relayed)),
+                (CONSUMERS, partial(_publish, self._bus, Streamed)),
+                (["broker publisher"], self._publish_to_broker),
+                (["outbox publisher"], partial(_publish, self._proxied_bus, Relayed)),
+                (["stream publisher"], partial(_publish, self._proxied_bus, Streamed)),
+            ):
+                group.create_task(repeat(paths, send))
             yield
             done.set()
 
@@ -112,22 +145,21 @@ class Deployment:
     def received(self):
         found = defaultdict(list)
         handled = self._database.query("SELECT path, number FROM handled ORDER BY id")
+        self._streamed += self._processes[1].read_records()
         for path, number in self._streamed + handled:
             found[path].append(number)
+        for path, (_, arrival) in PUBLISHERS.items():
+            found[path] = [number for number in found[arrival] if number in self.accepted[path]]
         return found
 
-    async def _publish(self, number):
+    async def _post(self, number):
         event = {"channel": "direct", "type": "direct", "data": {"number": number}}
         response = await self._http.post(f"{self.urls['node']}/v1/publish", json=event)
-        return [] if "error" in response.raise_for_status().json()["results"][0] else ["broker"]
+        if "error" in response.raise_for_status().json()["results"][0]:
+            raise TidegateError(response.text)
 
-    async def _commit(self, number):
-        await self._bus.publish(Relayed(number), key="key")
-        return ["relay to live", "relay to stream"]
-
-    async def _append(self, number):
-        await self._bus.publish(Streamed(number), key="key")
-        return ["async consumer", "plain consumer"]
+    async def _publish_to_broker(self, number):
+        await self._publisher.publish("direct", "direct", {"number": number})
 
     async def _read(self, response, opened):
         decoder = Decoder()
@@ -138,3 +170,7 @@ class Deployment:
                 if path := {"direct": "broker", "test.relayed": "relay to live"}.get(event.type):
                     self._streamed.append((path, json.loads(event.data)["data"]["number"]))
         raise AssertionError("the stream ended")
+
+
+async def _publish(bus, kind, number):
+    await bus.publish(kind(number), key="key")

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.recovery.deployment import PATHS, Deployment
+from tests.recovery.deployment import PATHS, PUBLISHERS, Deployment
 from tests.recovery.faults import Nats, Postgres, Redis
 
 # The failing server and its roles. Working servers take the other roles.
@@ -54,7 +54,7 @@ async def measure_delivery(system):
 
     async def check():
         for path, numbers in system.received().items():
-            if numbers[-1] > first:
+            if numbers and numbers[-1] > first:
                 times.setdefault(path, round(time.monotonic() - started, 1))
         assert set(times) == set(PATHS)
 
@@ -78,6 +78,12 @@ async def check_reported(system, folder, process, part, reason):
         assert "127.0.0.1" not in report.text
         assert (await system.get(process, "/readyz")).status_code == 503
     assert (await system.get(process, "/healthz")).status_code == 200
+
+
+async def check_raised(system, publisher, reason):
+    errors = system.errors[publisher]
+    assert any(re.search(f"(?i){reason}", error) for error in errors), (publisher, errors)
+    assert "hunter2" not in "".join(errors)
 
 
 async def check_complete(system):
@@ -118,6 +124,11 @@ async def test_a_fault_is_reported_and_delivery_resumes_without_loss(
                         for role in roles
                         for process, part in PARTS[role]
                         if reason is not None and not (fault == "full" and part in WORKS_WHEN_FULL)
+                    ]
+                    checks += [
+                        retry(check_raised, system, publisher, reason)
+                        for publisher, (role, _) in PUBLISHERS.items()
+                        if role in roles and reason is not None
                     ]
                     await asyncio.gather(*checks)
                     if "broker" not in roles or fault == "full":
