@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY
 
+from tidegate.backends.postgres_pooler import is_pooled, load_array_types
 from tidegate.backends.sql import TIMEOUT
 from tidegate.backends.sql_pool import get_watch
 from tidegate.events.transports.outbox.journal import JournalWrite
@@ -100,7 +101,9 @@ class PostgresStore(Store):
         fence = sa.select(relay.c.id).where(relay.c.id == sa.bindparam("lease"))
         allowed = fence.with_for_update(read=True, key_share=True).exists()
         if journal is not None:
-            advanced = journal.advance.where(allowed).returning(sa.true()).cte("advanced")
+            advanced = (
+                journal.advance.where(allowed).returning(sa.true().label("ok")).cte("advanced")
+            )
             allowed = sa.select(advanced).exists()
             steps.append(journal.insert(allowed).cte("journaled"))
         matches = outbox.c.id == sa.any_(sa.bindparam("ids", type_=ARRAY(sa.BigInteger)))
@@ -158,8 +161,10 @@ class PostgresStore(Store):
         self._connection = await self._database.engine.connect()
         self._driver, self._watch = await _unwrap(self._connection)
         with self._watch:
-            self._prepared = None if await _is_pooled(self._driver) else {}
-            if self._prepared is not None:
+            self._prepared = None if await is_pooled(self._driver) else {}
+            if self._prepared is None:
+                await load_array_types(self._driver)
+            else:
                 await self._driver.execute("; ".join(f"SET {setting}" for setting in _SETTINGS))
 
     def _above_floor(self) -> sa.ColumnElement[bool]:
@@ -195,7 +200,7 @@ class Listener:
             try:
                 async with asyncio.timeout(TIMEOUT):
                     with watch:
-                        if await _is_pooled(driver):  # it would notify its other clients instead
+                        if await is_pooled(driver):  # it would notify its other clients instead
                             self._behind_pooler = True
                             return
                         await driver.add_listener(NOTIFY_CHANNEL, lambda *_: self._wake())
@@ -215,11 +220,6 @@ async def _unwrap(connection: AsyncConnection) -> tuple[Any, Watch]:
     """Return the asyncpg connection, and the watch that must enclose each of its requests."""
     pooled = await connection.get_raw_connection()
     return pooled.driver_connection, cast("Watch", get_watch(connection))
-
-
-async def _is_pooled(driver: Any) -> bool:
-    """Detect a pooler such as PgBouncer by the made-up backend pid that it reports."""
-    return bool(await driver.fetchval("SELECT pg_backend_pid()") != driver.get_server_pid())
 
 
 async def _discard(connection: AsyncConnection) -> None:
