@@ -8,6 +8,7 @@ import httpx
 import pytest
 
 from tests.nats_servers import nats_cluster, nats_server
+from tests.postgres_servers import pooled_postgres_broker, postgres_broker
 from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
 from tests.servers import eventually, serve_process
 from tidegate.testing.watch import StreamWatch
@@ -15,13 +16,15 @@ from tidegate.testing.watch import StreamWatch
 SHARED_BROKERS = [
     pytest.param(redis_server, id="redis"),
     pytest.param(nats_server, id="nats", marks=pytest.mark.backends),
+    pytest.param(postgres_broker, id="postgres"),
+    pytest.param(pooled_postgres_broker, id="pgbouncer", marks=pytest.mark.backends),
     pytest.param(redis_sentinel, id="redis-sentinel", marks=pytest.mark.backends),
     pytest.param(redis_cluster, id="redis-cluster", marks=pytest.mark.backends),
     pytest.param(nats_cluster, id="nats-cluster", marks=pytest.mark.long),
 ]
 """Context managers yielding an object with url, freeze, thaw, restart and drop_connections."""
 
-ONE_PER_BROKER = SHARED_BROKERS[:2]
+ONE_PER_BROKER = SHARED_BROKERS[:3]
 """For slow tests that do not depend on the topology."""
 
 NODE_ENV = {"TIDEGATE__GATEWAY__RETRY_MS": "200", "TIDEGATE__SERVER__DRAIN_SECONDS": "0"}

@@ -78,6 +78,15 @@ async def test_a_mixed_case_schema_and_a_serializable_default(url):
     assert query(url, SEPARATE_COMMITS.replace("FROM ", 'FROM "Live".', 1)) == [(0,)]
 
 
+async def test_no_setting_reaches_other_clients_of_the_pooler(url, gateway):
+    async with live_bus(url, LiveTransport(gateway)) as bus:
+        await gateway.publish("b", "item", 1)
+        await bus.publish(to_channels(1))
+        await until_history(gateway, [1])
+    changed = "SELECT name FROM pg_settings WHERE source = 'session' AND name ~ 'jit|enable|plan'"
+    assert [query(url, changed) for _ in range(20)] == [[]] * 20
+
+
 async def test_a_broker_in_another_database_gets_the_events(gateway, postgres_url):
     await upgrade(postgres_url)
     async with live_bus(postgres_url, LiveTransport(gateway)) as bus:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.backends.postgres_pooler import is_pooled, load_array_types
 from tidegate.backends.sql_pool import get_watch
 from tidegate.errors import BrokerUnavailable
 
@@ -20,7 +22,7 @@ __all__ = ["NOT_RUNNING", "Pool", "was_not_executed"]
 
 NOT_RUNNING: Final = "the broker is not running"
 _NOT_EXECUTED: Final = "The statement had no effect."
-_SESSION: Final = "SELECT pg_backend_pid(), current_setting('transaction_isolation')"
+_FAIL_FAST_SECONDS: Final = 0.5
 _BEGIN: Final = (
     "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '3s'"
 )
@@ -51,8 +53,10 @@ class _Session:
             self._driver = (await self._connection.get_raw_connection()).driver_connection
             self._watch, self._prepared = get_watch(self._connection), {}
             with self._watch:
-                pid, isolation = await self._driver.fetchrow(_SESSION)
-            self._direct = pid == self._driver.get_server_pid()  # a pooler makes up its own
+                isolation = await self._driver.fetchval("SHOW transaction_isolation")
+                self._direct = not await is_pooled(self._driver)
+                if not self._direct:
+                    await load_array_types(self._driver)
             self._needs_begin = isolation != "read committed"
         if on_notify is not None and self._direct and not self.listening:
             with self._watch:
@@ -108,6 +112,7 @@ class Pool:
         self._idle = [_Session(database) for _ in range(size)]
         self._free = asyncio.Semaphore(size)
         self._calls: set[asyncio.Task[Any]] = set()
+        self._fail_until = 0.0
         self._closed = False
 
     @property
@@ -159,6 +164,8 @@ class Pool:
             call.exception()  # its caller may be gone
 
     async def _run(self, statement: str, arguments: tuple[object, ...], *, reuse: bool) -> Any:
+        if monotonic() < self._fail_until:  # or each chunk of a batch would wait for the timeout
+            raise self._translate(TimeoutError(), sent=False)
         session, sent = self._idle.pop(), False
         try:
             async with asyncio.timeout(self._timeout):
@@ -169,7 +176,10 @@ class Pool:
             await session.close()  # at once, before asyncpg connects to cancel the statement
             raise
         except Exception as error:
-            await session.close(error if isinstance(error, TimeoutError) else None)
+            timed_out = isinstance(error, TimeoutError)
+            await session.close(error if timed_out else None)
+            if timed_out and not sent:
+                self._fail_until = monotonic() + _FAIL_FAST_SECONDS
             raise self._translate(error, sent=sent) from error
         finally:
             self._idle.append(session)
