@@ -6,6 +6,7 @@ import asyncio
 import importlib
 import re
 import ssl
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
@@ -20,6 +21,7 @@ __all__ = ["CONNECT_TIMEOUT", "MySqlConnector", "PostgresConnector", "parse_url"
 
 CONNECT_TIMEOUT: Final = 10
 
+_CANCEL_DELAY: Final = 0.25
 _HOST_LIST: Final = re.compile(
     r"(post[\w+]+://(?:[^@]*@)?)([^/?@]*(?:,|%2[Ff])[^/?@]*)([/?][^@]*|)"
 )
@@ -29,7 +31,9 @@ _FOREIGN_OPTIONS: Final = (
     *("connection_limit", "pool_timeout", "socket_timeout", "pgbouncer", "supa", "reconnect"),
     *("prepare_threshold", "prepared_statement_cache_size", "statement_cache_size", "pool"),
     *("allowPublicKeyRetrieval", "serverTimezone", "parseTime", "connect_timeout", "encoding"),
-    *("command_timeout", "timeout", "conn_max_age", "conn_health_checks"),
+    *("command_timeout", "timeout", "conn_max_age", "conn_health_checks", "pool_max_conns"),
+    *("autoReconnect", "characterEncoding", "useUnicode", "prepareThreshold", "connectTimeout"),
+    "listen_url",  # the broker's
 )
 _LIBPQ_OPTIONS: Final = (
     *("channel_binding", "gssencmode", "tcp_user_timeout", "load_balance_hosts", "sslsni"),
@@ -80,6 +84,7 @@ class PostgresConnector:
             del query["schema"]
         if schema := query.pop("schema", None) or query.pop("currentSchema", None):
             query["search_path"] = schema
+        self.ignored = tuple(sorted(query.keys() & {*_FOREIGN_OPTIONS, *_LIBPQ_OPTIONS}))
         url = sa.URL.create("postgresql", url.username, url.password, database=url.database)
         self._url = url.set(query=query).difference_update_query(_FOREIGN_OPTIONS)
 
@@ -92,7 +97,7 @@ class PostgresConnector:
         # One by one, because asyncpg would spend its whole timeout on a silent first host.
         for tried, (host, port) in enumerate(addresses, 1):
             try:
-                return await importlib.import_module("asyncpg").connect(
+                return await _connect_asyncpg(
                     url.render_as_string(hide_password=False),
                     host=host or None,
                     port=int(port) if port else None,
@@ -139,6 +144,7 @@ class MySqlConnector:
         names = [name for name in url.query if spelled[name] in _MYSQL_TLS_OPTIONS]
         self._tls = tls = {spelled[name]: str(url.query[name]) for name in names}
         self._url = url.difference_update_query([*names, *_FOREIGN_OPTIONS])
+        self.ignored = tuple(sorted(url.query.keys() & _FOREIGN_OPTIONS))
         self._idle_timeout = idle_timeout
         flags = {name: _normalize_tls_mode(value) for name, value in tls.items()}
         mode = next((flags[name] for name in _MYSQL_MODE_OPTIONS if name in tls), None)
@@ -233,6 +239,21 @@ class MySqlConnector:
         if "sslcipher" in tls:
             context.set_ciphers(tls["sslcipher"])
         return context
+
+
+async def _connect_asyncpg(url: str, **options: Any) -> Any:
+    """Delay a cancellation briefly. asyncpg leaks an exception if it comes as the socket opens."""
+    connecting = asyncio.create_task(importlib.import_module("asyncpg").connect(url, **options))
+    try:
+        return await asyncio.shield(connecting)
+    except asyncio.CancelledError:
+        try:
+            await asyncio.wait([connecting], timeout=_CANCEL_DELAY)
+        finally:
+            connecting.cancel()
+            with suppress(Exception, asyncio.CancelledError):
+                (await connecting).terminate()
+        raise
 
 
 def _normalize_tls_mode(mode: str) -> str:

@@ -49,9 +49,11 @@ async def test_no_event_is_stored_unless_its_row_is_recorded(url, gateway, other
 
 async def test_middleware_runs_and_a_dead_row_leaves_a_gap(url, gateway, caplog):
     class Negate(Middleware):
-        async def send(self, _transport, frames, call_next):
+        async def around_send(self, transport, frames, send):
+            if transport != "live":
+                return await send(frames)
             changed = [replace(one, body=one.body.replace(b'"n":', b'"n":-')) for one in frames]
-            return [error for one in changed for error in await call_next([one])]
+            return [error for one in changed for error in await send([one])]
 
     for sign, channel, middlewares in (1, "a", []), (-1, "b", [Negate()]):
         async with live_bus(url, LiveTransport(gateway), middlewares=middlewares) as bus:
@@ -61,6 +63,28 @@ async def test_middleware_runs_and_a_dead_row_leaves_a_gap(url, gateway, caplog)
             await until_history(gateway, [sign, 2 * sign, "gap", 4 * sign], channel)
     assert query(url, SEPARATE_COMMITS) == [(2,)]
     assert "has lost events" not in caplog.text
+
+
+async def test_a_mixed_case_schema_and_a_serializable_default(url):
+    query(url, "ALTER ROLE CURRENT_USER SET default_transaction_isolation = serializable")
+    query(url, "DROP TABLE tidegate_broker_event CASCADE")
+    await upgrade(url, schema="Live")
+    others = "SELECT pid FROM pg_stat_activity WHERE usename = user AND pid <> pg_backend_pid()"
+    query(url, f"SELECT pg_terminate_backend(pid) FROM ({others}) pooled")
+    gateway = Gateway(f"{url}?schema=Live", drain_seconds=0)
+    async with gateway, live_bus(url, LiveTransport(gateway)) as bus:
+        await bus.publish(to_channels(1))
+        await until_history(gateway, [1])
+    assert query(url, SEPARATE_COMMITS.replace("FROM ", 'FROM "Live".', 1)) == [(0,)]
+
+
+async def test_no_setting_reaches_other_clients_of_the_pooler(url, gateway):
+    async with live_bus(url, LiveTransport(gateway)) as bus:
+        await gateway.publish("b", "item", 1)
+        await bus.publish(to_channels(1))
+        await until_history(gateway, [1])
+    changed = "SELECT name FROM pg_settings WHERE source = 'session' AND name ~ 'jit|enable|plan'"
+    assert [query(url, changed) for _ in range(20)] == [[]] * 20
 
 
 async def test_a_broker_in_another_database_gets_the_events(gateway, postgres_url):
