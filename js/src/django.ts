@@ -69,9 +69,12 @@ function show(page: Document | null): void {
 }
 
 function start(): void {
+  follower?.close();
+  clearTimeout(timer);
   followed = [...listSigned().keys()].sort().join();
   refused = false;
-  if (!followed) return;
+  // Hidden tabs would use up the browser's six connections per host.
+  if (!followed || document.hidden) return;
   follower = follow(buildStreamUrl, {
     load: fetchPage,
     onData: show,
@@ -88,4 +91,5 @@ function start(): void {
 }
 
 removeScript(document);
+document.addEventListener("visibilitychange", start);
 start();

@@ -72,7 +72,7 @@ class _Broadcaster:
         self._old = f"tidegate_old_{id(self)}"
         self._connect_tree(model)
         signals.class_prepared.connect(self._connect, weak=False)
-        model.save_base = _make_atomic(model.save_base)
+        _make_saves_atomic(model)
 
     def _connect_tree(self, model: Any) -> None:
         self._connect(model)
@@ -143,11 +143,14 @@ class _Broadcaster:
         return next(iter(rows.values(*events.needed)), None)
 
 
-def _make_atomic(save_base: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(save_base)
+def _make_saves_atomic(model: Any) -> None:
+    own = vars(model).get("save_base")
+
+    @wraps(model.save_base)
     def save_atomically(self: Any, *args: Any, **options: Any) -> Any:
         alias = options.get("using") or router.db_for_write(type(self), instance=self)
+        save_base = own.__get__(self) if own else super(model, self).save_base
         with join_transaction(alias):
-            return save_base(self, *args, **options | {"using": alias})
+            return save_base(*args, **options | {"using": alias})
 
-    return save_atomically
+    model.save_base = save_atomically

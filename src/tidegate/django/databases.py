@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
@@ -45,7 +46,7 @@ _configured_names: Final[dict[str, str]] = {}
 
 def prepare_databases() -> None:
     """Remember the configured names, and let SQLite transactions wait for the relay's writes."""
-    for connection in connections.all():
+    for connection in _list_usable():
         _configured_names.setdefault(connection.alias, read_name(connection))
         if connection.vendor == "sqlite":
             # A deferred transaction that has read fails at once if another connection writes.
@@ -58,7 +59,7 @@ def list_aliases() -> list[str]:
     Raises:
         ImproperlyConfigured: there is none, or ``TIDEGATE`` names an unusable one.
     """
-    usable = [one.alias for one in connections.all() if one.vendor in VENDORS]
+    usable = [connection.alias for connection in _list_usable()]
     aliases = read_settings().databases or [
         alias
         for alias in sorted(usable, key=lambda alias: alias != DEFAULT_DB_ALIAS)
@@ -126,3 +127,11 @@ def build_url(connection: Any) -> str:
         name or None,
         query,
     ).render_as_string(hide_password=False)
+
+
+def _list_usable() -> list[Any]:
+    found = []
+    for alias in connections:
+        with suppress(ImproperlyConfigured):  # a rarely used alias may lack its driver
+            found.append(connections[alias])
+    return [connection for connection in found if connection.vendor in VENDORS]

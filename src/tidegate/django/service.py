@@ -41,6 +41,8 @@ class ProjectService(LiveService):
         await super().start()
         if self._supervisor is None:
             self._supervisor = asyncio.create_task(self._supervise(), context=contextvars.Context())
+            if self.gateway.node.standby is not None:
+                _LOG.error('To serve streams from several processes, set TIDEGATE["BROKER"].')
 
     async def stop(self) -> None:
         """Close all streams and stop."""

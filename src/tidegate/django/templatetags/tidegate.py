@@ -29,8 +29,7 @@ class _LiveNode(template.Node):  # type: ignore[misc]
     def render(self, context: Any) -> str:
         content: str = self.nodelist.render(context)
         request = getattr(context, "request", None) or context.get("request")
-        # Fetching the page again would not reproduce an email, or the response to a POST.
-        if getattr(request, "method", None) != "GET":
+        if not _is_page(request):
             return content
         _prepare_request(request)
         values = {name: part.resolve(context, True) for name, part in self._parts.items()}
@@ -62,6 +61,14 @@ def _parse_live(parser: Any, token: Any) -> _LiveNode:
 
 
 register.tag("live", _parse_live)
+
+
+def _is_page(request: Any) -> bool:
+    """Return whether a GET of the browser's address would reproduce this response."""
+    return getattr(request, "method", None) == "GET" and not (
+        "HX-Request" in request.headers
+        or request.headers.get("X-Requested-With") == "XMLHttpRequest"
+    )
 
 
 def _prepare_request(request: Any) -> None:

@@ -1,0 +1,20 @@
+from catalog.models import BookInstance
+from django.contrib import messages
+from django.http import HttpResponse
+from django.shortcuts import render
+from django.urls import include, path
+from django.views.decorators.cache import cache_page
+
+
+@cache_page(600)
+def show_desk(request):
+    books = BookInstance.objects.filter(borrower=request.user.pk, borrower__isnull=False)
+    return render(request, "desk.html", {"books": books.order_by("title")})
+
+
+def notify(request):
+    messages.info(request, "Saved")
+    return HttpResponse()
+
+
+urlpatterns = [path("desk", show_desk), path("notify", notify), path("", include("urls"))]

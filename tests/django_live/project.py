@@ -1,0 +1,105 @@
+"""A copy of the library project, and the servers that run it."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+
+from tests.redis_servers import free_port
+from tests.servers import serve_command
+from tests.test_readme import ROOT, fences
+
+HERE = Path(__file__).parent
+PAGE = ROOT / "docs" / "django.md"
+TIMEOUT = 120
+SERVERS = {
+    "runserver": "manage.py runserver --noreload {port}",
+    "reloader": "manage.py runserver {port}",
+    "asgi": "-m uvicorn asgi:application --port {port}",
+    "wsgi": "-m gunicorn wsgi:application --bind 127.0.0.1:{port}",
+    "tidegate": "manage.py tidegate --port {port}",
+}
+SET_UP = """
+from django.contrib.auth.models import User
+from django.core.management import call_command
+call_command("migrate", run_syncdb=True)
+for name in ("ada", "bob"):
+    User.objects.create_user(name, password="password")
+"""
+
+
+class Project:
+    """The library in the working directory, at first without Tidegate."""
+
+    def __init__(self, database_url):
+        for source in ("library", "extras"):
+            shutil.copytree(HERE / source, ".", dirs_exist_ok=True)
+        self.env = {"DATABASE_URL": database_url, "DJANGO_SETTINGS_MODULE": "settings"}
+
+    def adopt(self):
+        """Apply the diffs of the manual, and return the number of lines that they add."""
+        added = 0
+        for fence in fences(PAGE):
+            if fence.language == "diff":
+                lines = fence.text.splitlines(keepends=True)
+                old = "".join(line[1:] for line in lines if line[0] != "+")
+                path = Path(fence.name)
+                assert old in path.read_text()
+                path.write_text(path.read_text().replace(old, "".join(one[1:] for one in lines)))
+                added += sum(line[0] == "+" and bool(line[1:].strip()) for line in lines)
+        return added
+
+    def configure(self, source):
+        with Path("settings.py").open("a") as settings:
+            settings.write(f"{source}\n")
+
+    def run(self, *arguments):
+        done = subprocess.run(
+            [sys.executable, *arguments],
+            env=os.environ | self.env,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=2 * TIMEOUT,
+            check=False,
+        )
+        assert done.returncode == 0, done.stdout
+        return done.stdout
+
+    def execute(self, source):
+        return self.run("-c", f"import django; django.setup()\n{source}")
+
+    def set_up(self):
+        self.adopt()
+        self.execute(SET_UP)
+
+    def serve(self, server, port=None):
+        port = port or free_port()
+        command = [sys.executable, *SERVERS[server].format(port=port).split()]
+        return serve_command(*command, port=port, alive="/login", env=self.env)
+
+
+@contextmanager
+def log_in(url, name):
+    """Yield a client with a session."""
+    with httpx.Client(base_url=str(url), timeout=TIMEOUT) as client:
+        client.get("/login")
+        assert post(client, "/login", username=name, password="password") == 302
+        yield client
+
+
+def post(client, path, **data):
+    # A connection of its own, because servers close idle ones and tests kill servers.
+    headers = {"X-CSRFToken": client.cookies["csrftoken"], "Connection": "close"}
+    return client.post(path, data=data, headers=headers).status_code
+
+
+def find_stream(client):
+    """Return the path of the stream that the page of loans would open."""
+    found = re.search(r"<!--tidegate \w+ (\S+) (\S+?)-->", client.get("/").text)
+    return f"/live/?signed={found[1]}.{found[2]}"

@@ -1,0 +1,65 @@
+"""The app under Django's own commands: test, migrate, makemigrations and check."""
+
+import pytest
+
+pytestmark = pytest.mark.timeout(600)
+
+DATABASES = ["sqlite", "postgres", pytest.param("mariadb", marks=pytest.mark.backends)]
+
+
+def test_the_library_is_tested_without_tidegate(create_project):
+    project = create_project("sqlite")
+    assert "Ran 10 tests" in project.run("manage.py", "test", "catalog")
+
+
+@pytest.mark.parametrize("database", DATABASES)
+def test_its_tests_pass_unchanged_and_so_do_the_edge_cases(create_project, database):
+    project = create_project(database)
+    assert project.adopt() <= 10
+    output = project.run("manage.py", "test", "-v2", "--settings=edge.settings", "catalog", "edge")
+    assert "catalog.tests.WithCommits" in output
+    assert "edge.tests.LiveServer" in output
+    assert "no issues" in output
+
+
+@pytest.mark.long
+def test_tests_without_migrations_and_in_parallel(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    project.configure('DATABASES["default"]["TEST"] = {"MIGRATE": False}')
+    assert "Ran 10 tests" in project.run("manage.py", "test", "--parallel=2", "catalog")
+
+
+@pytest.mark.parametrize("database", DATABASES)
+def test_migrate_completes_existing_tables_and_keeps_their_rows(create_project, database):
+    project = create_project(database)
+    project.adopt()
+    output = project.execute(f"""
+import asyncio, os
+from django.core.management import call_command
+from django.db import connection
+from tidegate.django import publish
+from tidegate.errors import SchemaMismatch
+from tidegate.events.sql.migrations import upgrade
+
+try:
+    publish("a", "b")
+except SchemaMismatch as error:
+    print(error)
+asyncio.run(upgrade(os.environ["DATABASE_URL"]))
+tables = set(connection.introspection.table_names())
+publish("a", "b")
+for arguments in [(), ("tidegate", "zero"), (), ()]:
+    connection.cursor().execute("DROP TABLE tidegate_outbox_journal")
+    call_command("migrate", *arguments)
+    assert tables <= set(connection.introspection.table_names())
+call_command("makemigrations", "--check")
+cursor = connection.cursor()
+if {database == "postgres"}:
+    cursor.execute("SELECT tidegate_publish('a', 'b', '1')")
+cursor.execute("SELECT count(*) FROM tidegate_outbox")
+print("rows:", cursor.fetchone()[0])
+""")
+    assert "Run `manage.py migrate --database default`" in output
+    assert "No changes detected" in output
+    assert f"rows: {2 if database == 'postgres' else 1}" in output

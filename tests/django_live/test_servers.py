@@ -1,0 +1,140 @@
+"""Streams under each kind of server, without a browser."""
+
+import os
+import signal
+from contextlib import ExitStack
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from tests.django_live.project import TIMEOUT, find_stream, log_in, post
+from tests.servers import open_stream, read_until, wait_until
+
+pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
+
+COUNT_CONNECTIONS = """
+SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
+AND application_name = 'library' AND query LIKE '%auth_user%'
+"""
+
+
+def connect(url, client, path, *headers):
+    return open_stream(
+        url.address, path, f"Cookie: sessionid={client.cookies['sessionid']}", *headers
+    )
+
+
+@pytest.mark.parametrize(
+    ("server", "count"),
+    [
+        ("asgi", 10),
+        pytest.param("runserver", 10, marks=pytest.mark.long),
+        pytest.param("asgi", 500, marks=pytest.mark.long),
+        pytest.param("tidegate", 500, marks=pytest.mark.long),
+    ],
+)
+def test_streams_hold_no_connection_and_ctrl_c_stops_the_server(create_project, server, count):
+    project = create_project("postgres")
+    project.configure('DATABASES["default"]["OPTIONS"] = {"application_name": "library"}')
+    project.set_up()
+    with project.serve(server) as url, log_in(url, "ada") as ada, ExitStack() as stack:
+        path, streams = find_stream(ada), []
+        for _ in range(count):
+            streams.append(stack.enter_context(connect(url, ada, path, "Accept-Encoding: gzip")))
+            read_until(streams[-1], b"stream_open", TIMEOUT)
+        with psycopg.connect(project.env["DATABASE_URL"], autocommit=True) as database:
+            wait_until(lambda: database.execute(COUNT_CONNECTIONS).fetchone() == (0,), TIMEOUT)
+            assert post(ada, "/lend", title="Emma", to="ada") == 204
+            for stream in streams:
+                read_until(stream, b"book_instance.created", TIMEOUT)
+            url.process.send_signal(signal.SIGINT)
+            url.process.wait(TIMEOUT)  # shorter than a stream's life
+            assert database.execute("SELECT * FROM tidegate_outbox_relay").fetchall() == []
+        assert "Traceback" not in url.output
+
+
+@pytest.mark.backends
+def test_wsgi_leaves_streams_to_the_command(create_project):
+    project = create_project("sqlite")
+    project.set_up()
+    with (
+        project.serve("wsgi") as site,
+        log_in(site, "ada") as ada,
+        log_in(site, "bob") as bob,
+    ):
+        refusal = ada.get(find_stream(ada))
+        assert refusal.status_code == 503
+        assert "manage.py tidegate" in refusal.text
+        # As in production, only requests that came through the proxy are served.
+        project.configure("""
+SECURE_SSL_REDIRECT = True
+SECURE_REDIRECT_EXEMPT = ["login"]
+""")
+        proxied = "X-Forwarded-Proto: https"
+        with (
+            project.serve("tidegate") as url,
+            connect(url, ada, find_stream(ada), proxied) as own,
+            connect(url, bob, find_stream(bob) + "&channel=user:1", proxied) as other,
+            connect(url, bob, find_stream(ada), proxied) as stolen,
+        ):
+            assert b" 403 " in read_until(stolen, b"\r\n", TIMEOUT)
+            read_until(own, b"stream_open", TIMEOUT)
+            received = read_until(other, b"stream_open", TIMEOUT)
+            post(ada, "/lend", title="Emma", to="ada")
+            read_until(own, b'{"id":1}', TIMEOUT)
+            post(ada, "/lend", title="Dune", to="bob")
+            received += read_until(other, b'{"id":2}', TIMEOUT)
+            assert b"user:1" not in received
+            url.terminate(TIMEOUT)
+            assert b"draining" in read_until(own, b"draining", TIMEOUT)
+            assert "Traceback" not in url.output
+
+
+@pytest.mark.long
+def test_every_worker_streams_on_postgresql(create_project):
+    project = create_project("postgres")
+    project.set_up()
+    with (
+        project.serve("asgi") as first,
+        project.serve("asgi") as second,
+        log_in(first, "ada") as ada,
+    ):
+        path = find_stream(ada)
+        with connect(first, ada, path) as one, connect(second, ada, path) as other:
+            for stream in (one, other):
+                read_until(stream, b"stream_open", TIMEOUT)
+            post(ada, "/lend", title="Emma", to="ada")
+            for stream in (one, other):
+                assert b'{"id":1}' in read_until(stream, b'{"id":1}', TIMEOUT)
+
+
+@pytest.mark.long
+def test_a_second_worker_on_sqlite_names_the_setting(create_project):
+    project = create_project("sqlite")
+    project.set_up()
+    with project.serve("tidegate") as first, project.serve("asgi") as second:
+        with log_in(first, "ada") as ada:
+            refusal = ada.get(second + find_stream(ada))
+        assert refusal.status_code == 503
+        wait_until(lambda: 'TIDEGATE["BROKER"]' in second.output)
+
+
+@pytest.mark.long
+def test_streams_work_after_runserver_reloads(create_project):
+    project = create_project("sqlite")
+    project.set_up()
+    with project.serve("reloader") as url, log_in(url, "ada") as ada:
+        path = find_stream(ada)
+        with connect(url, ada, path) as stream:
+            read_until(stream, b"stream_open", TIMEOUT)
+            # Repeatedly, because the watcher may not have started.
+            wait_until(lambda: Path("urls.py").touch() or "reloading" in url.output, TIMEOUT)
+            wait_until(lambda: url.output.count("Quit the server") >= 2, TIMEOUT)
+        with connect(url, ada, path) as stream:
+            read_until(stream, b"stream_open", TIMEOUT)
+            post(ada, "/lend", title="Emma", to="ada")
+            read_until(stream, b'{"id":1}', TIMEOUT)
+        os.killpg(url.process.pid, signal.SIGINT)
+        url.process.wait(TIMEOUT)
+        assert "Traceback" not in url.output
