@@ -26,6 +26,7 @@ INTEGRATIONS = [
     "psycopg[binary]",
     "psycopg2-binary",
     "pymysql",
+    "sqlmodel",
 ]
 TESTS = [
     "tests/backends",
@@ -37,6 +38,9 @@ TESTS = [
     "tests/gateway/brokers/test_redis.py",
     "tests/gateway/test_payloads.py",
     "tests/gateway/test_routes.py",
+    "tests/live/test_migrations.py",
+    "tests/live/test_routes.py",
+    "tests/live/test_watch.py",
     "tests/server/test_fast_path.py",
     "tests/stream/test_detach.py",
     "tests/stream/test_protocol.py",

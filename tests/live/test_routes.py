@@ -212,6 +212,19 @@ def test_it_starts_once_the_tables_exist(engine, models):
 
 
 @on_postgres
+@pytest.mark.parametrize("times", [3, pytest.param(100, marks=pytest.mark.long)])
+def test_tables_can_be_recreated_while_it_runs(live, engine, models, times):
+    with serve(add_stream(live, FastAPI())) as url:
+        for _ in range(times):
+            models.Base.metadata.drop_all(engine)
+            models.Base.metadata.create_all(engine)
+            publish(live, engine, "user:2")
+        with read_stream(f"{url}/live", headers=ADA) as frames:
+            publish(live, engine, "user:1")
+            assert ("user:1", "said") in ((one.get("channel"), one["type"]) for one in frames)
+
+
+@on_postgres
 @pytest.mark.parametrize("way", ["options", "server_settings", "metadata", "argument", "translate"])
 def test_connect_args_and_schemas(database_url, engine, way):
     with engine.begin() as connection:

@@ -72,9 +72,8 @@ async def test_async_session(live, engine, models, database_url):
     ]
 
 
-@pytest.mark.parametrize("rows", [1500, pytest.param(50_000, marks=pytest.mark.long)])
-def test_a_flush_adds_one_insert(live, engine, models, rows):
-    statements = []
+def test_a_flush_adds_one_insert(live, engine, models):
+    statements, rows = [], 1500
     with Session(engine) as session:
         session.add_all(items := [models.Item(id=n + 1, owner_id=1) for n in range(rows)])
         session.flush()
@@ -91,6 +90,15 @@ def test_a_flush_adds_one_insert(live, engine, models, rows):
         *(item(action, 1, n + 1) for action in ("created", "updated") for n in range(rows)),
         ("news", "done", None),
     ]
+
+
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+@pytest.mark.backends
+def test_a_flush_may_exceed_the_servers_packet_size(live, engine):
+    with Session(engine) as session, session.begin():
+        for _ in range(20):
+            live.publish(session, "news", "large", "x" * 1_000_000)
+    assert len(take_events(engine)) == 20
 
 
 @on_sqlite

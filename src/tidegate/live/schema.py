@@ -18,6 +18,8 @@ from tidegate.events.sql.tables import Tables
 from tidegate.live.alembic_plugin import OUTBOX_TABLE, register
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from tidegate.live.outbox import Outbox
 
 __all__ = ["add_tables", "create_with_any_metadata", "install", "uninstall"]
@@ -36,6 +38,22 @@ BEGIN
         AND relkind = 'r' AND starts_with(relname, 'tidegate_broker_')
     LOOP EXECUTE statement; END LOOP;
 END $drop$"""
+# All locks or none, for about 10 s. Taking them one by one would deadlock with a running relay.
+_LOCK_TABLES: Final = """
+DO $lock$ DECLARE
+    tables text := (
+        SELECT string_agg(oid::regclass::text, ', ') FROM pg_class
+        WHERE relnamespace = {home} AND relkind = 'r' AND starts_with(relname, 'tidegate_'));
+BEGIN
+    FOR attempt IN 1 .. 1000 LOOP
+        EXIT WHEN tables IS NULL;
+        BEGIN
+            EXECUTE 'LOCK TABLE ' || tables || ' NOWAIT';
+            EXIT;
+        EXCEPTION WHEN lock_not_available THEN PERFORM pg_sleep(0.01);
+        END;
+    END LOOP;
+END $lock$"""
 _HOME: Final = "(SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{}'))"
 
 _without_metadata: Final[WeakKeyDictionary[Outbox, str | None]] = WeakKeyDictionary()
@@ -51,7 +69,7 @@ def install(op: Any, schema: str | None = None) -> None:
 def uninstall(op: Any, schema: str | None = None) -> None:
     """In an Alembic migration, drop what `install` created."""
     if op.get_context().dialect.name == "postgresql":
-        op.execute(_build_drop(schema))
+        op.execute(_build_script(_DROP, schema))
 
 
 def add_tables(metadata: sa.MetaData, outbox: Outbox, schema: str | None) -> None:
@@ -80,7 +98,7 @@ def _define_tables(metadata: sa.MetaData, schema: str | None) -> None:
         table = copies[tables.outbox]
     metadata.info[OUTBOX_TABLE] = table
     sa.event.listen(metadata, "after_create", _after_create)
-    sa.event.listen(table, "before_drop", _before_drop)
+    sa.event.listen(metadata, "before_drop", _before_drop)
 
 
 def _create_for_outboxes(created: sa.MetaData, connection: object, **_: object) -> None:
@@ -102,12 +120,19 @@ def _after_create(metadata: sa.MetaData, connection: object, **_: object) -> Non
                 connection.execute(script)
 
 
-def _before_drop(table: sa.Table, connection: sa.Connection, **_: object) -> None:
-    if connection.dialect.name == "postgresql":
-        connection.execute(_build_drop(connection.schema_for_object(table)))
+def _before_drop(
+    metadata: sa.MetaData, connection: object, *, tables: Sequence[sa.Table], **_: object
+) -> None:
+    table = metadata.info[OUTBOX_TABLE]
+    if (
+        isinstance(connection, sa.Connection)
+        and connection.dialect.name == "postgresql"
+        and table in tables
+    ):
+        for script in _LOCK_TABLES, _DROP:
+            connection.execute(_build_script(script, connection.schema_for_object(table)))
 
 
-def _build_drop(schema: str | None) -> sa.TextClause:
+def _build_script(template: str, schema: str | None) -> sa.TextClause:
     prefix = "" if schema is None else quote_name(schema).replace("'", "''") + "."
-    home = _HOME.format(f"{prefix}tidegate_broker_schema")
-    return sa.text(_DROP.format(home=home))
+    return sa.text(template.format(home=_HOME.format(f"{prefix}tidegate_broker_schema")))

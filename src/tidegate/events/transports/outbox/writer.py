@@ -38,6 +38,9 @@ EVENT_COLUMNS: Final = (
     *("slot", "event_id", "event_type", "event_key", "frame", "targets", "channels"),
 )
 
+_MYSQL_BYTES: Final = 6 * 1024 * 1024
+"""Per statement. Escaping can double it, and MariaDB's max_allowed_packet is 16 MiB by default."""
+
 _DBAPI_DRIVERS: Final = {"postgresql": "psycopg2", "mysql": "pymysql", "sqlite": "pysqlite"}
 _SCHEMAS: Final = (
     "SELECT nspname::text, pg_table_is_visible(c.oid) FROM pg_class c "
@@ -130,7 +133,10 @@ class Writer:
                 connection.execute(self._insert_arrays, arrays, execution_options=options)
             elif self._database.dialect == "mysql":
                 values = [row | {"created_at": self._database.now()} for row in rows]
-                connection.execute(self._table.insert().values(values), execution_options=options)
+                step = max(1, _MYSQL_BYTES // (max(len(row["frame"]) for row in rows) + 512))
+                for start in range(0, len(rows), step):
+                    insert = self._table.insert().values(values[start : start + step])
+                    connection.execute(insert, execution_options=options)
             else:
                 connection.execute(self.insert, rows, execution_options=options)
 
