@@ -246,6 +246,21 @@ async def test_waiting_for_a_row_lock_is_no_fault(url, redis_url, caplog):
     assert not caplog.text
 
 
+async def test_a_connection_whose_setup_fails_is_closed(postgres_url):
+    database, drivers = Database(postgres_url), []
+
+    @sa.event.listens_for(database.engine.sync_engine, "connect")
+    def fail(connection, _):
+        drivers.append(connection.driver_connection)
+        raise ConnectionResetError
+
+    with pytest.raises(DatabaseUnavailable):
+        async with database.connect():
+            pass
+    await database.close()
+    assert drivers[0].is_closed()
+
+
 @LONG
 @postgres_only
 async def test_slow_and_silent_behind_a_pooler(url):

@@ -111,6 +111,7 @@ class Database:
             self.name = str(Path(self.name).resolve())
         self._options = engine_options
         self._engine: AsyncEngine | None = None
+        self._opening: dict[Any, asyncio.TimerHandle] = {}
         self._watchdog = Watchdog(
             str(self), self.dialect, lambda sql: asyncio.run(self._probe(sql))
         )
@@ -139,6 +140,8 @@ class Database:
         engine, self._engine = self._engine, None
         if engine is not None:
             await engine.dispose()
+        for driver in list(self._opening):
+            self._drop_opening(driver)
         self._watchdog.close()
 
     def create_sync_engine(self) -> sa.Engine:
@@ -231,6 +234,24 @@ class Database:
         if self.dialect != "sqlite":
             self._connector.abort(connection.driver_connection)
 
+    async def _open(self, **_: object) -> Any:
+        """Connect, and own the connection until its first checkout.
+
+        SQLAlchemy 2.0 leaks a connection whose setup fails or is cancelled.
+        """
+        driver = await self._connector.connect()
+        loop = asyncio.get_running_loop()
+        self._opening[driver] = loop.call_later(2 * TIMEOUT, self._drop_opening, driver)
+        return driver
+
+    def _on_checkout(self, connection: Any, *_: object) -> None:
+        if timer := self._opening.pop(connection.driver_connection, None):
+            timer.cancel()
+
+    def _drop_opening(self, driver: Any) -> None:
+        self._opening.pop(driver).cancel()
+        self._connector.abort(driver)
+
     async def _probe(self, statement: str) -> Sequence[Any]:
         async with asyncio.timeout(PROBE_TIMEOUT):
             connection = await self._connector.connect()
@@ -249,7 +270,7 @@ class Database:
             options["connect_args"] = {"timeout": CONNECT_TIMEOUT}
             return create_async_engine(url, **options | self._options)
         options["isolation_level"] = "READ COMMITTED"
-        options["connect_args"] = {"async_creator_fn": self._connector.connect}
+        options["connect_args"] = {"async_creator_fn": self._open}
         if self.dialect == "postgresql":
             # Unnamed statements work through PgBouncer, and no plan made for an empty queue
             # is reused for a full one.
@@ -258,6 +279,7 @@ class Database:
                 "prepared_statement_name_func": lambda: "",
             }
         engine = create_async_engine(url, **options | self._options)
+        sa.event.listen(engine.pool, "checkout", self._on_checkout)
         watch_engine(engine.sync_engine, self._watchdog)
         if self.dialect == "postgresql":  # asyncpg would wait for the server, with no timeout
             sa.event.listen(engine.pool, "close", lambda connection, _: self._abort(connection))

@@ -225,5 +225,7 @@ async def _unwrap(connection: AsyncConnection) -> tuple[Any, Watch]:
 async def _discard(connection: AsyncConnection) -> None:
     driver: Any = (await connection.get_raw_connection()).driver_connection
     driver.terminate()
-    await connection.invalidate()
-    await connection.close()
+    try:
+        await connection.invalidate()
+    finally:  # in SQLAlchemy 2.0, a cancelled invalidation keeps it checked out
+        await connection.close()
