@@ -3,6 +3,8 @@
 import asyncio
 import sys
 import tracemalloc
+from itertools import count
+from zlib import crc32
 
 import pytest
 
@@ -69,6 +71,58 @@ async def test_each_subscription_gets_each_event_once_whoever_relays(url):
         await script.publish_batch(map(item, range(200)))
         await until_status(script, backlog=0, unclaimed=0)
     assert sorted(shared[0] + shared[1]) == sorted(same_name) == sorted(other) == list(range(200))
+
+
+def key_in(slot):
+    return next(key for key in map(str, count()) if crc32(key.encode()) % 64 == slot)
+
+
+@on_sqlite
+async def test_a_slow_job_keeps_its_slot_when_another_process_joins(url):
+    first, second = make_bus(url), make_bus(url)
+    seen = record(first, hang=["slow"], concurrency=2)
+    joined = record(second, concurrency=2)
+    async with first:
+        await first.publish(item("slow"), key=key_in(63))
+        await until(lambda: seen)
+        async with second:
+            await until_status(
+                first, lambda s: [len(r.targets) > 0 for r in s.relays] == [True] * 2
+            )
+            for slot in range(64):
+                await first.publish(item(slot), id=key_in(slot))
+            await until_status(first, backlog=1)
+        with pytest.raises(ShutdownTimeout):
+            await first.stop(0.2)
+    assert sorted(seen[1:] + joined) == list(range(64))
+
+
+@on_sqlite
+async def test_a_stop_that_waits_for_a_handler_leaves_the_other_jobs_to_other_processes(url):
+    old, new, finish = make_bus(url), make_bus(url), asyncio.Event()
+    started, seen = [], record(new)
+
+    async def handler(data):
+        started.append(data)
+        await finish.wait()
+
+    handler.__qualname__ = "handler"
+    old.subscribe("item", handler)
+    async with old:
+        await old.publish(item("slow"), key=key_in(0))
+        await until(lambda: started)
+        stop = asyncio.create_task(old.stop(600))
+        async with new:
+            try:
+                for slot in range(64):
+                    await new.publish(item(slot), key=key_in(slot))
+                await until_status(new, backlog=2)
+                assert sorted(seen) == list(range(1, 64))
+            finally:
+                finish.set()
+                await stop
+            await until_status(new, backlog=0)
+    assert (started, seen[63:]) == (["slow"], [0])
 
 
 async def test_unclaimed_events_are_reported_and_adopted_in_order(url, caplog):

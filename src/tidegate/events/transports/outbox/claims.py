@@ -38,6 +38,7 @@ class Claim:
         destinations: the recent ids of this process's broker, the current one last.
         rival: the id of another broker that gets the events instead; empty if there is none.
         resigned_until: until this monotonic time, another relay is preferred.
+        leaving: no more work will start, so only the busy slots are kept.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Claim:
         self.destinations: deque[str] = deque(maxlen=16)
         self.rival = ""
         self.resigned_until = 0.0
+        self.leaving = False
 
     @property
     def destination(self) -> str:
@@ -74,6 +76,8 @@ class Claim:
         self, held: frozenset[int], allowed: frozenset[int], others: Sequence[Holder]
     ) -> Holder:
         """Return what to hold, given the other running relays, and update `rival`."""
+        if self.leaving:
+            return Holder(frozenset(), "spare", self.destination)
         owners = [one for one in others if one.slots]
         members = [one for one in others if one.role == "member"]
         # Between two owners, the broker stays the one that the remaining members use.
@@ -82,7 +86,9 @@ class Claim:
         if not self.exclusive:
             free = allowed.difference(held, *(one.slots for one in owners))
             share = math.ceil(len(allowed) / (len(members) + 1))
-            slots = frozenset((sorted(held & allowed) + sorted(free))[:share])
+            busy = set(self.busy())  # nobody could work in such a slot until it is idle
+            kept = sorted(held & allowed, key=lambda slot: (slot not in busy, slot))
+            slots = frozenset((kept + sorted(free))[:share])
         elif owners or self.rival or self._defers_to(members):
             slots = frozenset()
         else:

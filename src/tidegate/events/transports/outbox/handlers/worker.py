@@ -129,6 +129,8 @@ class Worker:
 
     def close(self) -> None:
         """Start no more jobs. `run` returns when the running ones are recorded."""
+        if self._joined is not None:
+            self._joined[1].leaving = True
         self.dispatcher.close(BusStopped())
         self._wakeup.set()
 
