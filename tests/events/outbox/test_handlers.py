@@ -125,6 +125,28 @@ async def test_a_stop_that_waits_for_a_handler_leaves_the_other_jobs_to_other_pr
     assert (started, seen[63:]) == (["slow"], [0])
 
 
+@on_sqlite
+async def test_another_services_handler_is_not_taken_for_a_renamed_one(url):
+    old, other, new = make_bus(url), make_bus(url), make_bus(url)
+    record(old)
+    in_other, in_new = record(other, "other"), record(new, "renamed")
+    async with old, other:
+        pass
+    await sql(
+        url,
+        "UPDATE tidegate_outbox_handler SET created_at = created, newest_peer_at = created FROM "
+        "(SELECT id AS own, '2020' || substr(created_at, 5) AS created "
+        "FROM tidegate_outbox_handler) WHERE id = own",
+    )
+    async with other:
+        await other.publish(item(1))
+        await until(lambda: in_other)
+        assert {one.state for one in (await other.admin.status()).handlers} == {"active"}
+        async with new:
+            await until(lambda: in_new)
+    assert in_other == in_new == [1]
+
+
 async def test_unclaimed_events_are_reported_and_adopted_in_order(url, caplog):
     async with make_bus(url) as script:
         await script.publish_batch(map(item, range(250)), key="k")

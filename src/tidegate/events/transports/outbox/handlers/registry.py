@@ -35,6 +35,8 @@ __all__ = ["Identity", "Registry", "addressees", "matching"]
 _LOG: Final = logging.getLogger("tidegate.events")
 _CHUNK: Final = 200
 _HEARTBEAT: Final = 60.0
+_MAX_OVERLAP: Final = timedelta(hours=1)
+"""Subscriptions that run side by side for longer belong to different services, not to a deploy."""
 _compile: Final = lru_cache(4096)(Pattern)
 
 
@@ -345,6 +347,8 @@ def matching(handlers: Collection[Any], target: str, event_type: str) -> list[st
 def _succeeds(new: Any, old: Any) -> bool:
     """Whether ``new`` never ran beside ``old``, and looks like an edited version of it."""
     if old.successors or new.target != old.target or new.created_at <= old.newest_peer_at:
+        return False
+    if new.name != old.name and old.seen_at > new.created_at + _MAX_OVERLAP:
         return False
     if new.name == old.name and _compile(new.pattern).overlaps(_compile(old.pattern)):
         return bool(new.group_name == old.group_name or old.group_name is None)
