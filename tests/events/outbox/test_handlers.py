@@ -291,6 +291,18 @@ async def test_handlers_run_on_a_database_without_the_job_tables(url):
 
 
 @on_sqlite
+async def test_an_unrouted_subscription_gets_rows_on_a_database_without_the_job_tables(url):
+    for table in ("job", "handler"):
+        await sql(url, f"DROP TABLE tidegate_outbox_{table}")
+    bus = EventBus(transports=[OutboxTransport(url)])
+    seen = record(bus)
+    async with bus, make_bus(url, relay=False) as other:
+        await other.publish(item(1))
+        await until_status(other, backlog=0)
+    assert seen == [1]
+
+
+@on_sqlite
 async def test_a_bus_without_a_relay_runs_no_jobs(url):
     web, worker = make_bus(url, relay=False), make_bus(url)
     in_web, in_worker = record(web), record(worker)

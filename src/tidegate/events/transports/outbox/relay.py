@@ -103,7 +103,8 @@ class Relay:
             local = isinstance(transport, MemoryTransport)
             spare = name not in routed and (local or bool(routed))
             queued = queue is not None and name in queue.targets
-            if transport.capabilities.relays or (spare and local and not queued):
+            idle = isinstance(transport, MemoryTransport) and not transport.dispatchers
+            if transport.capabilities.relays or (spare and idle and not queued):
                 continue
             exclusive = isinstance(transport, RelayTarget) or queued
             claim = self.lease.join(name, exclusive=exclusive, spare=spare, outbox=True)
