@@ -75,6 +75,31 @@ async def test_lost_events_are_resent_before_newer_ones(url, server, gateway, mo
 
 
 @sqlite_only
+async def test_a_passing_404_does_not_let_new_events_overtake_a_repair(
+    url, server, gateway, monkeypatch
+):
+    """A proxy returns 404 while the gateway is down, which looks like an earlier release."""
+    live, reads = LiveTransport(gateway), []
+
+    async def absent(source):
+        monkeypatch.setattr("tidegate.events.transports.outbox.appender._VERIFY_INTERVAL", 600)
+        reads.append(source)
+        return []
+
+    async with live_bus(url, live) as bus:
+        await send(bus, 0)
+        server.command("SAVE")
+        await send(bus, 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(live, "read_checkpoints", absent)
+            await eventually(lambda: len(reads) > 1)
+            server.restart()
+            await until_history(gateway, [0])
+        await send(bus, 2)
+        await until_history(gateway, [0, 1, 2])
+
+
+@sqlite_only
 async def test_a_snapshot_from_before_the_first_relay_is_repaired_by_the_next(url, server, gateway):
     server.command("SAVE")
     async with live_bus(url, LiveTransport(gateway)) as bus:

@@ -100,6 +100,10 @@ class Appender(Sender):
 
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:
         """Append events to the channels that do not have them yet."""
+        if self._progress.partitions and not self._partitions.checkpoints:
+            # A proxy's 404 may have hidden them, and no comparison would guard this batch.
+            self._verify_at = 0.0
+            await self.verify()
         return await self._through_middleware(items, frames, self._deliver)
 
     async def mark_gaps(self, items: list[Item]) -> Results:
