@@ -83,14 +83,20 @@ def test_positions_without_a_random_part_are_caught(seed):
 
 @pytest.mark.parametrize("seed", DETECTION_SEEDS)
 def test_a_ring_that_is_kept_after_a_resync_is_caught(seed, monkeypatch):
-    reset = Chain.reset
+    reset, drop_oldest = Chain.reset, Chain._drop_oldest
 
     def keep(self, head):
         if not self.epoch:
             reset(self, head)
         self.epoch, self.head = head.epoch, head.position
 
+    def drop(self):
+        """The defect lets an event into the ring twice, which must not end the run early."""
+        self._index.setdefault(self._items[self._start].position, 0)
+        drop_oldest(self)
+
     monkeypatch.setattr(Chain, "reset", keep)
+    monkeypatch.setattr(Chain, "_drop_oldest", drop)
     assert any("a silent gap" in problem for problem in caught(seed))
 
 
