@@ -75,6 +75,33 @@ def test_check_rejects_a_disabled_built_in_transport(file, capfd, text):
     assert "events.transports.outbox.enabled = true" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("relay", ["true", "false"])
+@pytest.mark.parametrize(
+    ("route", "sink", "status", "message"),
+    [
+        (["outbox"], "memory", 0, "is valid"),
+        (["outbox"], "redis_stream", 0, "is valid"),
+        (["outbox", "live"], "redis_stream", 0, "the sink is ignored"),
+        (["outbox"], "jetstream", 2, "events.transports.jetstream.enabled = true"),
+        (["outbox"], "live", 2, "publish-only"),
+    ],
+)
+def test_check_compares_the_sink_with_the_routes(
+    *, file, capfd, caplog, relay, route, sink, status, message
+):
+    file.write_text(f"""
+        [events]
+        database.url = "sqlite:///app.db"
+        redis.url = "redis://127.0.0.1:1"
+        routing = [{{ pattern = "a.*", transports = {route} }}]
+        transports.outbox = {{ enabled = true, sink = "{sink}", relay = {relay} }}
+        transports.redis_stream.enabled = true
+        transports.live.enabled = true
+    """)
+    assert run(["config", "check", str(file)]) == status
+    assert message in "".join([*capfd.readouterr(), caplog.text])
+
+
 def test_the_broker_can_name_an_environment_variable(file, capfd, monkeypatch):
     file.write_text('gateway.broker = "env:APP_BROKER"')
     assert run(["config", "check", str(file)]) == 2

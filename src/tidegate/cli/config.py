@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -16,7 +17,7 @@ from tidegate.config import load_config
 from tidegate.config.secrets import strip_file_artifacts
 from tidegate.config.section import Section, get_field_types
 from tidegate.config.sections import NamespaceOptions
-from tidegate.errors import ConfigError, ServeError
+from tidegate.errors import ConfigError, ServeError, TransportNotFound
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -48,6 +49,7 @@ def check(file: _File = None, option: _FileOption = None) -> None:
         tls.tls_options(settings)
         _check_transports_enabled(settings.events)
         create_app(settings)
+        _check_unrelayed_routes(settings.events)
     except (ConfigError, ServeError) as error:
         raise CommandFailed(str(error), 2) from None
     write_line(f"{path} is valid." if path else "The environment is valid. No file was given.")
@@ -73,12 +75,24 @@ def _check_transports_enabled(events: EventsConfig) -> None:
     uses += [
         (f'The route "{one.pattern}"', name) for one in events.routing for name in one.transports
     ]
+    lists = [(events.default_transport,), *(tuple(one.transports) for one in events.routing)]
+    if ("outbox",) in lists:
+        uses.append(("events.transports.outbox.sink", events.transports.outbox.sink))
     for where, name in uses:
         if not getattr(getattr(events.transports, name, None), "enabled", True):
             raise ConfigError(
                 f'{where} uses the transport "{name}", which is not enabled. '
                 f"Set events.transports.{name}.enabled = true."
             )
+
+
+def _check_unrelayed_routes(events: EventsConfig) -> None:
+    """Resolve the routes that a server without a relay leaves to other processes."""
+    if events.transports.outbox.enabled and not events.transports.outbox.relay:
+        from tidegate.events import EventBus  # noqa: PLC0415 - an extra
+
+        with suppress(TransportNotFound):  # the application's own
+            EventBus(config=events)
 
 
 def _load(path: Path | None) -> Config:
