@@ -100,6 +100,7 @@ def test_check_compares_the_sink_with_the_routes(
     """)
     assert run(["config", "check", str(file)]) == status
     assert message in "".join([*capfd.readouterr(), caplog.text])
+    assert bool(caplog.text) == ("ignored" in message)
 
 
 def test_the_broker_can_name_an_environment_variable(file, capfd, monkeypatch):

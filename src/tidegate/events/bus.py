@@ -49,6 +49,7 @@ from tidegate.events.subscriptions import Attachments, HandlerSubscription, Pipe
 from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.transports.base import BusContext, PreparesRelay
 from tidegate.events.transports.hooks import find_bind, find_channel_resolver, find_problems
+from tidegate.events.transports.memory import MemoryTransport
 from tidegate.health import Health
 
 if TYPE_CHECKING:
@@ -131,6 +132,7 @@ class EventBus:
             config.default_transport,
             {name: one.capabilities for name, one in self._transports.items()},
             {one.name: one.sink for one in self._relays},
+            {name for name, one in self._transports.items() if isinstance(one, MemoryTransport)},
         )
         for warning in self._router.warnings:
             _LOG.warning("%s", warning)

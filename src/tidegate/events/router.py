@@ -13,7 +13,7 @@ from tidegate.events.envelope import DLQ_PREFIX
 from tidegate.events.patterns import Pattern, is_pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Container, Mapping, Sequence
 
     from tidegate.events.capabilities import Capabilities
 
@@ -61,6 +61,7 @@ class Router:
         default: the transport of types that no rule matches.
         transports: the capabilities of each transport, by name.
         relays: maps each relaying transport to its sink, the target when a route names no other.
+        stored: the transports whose events a relay stores until they are handled.
 
     Raises:
         InvalidConfig: a pattern is malformed; a route has no transport, a duplicate or two relays;
@@ -74,13 +75,14 @@ class Router:
         default: str,
         transports: Mapping[str, Capabilities],
         relays: Mapping[str, str] | None = None,
+        stored: Container[str] = (),
     ) -> None:
         self._transports = transports
         self._relays = relays or {}
         self._default = self._way(_DEFAULT, (default,))
         self._rules = [(Pattern(one.pattern), self._resolve_rule(one)) for one in routes]
         self._found: dict[str, ResolvedRoute] = {}
-        self.warnings = [*self._shadowed(), *self._ignored_sinks(), *self._lossy_sinks()]
+        self.warnings = [*self._shadowed(), *self._ignored_sinks(), *self._lossy_sinks(stored)]
 
     @property
     def ways(self) -> list[ResolvedRoute]:
@@ -235,13 +237,13 @@ class Router:
                     break
         return found
 
-    def _lossy_sinks(self) -> list[str]:
+    def _lossy_sinks(self, stored: Container[str]) -> list[str]:
         lossy = {
             (way.relay, name)
             for way in self.ways
             if way.relay is not None and way.transports == (way.relay,)
             for name in way.relayed
-            if not self._transports[name].durable
+            if not self._transports[name].durable and name not in stored
         }
         return [
             f"the sink of {relay} is {name}, which loses its events when the process exits"
