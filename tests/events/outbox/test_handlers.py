@@ -343,6 +343,29 @@ async def test_a_memory_subclass_with_its_own_publish_still_sees_every_event(url
     assert len(published) == 1
 
 
+@on_sqlite
+@pytest.mark.parametrize("busy", [False, True])
+async def test_the_relay_can_be_paused(url, busy):
+    bus, seen, gate = make_bus(url), [], asyncio.Event()
+
+    @bus.on("item")
+    async def handler(data):
+        seen.append(data)
+        if busy:
+            await gate.wait()
+
+    async with bus:
+        await bus.publish(item(1))
+        await (until(lambda: seen) if busy else until_status(bus, backlog=0))
+        await bus.transports["outbox"].stop_relay(30)
+        await bus.publish(item(2))
+        await until_status(bus, pending=1)
+        bus.transports["outbox"].start_relay()
+        gate.set()
+        await until_status(bus, backlog=0)
+    assert seen == [1, 2]
+
+
 PROGRAM = """
 import asyncio, os, signal, sys
 from tidegate import EventBus

@@ -163,10 +163,12 @@ class OutboxTransport(PreparesRelay, Monitored):
         await self._relay.register()
 
     def start_relay(self) -> None:
-        """Start the relay that `prepare_relay` has registered."""
-        if self._relay is None:
+        """Start the relay, unless `runs_relay` is off. Also works after `stop_relay`."""
+        if self._queue is None:
             return
-        self._start_relay()
+        if not self._queue.closed:
+            self._start_relay()
+        self._jobs.repeat("relay restart", self._restart, _STATUS_INTERVAL)
         self._jobs.repeat("cleanup", self._clean_up, self._config.cleanup_interval)
         self._jobs.repeat("status query", self._refresh_status, _STATUS_INTERVAL)
         if not self._upgraded:
@@ -175,7 +177,6 @@ class OutboxTransport(PreparesRelay, Monitored):
                 "to get order per channel, repair after a broker failover and durable handlers.",
                 self._database,
             )
-            self._jobs.repeat("schema check", self._follow_upgrade, _STATUS_INTERVAL)
 
     async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         """Finish the sends in flight and release the slots. Unsent rows stay in the table.
@@ -279,19 +280,21 @@ class OutboxTransport(PreparesRelay, Monitored):
         finally:
             await relay.close(share)
 
-    async def _follow_upgrade(self) -> None:
-        if self._upgraded or not await self._database.run(
-            is_upgraded(self._database, self._tables)
-        ):
+    async def _restart(self) -> None:
+        """Replace a relay that was stopped or never prepared, or that predates a schema upgrade."""
+        queue, upgraded = self._queue, self._upgraded or await self.admin.is_upgraded()
+        if queue is None or queue.busy:
             return
-        await self._stop_relay(_RESTART_TIMEOUT)
-        self._upgraded = True
-        try:
-            await self.prepare_relay()
-        except Exception:
-            self._upgraded = False
-            raise
-        self._start_relay()
+        if self._relay is None or queue.closed or upgraded != self._upgraded:
+            await self._stop_relay(_RESTART_TIMEOUT)
+            queue.reopen()
+            self._upgraded = upgraded
+            try:
+                await self.prepare_relay()
+            except Exception:
+                queue.close()
+                raise
+            self._start_relay()
 
     async def _clean_up(self) -> None:
         await self.admin.purge(status="completed", older_than=self._config.completed_ttl)

@@ -73,7 +73,7 @@ class HandlerQueue:
         self._isolation = asyncio.Semaphore()
         self._wakeup = asyncio.Event()
         self._maintain_at = self._warn_at = 0.0
-        self._closed = False
+        self.closed = False
 
     def add(self, target: str, spec: SubscriptionSpec, deliver: Deliver) -> Worker:
         """Add a subscription."""
@@ -138,7 +138,7 @@ class HandlerQueue:
 
     async def poll(self, lease: Lease) -> None:
         """Start workers and notify them of jobs until `close`. Call it again after an error."""
-        while not self._closed:
+        while not self.closed:
             self._wakeup.clear()
             await self._remove_ended(lease)
             if (active := len(self._workers) > len(self._unrouted)) and lease.usable:
@@ -151,10 +151,16 @@ class HandlerQueue:
 
     def close(self) -> None:
         """Start no more jobs."""
-        self._closed = True
+        self.closed = True
         self.wake()
         for worker in self._workers.values():
             worker.close()
+
+    def reopen(self) -> None:
+        """Undo `close`, once no job is running."""
+        self.closed = False
+        for worker in self._workers.values():
+            worker.reopen()
 
     def find_problems(self) -> Problems:
         """Return the state of the handlers that run jobs."""
@@ -210,7 +216,7 @@ class HandlerQueue:
     def _notify(self, lease: Lease, revisions: dict[str, str]) -> None:
         for identity in self._local():
             worker = self._workers[identity]
-            if not (self._closed or identity in self._running or identity in self._unregistered):
+            if not (self.closed or identity in self._running or identity in self._unregistered):
                 worker.join(lease, identity.id)
                 task = asyncio.create_task(worker.run(), name=f"tidegate jobs of {identity.name}")
                 self._running[identity] = worker, task

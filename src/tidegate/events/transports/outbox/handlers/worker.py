@@ -12,7 +12,9 @@ import logging
 import math
 import random
 from collections import Counter
+from contextvars import copy_context
 from datetime import UTC, datetime
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -70,13 +72,16 @@ class Worker:
         isolation: asyncio.Semaphore,
         remove: Callable[[], None],
     ) -> None:
-        self.dispatcher = Dispatcher(
+        self._create_dispatcher = partial(
+            copy_context().run,  # handlers inherit the context of their subscription
+            Dispatcher,
             spec.name,
             self._process,
             concurrency=spec.concurrency,
             retry=_ONCE,
             on_failure=lambda _error, frame, _attempts: self._finish(frame),
         )
+        self.dispatcher: Dispatcher = self._create_dispatcher()
         self.health = HandlerHealth(spec.name)
         self._joined: tuple[Lease, Claim] | None = None
         self._unsubscribed = False
@@ -133,6 +138,10 @@ class Worker:
             self._joined[1].leaving = True
         self.dispatcher.close(BusStopped())
         self._wakeup.set()
+
+    def reopen(self) -> None:
+        """Undo `close`, once no job is running."""
+        self.dispatcher = self._create_dispatcher()
 
     async def deliver(self, frame: Frame, attempt: int = 1) -> None:
         """Call the handler for a directly published event, within the limits shared with jobs."""
