@@ -88,8 +88,8 @@ bench-long: bench-streams bench-cluster bench-outbox bench-consumers ## run ever
 	$(PY) -m bench.run --passes 9
 
 .PHONY: bench-cluster
-bench-cluster: venv-brokers ## measure the Redis and NATS brokers
-	$(PY) -m bench.run --only cluster --only nats_broker --json bench/results/cluster.json $(ARGS)
+bench-cluster: venv-brokers ## measure the Redis, NATS and PostgreSQL brokers
+	$(PY) -m bench.run --only cluster --only nats_broker --only postgres_broker --json bench/results/cluster.json $(ARGS)
 
 .PHONY: bench-outbox
 bench-outbox: venv-databases ## measure the outbox relay (ARGS="rate backlog latency")

@@ -21,6 +21,7 @@ from bench import (
     gateway_latency,
     gateway_publish,
     nats_broker,
+    postgres_broker,
     publish,
     runs,
 )
@@ -43,12 +44,18 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     baseline.BENCHMARK,
     cluster.BENCHMARK,
     nats_broker.BENCHMARK,
+    postgres_broker.BENCHMARK,
     runs.BENCHMARK,
     events_codec.BENCHMARK,
     events_memory.BENCHMARK,
 )
 
-ON_REQUEST = {baseline.BENCHMARK, cluster.BENCHMARK, nats_broker.BENCHMARK}
+ON_REQUEST = {
+    baseline.BENCHMARK,
+    cluster.BENCHMARK,
+    nats_broker.BENCHMARK,
+    postgres_broker.BENCHMARK,
+}
 """These run only when selected with ``--only``."""
 
 LATEST = Path(__file__).resolve().parent / "results" / "latest.json"

@@ -179,10 +179,12 @@ async def publish_all(
     """
     pacer = Pacer() if pacer is None else pacer
     results: list[PublishResult | PublishError] = []
-    start = 0
+    start, limit = 0, TURN_EVENTS
+    if len(requests) > limit and getattr(broker.capabilities, "paced", False):
+        limit = len(requests)  # each chunk would wait for a commit
     while start < len(requests):
         end, size = start, 0
-        for request in requests[start : start + TURN_EVENTS]:
+        for request in requests[start : start + limit]:
             size += len(request.payload)
             end += 1
             if size >= TURN_BYTES:

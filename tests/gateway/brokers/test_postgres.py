@@ -7,6 +7,7 @@ import secrets
 import subprocess
 import sys
 from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
 from urllib.parse import quote
 
 import httpx
@@ -15,9 +16,11 @@ import pytest
 
 from tests.postgres_servers import create_owned_database, postgres_broker, query
 from tests.servers import eventually, open_stream, read_until, serve_process
+from tidegate import Gateway
 from tidegate.client import Publisher
 from tidegate.errors import BrokerUnavailable, ConfigError, SchemaMismatch
 from tidegate.events.sql import upgrade
+from tidegate.gateway import Publishable
 from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.gateway.cluster.base import Member, Membership, Revocation
 from tidegate.testing import BrokerFaults, check_broker
@@ -205,6 +208,47 @@ async def test_stores_take_any_user_id_and_notice_lost_writes(url):
         assert await presence.audit("n") == (False, set())
 
 
+async def test_a_batch_takes_one_commit_and_does_not_overflow_a_reader(url):
+    batch = [Publishable(channel="a", type="tick", data=n) for n in range(900)]
+    async with Gateway(url) as gateway, gateway.subscribe("a") as events:
+        await gateway.publish_many(batch)
+        received = []
+        while len(received) < len(batch):
+            if (event := await anext(events)).type != "stream_open":
+                received.append(event.data)
+    assert received == list(range(900))
+    assert query(url, "SELECT count(DISTINCT xmin::text) FROM tidegate_broker_event") == [(1,)]
+
+
+async def test_the_manuals_trigger_reaches_a_client(url, tmp_path):
+    manual = (Path(__file__).parents[3] / "docs/postgres.md").read_text()
+    config = tmp_path / "tidegate.toml"
+    settings = re.search(r"```toml\n(.*?)```", manual, re.DOTALL)[1]
+    config.write_text(re.sub(r'postgresql://[^"]+', url, settings))
+    query(url, "CREATE TABLE orders (id int, user_id int)")
+    query(url, re.search(r"```sql\n(.*?)```", manual, re.DOTALL)[1])
+    with (
+        serve_process("--dev", "--config", str(config)) as node,
+        open_stream(node.address, "/v1/stream?channel=user:7") as stream,
+    ):
+        read_until(stream, b"stream_open")
+        query(url, "INSERT INTO orders VALUES (4711, 7)")
+        assert b"order.placed" in read_until(stream, b'"id" : 4711')
+
+
+async def test_a_cursor_of_another_broker_gets_a_resync(url):
+    with serve_process("--dev") as old, open_stream(old.address, "/v1/stream?channel=a") as stream:
+        async with Publisher(old) as publisher:
+            read_until(stream, b"stream_open")
+            await publisher.publish("a", "note", "<first>")
+        cursor = re.findall(rb"^id: (\S+)", read_until(stream, b"<first>"), re.MULTILINE)[-1]
+    with (
+        serve_process("--dev", "--broker", url) as new,
+        open_stream(new.address, "/v1/stream?channel=a", f"Last-Event-ID: {cursor.decode()}") as s,
+    ):
+        read_until(s, b"epoch_reset")
+
+
 def passes_doctor(url):
     command = [sys.executable, "-m", "tidegate", "doctor", url, "--idle=0", "--timeout=30"]
     return subprocess.run(command, check=False, timeout=120).returncode == 0
@@ -221,6 +265,8 @@ async def test_four_workers_deliver_and_a_client_resumes_after_a_kill(url):
         base = "http://{}:{}".format(*workers[1].address)
         async with Publisher(url) as publisher, httpx.AsyncClient(trust_env=False) as http:
             assert len((await http.get(f"{base}/v1/nodes")).json()["nodes"]) == 4
+            with open_stream(workers[1].address, "/v1/dashboard/stream") as dashboard:
+                read_until(dashboard, b"event: sample\n")
             # A busy machine can delay a node's reply beyond the doctor's timeout.
             await eventually(lambda: passes_doctor(base), 90)
             await publisher.publish("a", "note", "<first>")

@@ -45,10 +45,12 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         durable: its history survives the end of the process.
         shared: several nodes may use it.
+        paced: it lets streams write while it delivers a burst, so batches need not be kept small.
     """
 
     durable: bool
     shared: bool
+    paced: bool = False
 
 
 class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -93,7 +93,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         ConfigError: an argument is invalid.
     """
 
-    capabilities: Final = BrokerCapabilities(durable=True, shared=True)
+    capabilities: Final = BrokerCapabilities(durable=True, shared=True, paced=True)
 
     def __init__(self, url: str, *, timeout: float = 10.0, sweep_interval: float = 5.0) -> None:
         for name, value in ("timeout", timeout), ("sweep_interval", sweep_interval):
@@ -157,7 +157,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         if schema is None:
             raise ConfigError(
                 f"The broker's tables are missing in {self._database}. Create them with "
-                "`tidegate db upgrade --url URL`, or add ?schema=NAME if they are in another schema."
+                "`tidegate db upgrade --url URL`, or add ?schema=NAME if they are elsewhere."
             )
         self._schema = schema
         pool.schema = tail_pool.schema = quote_name(schema)
@@ -299,7 +299,8 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         while True:
             # A pass reads every channel, so it runs less often if there are very many.
             await asyncio.sleep(min(interval + 20 * cost, 6 * interval))
-            started, name, more_keys = time.monotonic(), "", True
+            started, more_keys = time.monotonic(), True
+            name: str | None = ""
             try:
                 while name is not None:
                     ((name,),) = await pool.call("sweep", name, 3 * interval)

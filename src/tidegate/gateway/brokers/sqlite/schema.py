@@ -180,7 +180,7 @@ class FileLock:
             raise BrokerUnavailable(
                 f"the history file {path} is in use by another broker"
                 + (f" (process {owner})" if owner.isdigit() else "")
-                + "; stop it, or use a Redis broker to run several nodes"
+                + "; stop it, or use a shared broker to run several nodes"
             ) from None
         except OSError as error:
             os.close(descriptor)
