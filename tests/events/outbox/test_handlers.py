@@ -3,6 +3,8 @@
 import asyncio
 import sys
 import tracemalloc
+from itertools import count
+from zlib import crc32
 
 import pytest
 
@@ -69,6 +71,80 @@ async def test_each_subscription_gets_each_event_once_whoever_relays(url):
         await script.publish_batch(map(item, range(200)))
         await until_status(script, backlog=0, unclaimed=0)
     assert sorted(shared[0] + shared[1]) == sorted(same_name) == sorted(other) == list(range(200))
+
+
+def key_in(slot):
+    return next(key for key in map(str, count()) if crc32(key.encode()) % 64 == slot)
+
+
+@on_sqlite
+async def test_a_slow_job_keeps_its_slot_when_another_process_joins(url):
+    first, second = make_bus(url), make_bus(url)
+    seen = record(first, hang=["slow"], concurrency=2)
+    joined = record(second, concurrency=2)
+    async with first:
+        await first.publish(item("slow"), key=key_in(63))
+        await until(lambda: seen)
+        async with second:
+            await until_status(
+                first, lambda s: [len(r.targets) > 0 for r in s.relays] == [True] * 2
+            )
+            for slot in range(64):
+                await first.publish(item(slot), id=key_in(slot))
+            await until_status(first, backlog=1)
+        with pytest.raises(ShutdownTimeout):
+            await first.stop(0.2)
+    assert sorted(seen[1:] + joined) == list(range(64))
+
+
+@on_sqlite
+async def test_a_stop_that_waits_for_a_handler_leaves_the_other_jobs_to_other_processes(url):
+    old, new, finish = make_bus(url), make_bus(url), asyncio.Event()
+    started, seen = [], record(new)
+
+    async def handler(data):
+        started.append(data)
+        await finish.wait()
+
+    handler.__qualname__ = "handler"
+    old.subscribe("item", handler)
+    async with old:
+        await old.publish(item("slow"), key=key_in(0))
+        await until(lambda: started)
+        stop = asyncio.create_task(old.stop(600))
+        async with new:
+            try:
+                for slot in range(64):
+                    await new.publish(item(slot), key=key_in(slot))
+                await until_status(new, backlog=2)
+                assert sorted(seen) == list(range(1, 64))
+            finally:
+                finish.set()
+                await stop
+            await until_status(new, backlog=0)
+    assert (started, seen[63:]) == (["slow"], [0])
+
+
+@on_sqlite
+async def test_another_services_handler_is_not_taken_for_a_renamed_one(url):
+    old, other, new = make_bus(url), make_bus(url), make_bus(url)
+    record(old)
+    in_other, in_new = record(other, "other"), record(new, "renamed")
+    async with old, other:
+        pass
+    await sql(
+        url,
+        "UPDATE tidegate_outbox_handler SET created_at = created, newest_peer_at = created FROM "
+        "(SELECT id AS own, '2020' || substr(created_at, 5) AS created "
+        "FROM tidegate_outbox_handler) WHERE id = own",
+    )
+    async with other:
+        await other.publish(item(1))
+        await until(lambda: in_other)
+        assert {one.state for one in (await other.admin.status()).handlers} == {"active"}
+        async with new:
+            await until(lambda: in_new)
+    assert in_other == in_new == [1]
 
 
 async def test_unclaimed_events_are_reported_and_adopted_in_order(url, caplog):
@@ -215,6 +291,18 @@ async def test_handlers_run_on_a_database_without_the_job_tables(url):
 
 
 @on_sqlite
+async def test_an_unrouted_subscription_gets_rows_on_a_database_without_the_job_tables(url):
+    for table in ("job", "handler"):
+        await sql(url, f"DROP TABLE tidegate_outbox_{table}")
+    bus = EventBus(transports=[OutboxTransport(url)])
+    seen = record(bus)
+    async with bus, make_bus(url, relay=False) as other:
+        await other.publish(item(1))
+        await until_status(other, backlog=0)
+    assert seen == [1]
+
+
+@on_sqlite
 async def test_a_bus_without_a_relay_runs_no_jobs(url):
     web, worker = make_bus(url, relay=False), make_bus(url)
     in_web, in_worker = record(web), record(worker)
@@ -253,6 +341,29 @@ async def test_a_memory_subclass_with_its_own_publish_still_sees_every_event(url
         await bus.publish(item(1))
         await until(lambda: seen)
     assert len(published) == 1
+
+
+@on_sqlite
+@pytest.mark.parametrize("busy", [False, True])
+async def test_the_relay_can_be_paused(url, busy):
+    bus, seen, gate = make_bus(url), [], asyncio.Event()
+
+    @bus.on("item")
+    async def handler(data):
+        seen.append(data)
+        if busy:
+            await gate.wait()
+
+    async with bus:
+        await bus.publish(item(1))
+        await (until(lambda: seen) if busy else until_status(bus, backlog=0))
+        await bus.transports["outbox"].stop_relay(30)
+        await bus.publish(item(2))
+        await until_status(bus, pending=1)
+        bus.transports["outbox"].start_relay()
+        gate.set()
+        await until_status(bus, backlog=0)
+    assert seen == [1, 2]
 
 
 PROGRAM = """
