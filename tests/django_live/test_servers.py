@@ -123,6 +123,7 @@ def test_a_second_worker_on_sqlite_names_the_setting(create_project):
 @pytest.mark.long
 def test_streams_work_after_runserver_reloads(create_project):
     project = create_project("sqlite")
+    project.configure("DEBUG = True")
     project.set_up()
     with project.serve("reloader") as url, log_in(url, "ada") as ada:
         path = find_stream(ada)
