@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from django import conf
 from django.apps import AppConfig
-from django.conf import settings
 from django.core import checks
 from django.db.models.signals import pre_migrate
 
@@ -29,7 +29,7 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
         prepare_databases()
         checks.register(check_project, "tidegate")
         pre_migrate.connect(keep_tables_current, sender=self)
-        for engine in settings.TEMPLATES:
+        for engine in conf.settings.TEMPLATES:
             if engine.get("BACKEND") == "django.template.backends.django.DjangoTemplates":
                 options = engine.setdefault("OPTIONS", {})
                 # First, so that a project's own tag of this name wins.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final
 
-from django.conf import settings
+from django import conf
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
@@ -63,7 +63,7 @@ def _check_serving(connection: Any) -> Iterator[Any]:
             ProjectService()
         except (TidegateError, TypeError, ValueError) as error:
             yield checks.Error(f"The TIDEGATE setting is invalid: {error}", id="tidegate.E001")
-    if not any(map(_is_session_middleware, settings.MIDDLEWARE)):
+    if not any(map(_is_session_middleware, conf.settings.MIDDLEWARE)):
         yield checks.Warning(
             "Without sessions, anyone who obtains a page's signatures can use them.",
             "Add django.contrib.sessions.middleware.SessionMiddleware to MIDDLEWARE.",
@@ -87,6 +87,6 @@ def _is_session_middleware(path: str) -> bool:
 
 def _has_urls() -> bool:
     try:
-        return bool(getattr(settings, "ROOT_URLCONF", None) and reverse("tidegate:stream"))
+        return bool(getattr(conf.settings, "ROOT_URLCONF", None) and reverse("tidegate:stream"))
     except NoReverseMatch:
         return False

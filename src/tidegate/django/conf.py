@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import msgspec
-from django.conf import settings
+from django import conf
 from django.core.exceptions import ImproperlyConfigured
 
 __all__ = ["Settings", "read_settings"]
@@ -23,7 +23,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
 def read_settings() -> Settings:
     """Return the setting, or raise `ImproperlyConfigured`."""
     try:
-        return msgspec.convert(getattr(settings, "TIDEGATE", {}), Settings)
+        return msgspec.convert(getattr(conf.settings, "TIDEGATE", {}), Settings)
     except msgspec.ValidationError as error:
         raise ImproperlyConfigured(
             f"The TIDEGATE setting is invalid: {error}. "
