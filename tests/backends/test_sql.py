@@ -209,6 +209,36 @@ async def test_a_silenced_transaction_releases_its_locks_and_costs_no_attempt(ur
 
 
 @servers
+@pytest.mark.parametrize("kind", ["async", "plain"])
+@pytest.mark.parametrize("losses", [1, 1000])
+async def test_a_lost_connection_costs_no_attempt_unless_it_recurs(url, redis_url, kind, losses):
+    calls = []
+
+    def blocks(_, tx):
+        calls.append(None)
+        if len(calls) <= losses:
+            loop.call_soon_threadsafe(proxy.disconnect)
+            while True:
+                tx.execute(sa.text("SELECT 1"))
+        tx.execute(sa.text(INSERT))
+
+    async def awaits(data, tx):
+        await tx.run_sync(lambda session: blocks(data, session))
+
+    loop = asyncio.get_running_loop()
+    async with Proxy(url) as proxy:
+        bus = make_worker(proxy.url, redis_url)
+        handler = awaits if kind == "async" else blocks
+        bus.subscribe("item", handler, group="g", retry=Retry(attempts=1))
+        async with bus:
+            await bus.publish(item(1))
+            outcomes = bus.transports["redis_stream"].readings
+            expected = ("handled",) if losses == 1 else ("dead",)
+            await eventually(lambda: expected in outcomes()["events_consumed"], 60)
+    assert len(calls) == min(losses + 1, 4)
+
+
+@servers
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_the_relay_and_publishers_recover(url, fault, caplog):
     sink = Sink()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
+from collections import deque
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -52,6 +53,7 @@ inserted AS (
 SELECT claimed, set_config('lock_timeout', previous, true)
 FROM saved, (SELECT count(*) AS claimed FROM inserted) AS result
 """
+_EXCUSED_LOSSES: Final = 3
 _OWNED_BY_INBOX: Final = (
     "A handler must not commit or roll back tx. Return to commit, raise to roll back, "
     "or use tx.begin_nested() for a savepoint."
@@ -75,6 +77,7 @@ class TransactionalInbox:
         self._threads = threads
         self._sync_engine: sa.Engine | None = None
         self._accounts: dict[sa.URL, Database] = {}
+        self._losses: deque[tuple[str, str]] = deque(maxlen=4096)
 
     async def wrap(self, handler: Handler, group: str) -> Callable[[Envelope], Awaitable[None]]:
         """Check the session factory, and return a function that delivers to ``handler``."""
@@ -105,7 +108,7 @@ class TransactionalInbox:
                 async with asyncio.timeout(TIMEOUT + self._lock_timeout):
                     if not await session.run_sync(self._claim, *row):
                         return
-            with self._excuse_outage():
+            with self._excuse_outage(group, envelope):
                 with _forbid_commit_and_rollback(session.sync_session):
                     await call(envelope, session)
                 await session.run_sync(self._commit, *row)
@@ -114,7 +117,7 @@ class TransactionalInbox:
         self, factory: Callable[[], Any], call: Handler, group: str, envelope: Envelope
     ) -> None:
         row = group, uuid4().hex, storable(deduplication_id(envelope))
-        with factory() as session, self._excuse_outage():
+        with factory() as session, self._excuse_outage(group, envelope):
             with self._translate_errors(group, envelope):
                 if not self._claim(session, *row):
                     return
@@ -188,15 +191,20 @@ class TransactionalInbox:
             raise InboxUnavailable(problem) from error
 
     @contextmanager
-    def _excuse_outage(self) -> Iterator[None]:
-        """Do not count an attempt whose connection went silent or was ended by the server."""
+    def _excuse_outage(self, group: str, envelope: Envelope) -> Iterator[None]:
+        """Do not count an attempt whose connection was lost, went silent or became read-only."""
         try:
             yield
         except Exception as error:
             cause, reason = getattr(error, "orig", None), describe_failure(error)
             state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
             if reason != SILENT and state != "57P01":
-                raise
+                if not getattr(error, "connection_invalidated", False):
+                    raise
+                # An outage fails the next claim. Repeated losses are the handler's own doing.
+                self._losses.append((group, envelope.id))
+                if self._losses.copy().count((group, envelope.id)) > _EXCUSED_LOSSES:
+                    raise
             raise InboxUnavailable(f"Cannot use the inbox in {self._database}: {reason}") from error
 
     def _choose_factory(self, kind: type) -> Callable[[], Any]:
