@@ -1,6 +1,7 @@
-"""The worker of the fault matrix."""
+"""The workers of the fault matrix."""
 
 import os
+import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,6 +26,16 @@ class Streamed:
     number: int
 
 
+@event("test.queued")
+@dataclass
+class Queued:
+    number: int
+
+
+async def run_job(one: Queued, tx: AsyncSession):
+    await tx.execute(INSERT, {"path": "durable handler", "number": one.number})
+
+
 async def relayed(one: Relayed, tx: AsyncSession):
     await tx.execute(INSERT, {"path": "relay to stream", "number": one.number})
 
@@ -47,4 +58,14 @@ def build():
     bus.subscribe(Relayed, relayed, group="relayed")
     for handler in consume, consume_plain, consume_leased:
         bus.subscribe(Streamed, handler, group=handler.__name__)
+    return bus
+
+
+def build_local():
+    """An application that has only the database."""
+    events = tomllib.loads(Path(os.environ["CHAOS_CONFIG"]).read_text())["events"]
+    events["transports"] = {"outbox": {"enabled": True}}
+    events["routing"] = [one for one in events["routing"] if "memory" in one["transports"]]
+    bus = EventBus.from_config({"events": events})
+    bus.subscribe(Queued, run_job, group="local")
     return bus

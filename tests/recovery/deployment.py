@@ -1,4 +1,4 @@
-"""A node with a relay, a worker, and numbered events on every path through them."""
+"""A node with a relay, two workers, and numbered events on every path through them."""
 
 import asyncio
 import itertools
@@ -11,7 +11,7 @@ import httpx
 
 from tests.chaos.deployment import SOURCE
 from tests.chaos.processes import Process, start
-from tests.recovery.application import Relayed, Streamed
+from tests.recovery.application import Queued, Relayed, Streamed
 from tests.redis_servers import HOST, free_port
 from tidegate import EventBus
 from tidegate.client import Publisher
@@ -27,7 +27,8 @@ PUBLISHERS = {
     "outbox publisher": ("database", "relay to live"),
     "stream publisher": ("streams", "async consumer"),
 }
-PATHS = ["broker", *RELAYS, *CONSUMERS, *PUBLISHERS]
+PATHS = ["broker", *RELAYS, *CONSUMERS, "durable handler", *PUBLISHERS]
+BURST = 10  # Endless traffic would outrun the handlers on a busy machine.
 CONFIG = """
 gateway.broker = "{broker}"
 [events]
@@ -39,6 +40,7 @@ transports.live.enabled = true
 transports.{transport}.enabled = true
 routing = [
   {{ pattern = "test.relayed", transports = ["outbox", "live", "{transport}"] }},
+  {{ pattern = "test.queued", transports = ["outbox", "memory"] }},
   {{ pattern = "test.streamed", transports = ["{transport}"] }},
 ]
 """
@@ -59,7 +61,7 @@ class Deployment:
             )
             return path
 
-        ports = {"node": str(free_port()), "worker": str(free_port())}
+        ports = {name: str(free_port()) for name in ("node", "worker", "local")}
         serve = [
             "tidegate",
             "serve",
@@ -69,12 +71,13 @@ class Deployment:
             "--pid-file",
             folder / "pid",
         ]
-        work = ["tidegate", "worker", "tests.recovery.application:build"]
         node = Process(folder / "node", SOURCE, serve, banner="Tidegate serves")
-        worker = Process(folder / "worker", SOURCE, work, banner="The worker is running")
         node.arguments += ["--config", node.config]
-        worker.arguments += ["--metrics-port", ports["worker"]]
-        self._processes = node, worker
+        self._processes = [node]
+        for name, build in ("worker", "build"), ("local", "build_local"):
+            work = ["tidegate", "worker", f"tests.recovery.application:{build}"]
+            work += ["--metrics-port", ports[name]]
+            self._processes.append(Process(folder / name, SOURCE, work, banner="The worker is"))
         for process in self._processes:
             configure(process.config, "url")
             stack.callback(process.kill)
@@ -111,26 +114,36 @@ class Deployment:
                 yield self
                 reader.cancel()
 
+    def mark(self):
+        """Let each sender send another `BURST`, and return a number below all of its events."""
+        self._mark = next(self.numbers)
+        return self._mark
+
     @asynccontextmanager
     async def traffic(self):
         async def repeat(paths, send):
             while not done.is_set():
-                number = next(self.numbers)
-                try:
-                    await send(number)
-                except (TidegateError, TimeoutError, httpx.HTTPStatusError) as error:
-                    self.errors[paths[0]].add(str(error))
-                else:
-                    for path in paths:
-                        self.accepted[path].append(number)
+                if sum(one > self._mark for one in self.accepted[paths[0]]) < BURST:
+                    await attempt(paths, send, next(self.numbers))
                 await asyncio.sleep(0.25)
 
+        async def attempt(paths, send, number):
+            try:
+                await send(number)
+            except (TidegateError, TimeoutError, httpx.HTTPStatusError) as error:
+                self.errors[paths[0]].add(str(error))
+            else:
+                for path in paths:
+                    self.accepted[path].append(number)
+
+        self.mark()
         done = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             for paths, send in (
                 (["broker"], self._post),
                 (RELAYS, partial(_publish, self._bus, Relayed)),
                 (CONSUMERS, partial(_publish, self._bus, Streamed)),
+                (["durable handler"], partial(_publish, self._bus, Queued)),
                 (["broker publisher"], self._publish_to_broker),
                 (["outbox publisher"], partial(_publish, self._proxied_bus, Relayed)),
                 (["stream publisher"], partial(_publish, self._proxied_bus, Streamed)),

@@ -24,7 +24,12 @@ ROWS = {
 PARTS = {
     "broker": [("node", "broker"), ("node", "cluster state"), ("node", "relay to live")],
     "streams": [("node", "relay to .*stream"), ("worker", "redis_stream|jetstream")],
-    "database": [("node", "database"), ("node", "relay to live"), ("worker", "inbox")],
+    "database": [
+        ("node", "database"),
+        ("node", "relay to live"),
+        ("worker", "inbox"),
+        ("local", "database"),
+    ],
 }
 WORKS_WHEN_FULL = {"redis_stream|jetstream", "cluster state"}
 IN_CI = {("redis", "full"), ("nats", "refused"), ("postgres", "read_only")}
@@ -50,7 +55,7 @@ async def retry(check, *arguments):
 
 async def measure_delivery(system):
     """Return the seconds until each path has delivered an event that was sent after this call."""
-    started, first, times = time.monotonic(), next(system.numbers), {}
+    started, first, times = time.monotonic(), system.mark(), {}
 
     async def check():
         for path, numbers in system.received().items():
@@ -74,7 +79,7 @@ async def check_reported(system, folder, process, part, reason):
     log = (folder / f"{process}.log").read_text()
     assert re.search(f"(?i)WARNING.*{reason}", log)
     assert "hunter2" not in log + report.text
-    if process == "worker":
+    if process != "node":
         assert "127.0.0.1" not in report.text
         assert (await system.get(process, "/readyz")).status_code == 503
     assert (await system.get(process, "/healthz")).status_code == 200
