@@ -6,6 +6,8 @@ from contextlib import suppress
 import pytest
 
 from tests.redis_servers import redis_server
+from tests.servers import eventually
+from tidegate.client import Publisher
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Gateway, Namespace
 from tidegate.testing import FaultyStore
@@ -29,6 +31,21 @@ async def until_marked(gateway, channel):
                 if await marks(gateway, channel):
                     return
             await asyncio.sleep(0.02)
+
+
+async def test_a_resuming_client_gets_no_cached_event_that_the_broker_has_lost():
+    with redis_server() as redis:
+        async with create_gateway(redis.url) as gateway, gateway.subscribe("room") as viewer:
+            cursor = (await anext(viewer)).cursor
+            redis.command("SAVE")
+            async with Publisher(redis.url) as publisher:
+                await publisher.publish("room", "lost")
+            assert (await anext(viewer)).type == "lost"
+            redis.kill()
+            await eventually(lambda: not gateway.node.available)
+            redis.start()
+            async with gateway.subscribe("room", cursor=cursor) as events:
+                assert [(await anext(events)).type for _ in "12"][1] == "replay_complete"
 
 
 async def test_a_client_that_was_away_during_a_restore_resyncs_on_a_quiet_channel():

@@ -68,6 +68,8 @@ class ChannelHost(Protocol):
 
     broker: Broker
     counts: NodeCounts
+    interrupted_at: float
+    """The monotonic time at which the broker last disconnected or reconnected."""
 
     def start_task(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
         """Run work in a task that the node owns."""
@@ -157,8 +159,8 @@ class LocalChannel:
 
     @property
     def stale(self) -> bool:
-        """Whether the ring may have missed events or an epoch change."""
-        return self._stale or bool(self._unlinked)
+        """Whether the ring may have missed events or an epoch change, or hold lost events."""
+        return self._stale or bool(self._unlinked) or self.verified < self._host.interrupted_at
 
     # -- positions -------------------------------------------------------------------------
 

@@ -133,6 +133,7 @@ class Node:
             self._stopped = self._checking = self._available = False
         await self.broker.start(self)
         self._available = True
+        self.interrupted_at = float("-inf")
         self._housekeeper = self.start_task(self._run_housekeeping, "housekeeper")
 
     async def stop(self) -> None:
@@ -434,11 +435,12 @@ class Node:
 
     def on_disconnected(self) -> None:
         """Mark the broker as unavailable."""
-        self._available = False
+        self._available, self.interrupted_at = False, self._monotonic()
 
     def on_reconnected(self) -> None:
         """Mark the broker as available and check every channel for missed events."""
         self._mark_available()
+        self.interrupted_at = self._monotonic()
         if not self._stopped:
             self.start_task(partial(self._check, self.channels()), "check")
             self.losses.suspect()
