@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from tidegate.events.transports.outbox import OutboxAdmin
+    from tidegate.events.transports.outbox.handlers.admin import HandlerInfo
 
 __all__ = ["forget", "list_rows", "outbox", "purge", "replay", "requeue", "status"]
 
@@ -59,7 +60,7 @@ def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOpti
         print_table(
             ("ID", "HANDLER", "GROUP", "PATTERN", "STATE", "JOBS"),
             [
-                (h.id, h.name, h.group, h.pattern, "running" if h.running else h.state, h.jobs)
+                (h.id, h.name, h.group, h.pattern, _describe_state(h), h.jobs)
                 for h in found.handlers
             ],
         )
@@ -92,9 +93,12 @@ def list_rows(
         print_json(rows)
         return
     print_table(
-        ("ID", "STATUS", "TYPE", "KEY", "ATTEMPTS", "CREATED (UTC)", "LAST ERROR"),
+        ("ID", "STATUS", "TYPE", "KEY", "FOR", "ATTEMPTS", "CREATED (UTC)", "LAST ERROR"),
         [
-            (r.id, r.status, r.type, r.key, r.attempts, f"{r.created_at:%F %T}", r.last_error)
+            (
+                *(r.id, r.status, r.type, r.key, r.handler or ", ".join(r.targets)),
+                *(r.attempts, f"{r.created_at:%F %T}", r.last_error),
+            )
             for r in rows
         ],
     )
@@ -188,11 +192,20 @@ def forget(
     config: ConfigOption = None,
     url: UrlOption = None,
 ) -> None:
-    """Stop queueing events for a handler that was removed. Its jobs become unclaimed."""
+    """Stop queueing events for a handler that was removed or renamed."""
     if not _run(config, url, lambda admin: admin.forget(handler_id)):
-        problem = f"Handler {handler_id!a} is unknown or running. Check `tidegate outbox status`."
+        problem = (
+            f"No stopped handler has the id {handler_id!a}. "
+            "Pass the ID column of `tidegate outbox status`, which starts with @."
+        )
         raise CommandFailed(problem, 1)
     write_line(f"Handler {handler_id} gets no more events.")
+
+
+def _describe_state(handler: HandlerInfo) -> str:
+    if handler.running:
+        return "running"
+    return "stopped" if handler.state == "active" else handler.state
 
 
 def _run(

@@ -63,8 +63,14 @@ async def _check_outbox(admin: OutboxAdmin) -> list[dict[str, Any]]:
                 faults.append({"part": "outbox", "reason": reason, "fix": "Run `tidegate relay`."})
             elif status.oldest_seconds > _STALLED_SECONDS:
                 reason = f"An event has been waiting for {status.oldest_seconds:.0f} s."
-                fix = "Run `tidegate outbox list --status failed` to see why."
+                fix = "Run `tidegate outbox status` and `tidegate outbox list` to see why."
                 faults.append({"part": "outbox", "reason": reason, "fix": fix})
+            for name, count in ("dead", status.dead), ("unclaimed", status.unclaimed):
+                if count:
+                    fix = f"Run `tidegate outbox list --status {name}`."
+                    faults.append(
+                        _warn("outbox", f"Events that are {name}: {count}.") | {"fix": fix}
+                    )
     except TidegateError as error:
         faults.append({"part": "database", "reason": str(error)})
     except TimeoutError:  # counting a large backlog can take this long

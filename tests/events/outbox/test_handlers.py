@@ -59,7 +59,9 @@ async def test_a_stop_keeps_the_backlog_and_the_cancelled_job(url, name):
     async with new:
         await new.publish(item(300), key="k")
         await until(lambda: 300 in after)
-        await until_status(new, backlog=0, dead=0)
+        for handler in (await until_status(new, backlog=0, dead=0)).handlers:
+            assert await new.admin.forget(handler.id) == (handler.state == "replaced")
+        await until_status(new, unclaimed=0)
     assert (after, old.errors) == (list(range(2, 301)), [])
 
 

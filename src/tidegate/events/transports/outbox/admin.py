@@ -217,8 +217,13 @@ class OutboxAdmin:
         return count
 
     async def forget(self, handler_id: str) -> bool:
-        """End a subscription, which makes its jobs unclaimed; false if it is unknown or running."""
-        return await self.is_upgraded() and await self._registry.end(handler_id)
+        """End a subscription, and return false if it is unknown or running.
+
+        Its jobs are deleted if a subscription that replaced it has them, and otherwise unclaimed.
+        """
+        if ended := await self.is_upgraded() and await self._registry.end(handler_id):
+            await self._registry.drop_inherited(handler_id)
+        return ended
 
     async def purge(
         self,

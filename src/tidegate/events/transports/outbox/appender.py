@@ -221,7 +221,8 @@ class Appender(Sender):
         self._counts["outbox_target_resets", self._target] += 1
         _LOG.error(
             "The broker behind %s, or one of its shards, is new or was emptied. Its events are not "
-            "sent again automatically. To resend those that the outbox still has, run: "
+            "sent again automatically. To resend those that the outbox still has, run this with "
+            "your --config: "
             "tidegate outbox replay --since %s --transport %s",
             self._target,
             f"{first[0][1]:%Y-%m-%dT%H:%M:%SZ}" if first else "1970-01-01",

@@ -62,6 +62,7 @@ class Lane:
 
     Attributes:
         problem: why the lane makes no progress; ``None`` while it does.
+        spare: no route of this process leads to the target.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Lane:
         config: OutboxTransportConfig,
     ) -> None:
         self.problem: str | None = None
+        self.spare = claim.spare
         self._store = store
         self._sender = sender
         self._lease = lease

@@ -161,8 +161,12 @@ class Relay:
 
     def find_problems(self) -> dict[str, str | None]:
         """Return the state of each lane, and of the database as the lease's writes show it."""
-        lanes = {f"relay to {name}": one.find_problem() for name, one in self.lanes.copy().items()}
-        return {"database": self._jobs.problem, **lanes}
+        found = {"database": self._jobs.problem}
+        for name, lane in self.lanes.copy().items():
+            problem = lane.find_problem()
+            if not lane.spare or (problem and not found["database"]):
+                found[f"relay to {name}"] = problem
+        return found
 
     def wake(self) -> None:
         """Make the lanes look for new rows."""

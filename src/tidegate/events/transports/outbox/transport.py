@@ -309,4 +309,4 @@ class OutboxTransport(PreparesRelay, Monitored):
         except Exception:
             self._status = None
             raise
-        await asyncio.sleep(min(60, 30 * (clock() - started)))  # counting a backlog is not free
+        await asyncio.sleep(min(60, 10 * (clock() - started)))  # counting a backlog is not free

@@ -151,6 +151,19 @@ class Registry:
             )
         return True
 
+    @unit_of_work
+    async def drop_inherited(self, handler_id: str) -> None:
+        """Delete those jobs of a replaced subscription that its successors have received too."""
+        job = self._job
+        own = job.c.handler == handler_id
+        async with self._database.connect() as connection:
+            handlers = {row.id: row for row in await connection.execute(self._all)}
+            old = handlers[handler_id]
+            heirs = [handlers[one] for one in old.successors.split() if one in handlers]
+            stored = await connection.scalars(sa.select(job.c.event_type).where(own).distinct())
+            types = [one for one in stored if matching(heirs, old.target, one)]
+        await self.purge(own, job.c.event_type.in_(types))
+
     async def running(self, connection: AsyncConnection, except_lease: str = "") -> set[str]:
         """Return the names of the claims that live processes have joined."""
         claim, relay = self._tables.claim, self._tables.relay
