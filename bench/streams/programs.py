@@ -29,14 +29,14 @@ class Programs:
     go: Path | None
 
 
-def build() -> Programs:
+def build(*, with_go: bool = True) -> Programs:
     """Compile what is older than its source, into a folder that git ignores.
 
     Raises:
         BuildFailed: gcc or Go failed; the message has what they said.
     """
     BUILD.mkdir(exist_ok=True)
-    go = go_program()
+    go = go_program() if with_go else None
     return Programs(
         load=_c(HERE / "load" / "sse_load.c"),
         floor=_c(HERE / "floor" / "floor.c"),

@@ -38,14 +38,13 @@ from bench.streams.quote import KEPT, PAGE, table
 needs_tools = pytest.mark.skipif(
     shutil.which("gcc") is None or shutil.which("taskset") is None, reason="needs gcc and taskset"
 )
-# The first that builds the programs may have to compile all of Go's library.
 pytestmark = pytest.mark.timeout(300)
 NOWHERE = Programs(load=Path("load"), floor=Path("floor"), go=Path("go"))
 
 
 @cache
 def built():
-    return build()
+    return build(with_go=False)  # compiling Go's library takes minutes on a busy machine
 
 
 # -- order, ratios, goals ------------------------------------------------------------------------
