@@ -22,7 +22,7 @@ __all__ = ["ProjectService"]
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 30.0
-_STOP_SECONDS: Final = 2.0
+_STOP_SECONDS: Final = 10.0
 
 
 class ProjectService(LiveService):
