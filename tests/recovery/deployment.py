@@ -90,7 +90,8 @@ class Deployment:
         self._bus = EventBus.from_config(configure(folder / "test.toml", "direct"), relay=False)
         self._proxied_bus = EventBus.from_config(node.config, relay=False)
         self._publisher = Publisher(broker=broker.url, retries=False)
-        self._http = httpx.AsyncClient(trust_env=False, timeout=180)
+        limits = httpx.Limits(max_keepalive_connections=0)  # the node closes idle connections
+        self._http = httpx.AsyncClient(trust_env=False, timeout=180, limits=limits)
 
     @asynccontextmanager
     async def run(self):
