@@ -42,4 +42,4 @@ class StagingStore(ABC):
 
     @abstractmethod
     async def open_stage(self, connection: AsyncConnection) -> Stage | None:
-        """Return a stage if ``connection`` leads to the store's database, with its user's rights."""
+        """Return a stage if ``connection`` reaches the store's database with its permissions."""

@@ -53,8 +53,8 @@ BEGIN
   VALUES (
     (~crc) & 63, new_id, type, key_bytes,
     convert_to(concat(
-      '{{"specversion":"1.0","id":"', new_id, '","type":"', type, '","source":"sql","time":"', stamp,
-      '","tidegatepublished":"', stamp, '","partitionkey":',
+      '{{"specversion":"1.0","id":"', new_id, '","type":"', type, '","source":"sql","time":"',
+      stamp, '","tidegatepublished":"', stamp, '","partitionkey":',
       to_json(convert_from(key_bytes, 'UTF8')), ',"data":', body, '}}'), 'UTF8'),
     array_to_string(targets, ' '), channel, 'pending', statement_timestamp());
   RETURN new_id;
@@ -69,7 +69,8 @@ def build_publish_function(schema: str | None) -> str:
     return f"""
 DECLARE
   home text := (
-    SELECT relnamespace::regnamespace FROM pg_class WHERE oid = '{prefix}tidegate_outbox'::regclass);
+    SELECT relnamespace::regnamespace FROM pg_class
+    WHERE oid = '{prefix}tidegate_outbox'::regclass);
   body text := replace($body${_BODY}$body$, 'THE_SCHEMA', home);
   kind text;
 BEGIN

@@ -16,7 +16,6 @@ from tidegate.health import Monitored, Problems
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from tidegate.events.dlq_admin import DeadLetterStore
     from tidegate.events.transports.base import BusContext, Frame, Transport
 
 __all__ = [
@@ -47,8 +46,8 @@ def find_channel_resolver(
     return resolve if declared or names == ["frame", "templates"] else None
 
 
-def find_dead_letters(transport: Transport) -> DeadLetterStore | None:
-    """Return ``dead_letters`` if it implements all of `DeadLetterStore`."""
+def find_dead_letters(transport: Transport) -> Any:
+    """Return ``dead_letters`` if it implements all of `DeadLetterStore`, and otherwise ``None``."""
     store = _get(transport, "dead_letters")
     methods = "scan", "get", "requeue", "purge"
     return store if all(callable(_get(store, name)) for name in methods) else None

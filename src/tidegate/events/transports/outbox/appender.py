@@ -28,8 +28,7 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import BusContext, Frame
     from tidegate.events.transports.outbox.claims import Claim
     from tidegate.events.transports.outbox.journal import Journal
-    from tidegate.events.transports.outbox.sender import Results
-    from tidegate.events.transports.outbox.store import Effect
+    from tidegate.events.transports.outbox.sender import Effect, Results
     from tidegate.events.transports.relay_target import RelayTarget
 
 __all__ = ["Appender"]

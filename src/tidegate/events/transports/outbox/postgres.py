@@ -23,8 +23,7 @@ if TYPE_CHECKING:
 
     from tidegate.backends.sql import Database
     from tidegate.backends.sql_watchdog import Watch
-    from tidegate.events.transports.outbox.sender import Item
-    from tidegate.events.transports.outbox.store import Effect
+    from tidegate.events.transports.outbox.sender import Effect, Item
 
 __all__ = ["Listener", "PostgresStore"]
 

@@ -20,9 +20,10 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import BusContext
     from tidegate.events.transports.outbox.row import Row
-    from tidegate.events.transports.outbox.store import Effect
 
     Results = Sequence[BaseException | None]
+    Effect = Callable[[AsyncConnection], Awaitable[object]]
+    """More statements for the transaction that records a batch."""
 
 __all__ = [
     "UNAVAILABLE",

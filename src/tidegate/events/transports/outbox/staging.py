@@ -16,8 +16,7 @@ if TYPE_CHECKING:
     from tidegate.backends.postgres_staging import Stage
     from tidegate.backends.sql import Database
     from tidegate.events.transports.base import Frame
-    from tidegate.events.transports.outbox.sender import Item, Results
-    from tidegate.events.transports.outbox.store import Effect
+    from tidegate.events.transports.outbox.sender import Effect, Item, Results
 
 __all__ = ["StagingAppender"]
 

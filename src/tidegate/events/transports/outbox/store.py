@@ -19,17 +19,14 @@ from tidegate.events.transports.outbox.row import MIXED, Row, State, has_status,
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.outbox.lease import Lease
-    from tidegate.events.transports.outbox.sender import Item
+    from tidegate.events.transports.outbox.sender import Effect, Item
     from tidegate.events.transports.outbox.writer import Writer
-
-    Effect = Callable[[AsyncConnection], Awaitable[object]]
-    """More statements for the transaction that records a batch."""
 
 __all__ = ["CHUNK", "MAX_BATCH_BYTES", "SAMPLE_ROWS", "Store"]
 

@@ -14,7 +14,6 @@ import random
 from collections import Counter
 from contextvars import copy_context
 from datetime import UTC, datetime
-from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -72,16 +71,7 @@ class Worker:
         isolation: asyncio.Semaphore,
         remove: Callable[[], None],
     ) -> None:
-        self._create_dispatcher = partial(
-            copy_context().run,  # handlers inherit the context of their subscription
-            Dispatcher,
-            spec.name,
-            self._process,
-            concurrency=spec.concurrency,
-            retry=_ONCE,
-            on_failure=lambda _error, frame, _attempts: self._finish(frame),
-        )
-        self.dispatcher: Dispatcher = self._create_dispatcher()
+        self._context = copy_context()  # handlers inherit the context of their subscription
         self.health = HandlerHealth(spec.name)
         self._joined: tuple[Lease, Claim] | None = None
         self._unsubscribed = False
@@ -104,6 +94,7 @@ class Worker:
         self._changes = 0
         self._retry_at = math.inf
         self._wakeup = asyncio.Event()
+        self.reopen()
 
     def join(self, lease: Lease, name: str) -> None:
         """Start sharing the slots with the other processes that have this subscription."""
@@ -141,7 +132,14 @@ class Worker:
 
     def reopen(self) -> None:
         """Undo `close`, once no job is running."""
-        self.dispatcher = self._create_dispatcher()
+        self.dispatcher: Dispatcher = self._context.run(
+            Dispatcher,
+            self._spec.name,
+            self._process,
+            concurrency=self._spec.concurrency,
+            retry=_ONCE,
+            on_failure=lambda _error, frame, _attempts: self._finish(frame),
+        )
 
     async def deliver(self, frame: Frame, attempt: int = 1) -> None:
         """Call the handler for a directly published event, within the limits shared with jobs."""
