@@ -14,6 +14,10 @@ SHORT_RUNS = {
         Round(["old_primary_survives"]),
         Round(["fail_over"], quiet=True),
     ],
+    "postgres": [
+        Round(["kill_relay", "kill_backends"]),
+        Round(["promote_lagging_standby"], quiet=True),
+    ],
     "sqlite": [Round(["restore_backup"], quiet=True), Round(["stop_relay"])],
 }
 
