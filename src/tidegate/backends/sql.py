@@ -178,8 +178,8 @@ class Database:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT
         try:
-            async with asyncio.timeout_at(deadline), engine.connect() as connection:
-                # SQLAlchemy shields its final rollback from cancellation, and so from the timeout.
+            async with asyncio.timeout_at(deadline), _borrow(engine) as connection:
+                # The final rollback is shielded from cancellation, and so from the timeout.
                 raw = (await connection.get_raw_connection()).dbapi_connection
                 watchdog = loop.call_at(deadline + _CANCEL_TIMEOUT, self._abort, raw)
                 yield connection
@@ -284,6 +284,24 @@ class Database:
         if self.dialect == "postgresql":  # asyncpg would wait for the server, with no timeout
             sa.event.listen(engine.pool, "close", lambda connection, _: self._abort(connection))
         return engine
+
+
+@asynccontextmanager
+async def _borrow(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
+    """Like ``engine.connect()``, which in SQLAlchemy 2.0 abandons its close if cancelled."""
+    connection = await engine.connect()
+    try:
+        yield connection
+    finally:
+        closing, cancellation = asyncio.create_task(connection.close()), None
+        while not closing.done():
+            try:
+                await asyncio.wait([closing])
+            except asyncio.CancelledError as error:
+                cancellation = error
+        failure = closing.exception()
+        if raised := cancellation or failure:
+            raise raised
 
 
 @lru_cache(maxsize=64)  # one process opens several pools for a URL

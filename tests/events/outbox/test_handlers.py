@@ -220,7 +220,7 @@ async def test_slow_and_failing_keys_delay_nothing_else_and_are_not_loaded(url):
         tracemalloc.start()
         try:
             seen = record(bus, hang=["slow"], fail=["bad"], concurrency=2, retry=Retry(base=3000))
-            await until(lambda: "last" in seen)
+            await until(lambda: "last" in seen, 100)  # tracing memory is slow
             assert tracemalloc.get_traced_memory()[1] < 25_000_000
         finally:
             tracemalloc.stop()
