@@ -9,8 +9,11 @@ import pytest
 
 from tests.events.consumers.support import RedisBackend, item, make_bus, until
 from tests.gateway.brokers.test_redis import running
+from tests.integration.proxy import proxy_to
 from tests.redis_servers import redis_sentinel, redis_server
 from tidegate import Gateway, TidegateError
+from tidegate.backends.redis import RedisUrl
+from tidegate.backends.redis_router import RedisRouter
 from tidegate.gateway import Grant
 from tidegate.gateway.brokers.redis import RedisBroker
 
@@ -92,6 +95,22 @@ async def test_broken_idle_connections_are_replaced(proxy, state):
             await until(lambda: succeeds(lambda: asyncio.gather(a(), b(), c())))
         else:
             await asyncio.gather(a(), b(), c())
+
+
+async def test_a_call_long_after_a_silence_waits_for_a_slow_handshake():
+    with redis_server() as server, proxy_to(("127.0.0.1", server.port)) as proxy:
+        router = RedisRouter(RedisUrl.parse(proxy.url.replace("http", "redis")), [0], timeout=2)
+        try:
+            proxy.silence()
+            with pytest.raises(TidegateError):
+                await router.execute(0, "write", lambda connection: connection.call("PING"))
+            await asyncio.sleep(5)  # for the retry's connection to time out, and that to be old
+            proxy.up()
+            proxy.stall()
+            asyncio.get_running_loop().call_later(0.3, proxy.flow)
+            assert await router.execute(0, "write", lambda connection: connection.call("PING"))
+        finally:
+            await router.close()
 
 
 async def test_the_health_check_declares_a_key(proxy):

@@ -60,7 +60,7 @@ class PipelinedConnection:
         raw: not yet connected.
         timeout: closes the connection when an expected reply takes this many seconds.
         listener: makes this a pub/sub connection, on which only ``PING`` has a reply.
-        recovering: the previous connection timed out, so callers fail fast until this one works.
+        recovering: the previous connection just timed out, so calls fail fast until this one works.
 
     Attributes:
         error: why it closed; `None` while it is open.
@@ -86,10 +86,17 @@ class PipelinedConnection:
         self._unsent = bytearray()
         self._has_unsent = asyncio.Event()
         self._settled = asyncio.Event()
+        self._closed_at = 0.0
         self._expecting = True
         self._silent_ticks = 0
         self._received_at = self._loop.time()
         self._replication: asyncio.Future[Any] | None = None
+
+    @property
+    def just_timed_out(self) -> bool:
+        """Whether the server was silent so recently that it probably still is."""
+        recent = self._loop.time() < self._closed_at + self._timeout
+        return recent and isinstance(self.error, TimeoutError)
 
     async def run(self) -> None:
         """Connect, then transfer data until the connection fails or is closed."""
@@ -109,7 +116,7 @@ class PipelinedConnection:
         """Fail all pending calls and make `run` return. Idempotent."""
         if self.error is not None:
             return
-        self.error = error
+        self.error, self._closed_at = error, self._loop.time()
         self._settled.set()
         self._unsent.clear()
         self._has_unsent.set()

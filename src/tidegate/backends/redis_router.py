@@ -223,7 +223,7 @@ class RedisRouter:
             # One frozen seed must leave time to ask the next.
             min(self._timeout, _DISCOVERY_TIMEOUT) if purpose == "discovery" else self._timeout,
             listener=listener,
-            recovering=old is not None and isinstance(old.error, TimeoutError),
+            recovering=old is not None and old.just_timed_out,
         )
         self.spawn(connection.run())
         return connection

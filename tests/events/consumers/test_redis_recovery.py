@@ -192,4 +192,6 @@ async def test_a_small_redis_carries_many_times_its_size(redis, megabytes, secon
                 assert [await handled.get() for _ in numbers] == list(numbers)
             await asyncio.sleep(started + seconds * n / rounds - time.monotonic())
             memory.append(resident_bytes())
-    assert max(memory[rounds // 4 :]) - memory[rounds // 4] < 16 * MIB
+    growth = max(memory[rounds // 4 :]) - memory[rounds // 4]
+    print(f"Moved {rounds * 0.2:.0f} MB. Memory grew by {growth / MIB:.1f} MiB.")  # noqa: T201
+    assert growth < 16 * MIB
