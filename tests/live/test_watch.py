@@ -139,6 +139,18 @@ def test_rollbacks_and_savepoints(live, engine, models):
     assert take_events(engine) == captured == [("news", "before", None), item("created", 2, 11)]
 
 
+def test_a_flush_that_fails_in_a_savepoint(live, engine, models):
+    with capture_published() as captured, Session(engine) as session, session.begin():
+        live.publish(session, "news", "before")
+        with pytest.raises(sa.exc.IntegrityError), session.begin_nested():  # noqa: PT012
+            session.add(models.Item(owner_id=1))
+            session.flush()
+            live.publish(session, "news", "undone")
+            session.add(models.User(id=1))
+            session.flush()
+    assert take_events(engine) == captured == [("news", "before", None)]
+
+
 @on_sqlite
 def test_cascades_and_replaced_keys(live, engine, models):
     class Note(models.Base):

@@ -158,6 +158,9 @@ def _after_rollback(session: Session, undone: SessionTransaction) -> None:
     def survives(transaction: SessionTransaction | None) -> bool:
         return transaction is None or (transaction is not undone and survives(transaction.parent))
 
+    # A failed flush reports its own subtransaction, but rolls back the enclosing savepoint.
+    while not undone.nested and undone.parent is not None:
+        undone = undone.parent
     if queue := _find_queue(session):
         # An event from before the savepoint may have been inserted inside it.
         lost = [entry for entry, where in queue.written if not survives(where)]
