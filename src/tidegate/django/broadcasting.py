@@ -114,13 +114,18 @@ class _Broadcaster:
         self, sender: Any, instance: Any, using: str, *, raw: bool, **_: object
     ) -> None:
         if not raw:
-            setattr(instance._state, self._old, self._read(sender, instance, using, lock=True))
+            # A stack, because another receiver may save the instance again.
+            outer = getattr(instance._state, self._old, None)
+            old = self._read(sender, instance, using, lock=True)
+            setattr(instance._state, self._old, (old, outer))
 
     def _after_save(
         self, sender: Any, instance: Any, using: str, *, raw: bool, **_: object
     ) -> None:
         if not raw:
-            old = vars(instance._state).pop(self._old, None)
+            old, outer = vars(instance._state).pop(self._old, (None, None))
+            if outer is not None:
+                setattr(instance._state, self._old, outer)
             with transaction.mark_for_rollback_on_error(using):  # no row without its event
                 new = self._read(sender, instance, using, lock=False)
                 write_events(using, self._sources[sender][1].list_events(old, new))

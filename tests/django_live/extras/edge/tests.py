@@ -149,6 +149,18 @@ class Models:
         with publishes(), pytest.raises(ValueError, match="invalid"):
             Copy.objects.create(owner=1)
 
+    def test_a_receiver_that_saves_again_does_not_hide_a_move(self):
+        def reprice(instance, update_fields, **_):
+            if not update_fields:
+                instance.save(update_fields=["price"])
+
+        copy = Copy.objects.create(owner=1)
+        signals.pre_save.connect(reprice, Copy)
+        self.addCleanup(signals.pre_save.disconnect, reprice, Copy)
+        with publishes("owner:1 copy.updated", "owner:1 copy.updated", "owner:2 copy.updated"):
+            copy.owner = 2
+            copy.save()
+
     def test_an_event_is_stored_in_the_database_of_its_row(self):
         with publishes("owner:1 copy.created", "a b", alias="archive"):
             Copy.objects.using("archive").create(owner=1)
