@@ -1,5 +1,6 @@
 """An application's own JWTs and login functions."""
 
+import asyncio
 import threading
 from functools import partial
 
@@ -58,6 +59,13 @@ async def awaited(request, channels):
 
 @pytest.mark.parametrize("authorize", [plain, partial(awaited), lambda one, _: awaited(one, ())])
 async def test_any_callable_authorizes(authorize):
+    assert await read_statuses(Gateway(authorize=authorize)) == [200, 403]
+
+
+async def test_a_plain_function_may_return_a_future():
+    def authorize(request, channels):
+        return asyncio.get_running_loop().run_in_executor(None, plain, request, channels)
+
     assert await read_statuses(Gateway(authorize=authorize)) == [200, 403]
 
 

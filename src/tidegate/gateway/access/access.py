@@ -47,6 +47,8 @@ AUTHORIZATION: Final = "tidegate.authorization"
 COOKIE: Final = "tidegate_token"
 """The default name of the JWT cookie."""
 
+_NO_LOOP: Final = ("no running event loop", "There is no current event loop")
+
 Authorize = Callable[[Request, Sequence[str]], Awaitable[Grant | None] | Grant | None]
 """Returns the grant for a request and its channels, or ``None`` if it is unauthenticated."""
 
@@ -269,7 +271,12 @@ async def _call_authorize(authorize: Authorize, request: Request, channels: Sequ
             if inspect.iscoroutinefunction(authorize):
                 grant = authorize(request, channels)
             else:
-                grant = await asyncio.to_thread(authorize, request, channels)
+                try:
+                    grant = await asyncio.to_thread(authorize, request, channels)
+                except RuntimeError as error:
+                    if not str(error).startswith(_NO_LOOP):
+                        raise
+                    grant = authorize(request, channels)  # it returns a task or a future
             if inspect.isawaitable(grant):
                 grant = await grant
     except AccessDenied:
