@@ -5,6 +5,7 @@ import sqlite3
 import sys
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import psycopg
 import psycopg2
@@ -113,6 +114,18 @@ async def test_django_atomic(url):
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", DJANGO, url)
     assert await process.wait() == 0
     assert await delivered(url) == ["100%"]
+
+
+async def test_a_rejected_mysql_transaction_does_not_affect_the_next(url):
+    bus = make_bus(url)
+    other = SimpleNamespace(  # Django's connection
+        in_atomic_block=True, vendor="mysql", settings_dict={"NAME": "other"}, get_autocommit=bool
+    )
+    with pytest.raises(TxRequired, match="the relay reads"):
+        bus.publish_sync(item(1), tx=other)
+    with sync_engine(url).begin() as tx:
+        bus.publish_sync(item(2), tx=tx)
+    assert await delivered(url) == [2]
 
 
 async def test_unusable_transactions_are_rejected(url, tmp_path):

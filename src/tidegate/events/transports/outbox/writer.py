@@ -268,7 +268,7 @@ class Writer:
             )
         dialect, name, autocommit = described
         self._database.follow_test_database()
-        if dialect == "mysql" and self._schema != self._database.name:
+        if self._database.dialect == "mysql" and self._schema != self._database.name:
             self._schema, self._compiled = self._database.name, None
         self._check(rows, dialect, name, autocommit=autocommit)
         if self._schema is None:
