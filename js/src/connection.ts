@@ -118,12 +118,13 @@ export class Connection {
   }
 
   async #request(signal: AbortSignal): Promise<Response> {
-    const { getToken, credentials } = this.#options;
+    const { getToken, cacheToken, credentials } = this.#options;
     this.#token ??= await getToken?.();
     const headers = new Headers(this.#options.headers);
     headers.set("Accept", "text/event-stream");
     if (this.#token) headers.set("Authorization", `Bearer ${this.#token}`);
     if (this.cursor) headers.set("Last-Event-ID", this.cursor);
+    if (getToken && cacheToken === false) this.#token = undefined;
     if (typeof this.#address === "function") this.#url = buildUrl(this.#address, this.#options);
     const query = this.#url.searchParams;
     query.delete("channel");

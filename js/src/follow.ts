@@ -94,6 +94,8 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   }
 
   const stream = connect(url, {
+    // The login may choose the channels, so the stream must not outlast it.
+    cacheToken: false,
     ...streamOptions,
     onEvent(event) {
       invalidate();

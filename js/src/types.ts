@@ -34,6 +34,8 @@ export interface Options {
   token?: string;
   /** Called when there is no token, when it expires, and once after a 401. */
   getToken?: () => string | Promise<string>;
+  /** False also calls `getToken` for each reconnect. Default: true, but false in `follow`. */
+  cacheToken?: boolean;
   lastEventId?: string;
   /** Start each new channel with its newest events. */
   tail?: number;

@@ -69,6 +69,18 @@ test("loads after a resync, a reconnect and refresh()", async (t) => {
   await finishLoad(4);
 });
 
+test("a reconnect uses the current login", async (t) => {
+  let token = "ada";
+  const { next, finishLoad } = await start(t, { getToken: () => token });
+  const response = await next("request");
+  assert.equal(response.req.headers.authorization, "Bearer ada");
+  open(response);
+  await finishLoad(1);
+  token = "bob";
+  response.end();
+  assert.equal((await next("request")).req.headers.authorization, "Bearer bob");
+});
+
 test("retries a failed load without another event", async (t) => {
   const { next, finishLoad } = await start(t);
   open(await next("request"));
