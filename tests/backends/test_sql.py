@@ -238,6 +238,16 @@ async def test_a_lost_connection_costs_no_attempt_unless_it_recurs(url, redis_ur
     assert len(calls) == min(losses + 1, 4)
 
 
+@postgres_only
+async def test_a_disk_that_fills_during_a_handler_costs_no_attempt(url, redis_url):
+    await sql(url, "CREATE SEQUENCE calls")
+    async with run_worker("async", url, redis_url, url) as run:
+        await run(
+            f"DO $$ BEGIN IF nextval('calls') = 1 THEN RAISE disk_full; END IF; {INSERT}; END $$"
+        )
+        await until_orders(url, 1)
+
+
 @servers
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_the_relay_and_publishers_recover(url, fault, caplog):

@@ -79,6 +79,7 @@ async def check_reported(system, folder, process, part, reason):
     log = (folder / f"{process}.log").read_text()
     assert re.search(f"(?i)WARNING.*{reason}", log)
     assert "hunter2" not in log + report.text
+    assert log.count("accepts outbox rows again") < 10, "the relay's state is flapping"
     if process != "node":
         assert "127.0.0.1" not in report.text
         assert (await system.get(process, "/readyz")).status_code == 503

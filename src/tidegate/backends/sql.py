@@ -184,8 +184,8 @@ class Database:
                 watchdog = loop.call_at(deadline + _CANCEL_TIMEOUT, self._abort, raw)
                 yield connection
         except Exception as error:
-            # SQLAlchemy does not wrap all of asyncpg's errors.
-            from_driver = type(error).__module__.startswith("asyncpg.")
+            # SQLAlchemy does not wrap all of the drivers' errors.
+            from_driver = type(error).__module__.startswith(("asyncpg.", "asyncmy."))
             failed = from_driver or isinstance(error, sa.exc.DBAPIError | OSError)
             if watchdog is not None and not failed and describe_failure(error) != SILENT:
                 raise

@@ -102,7 +102,7 @@ class Inbox:
             async with self._renewal_database.connect() as connection:
                 await connection.execution_options(isolation_level="AUTOCOMMIT")
                 await connection.run_sync(self._store.renew, inbox.group, inbox.lock, ids)
-        except (DatabaseUnavailable, SchemaMismatch) as error:
+        except Exception as error:  # noqa: BLE001 - the thread outlives every failure
             _LOG.warning("The inbox could not renew its leases. %s", error)
 
     async def _clean_up(self) -> None:

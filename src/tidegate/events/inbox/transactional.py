@@ -192,14 +192,15 @@ class TransactionalInbox:
 
     @contextmanager
     def _excuse_outage(self, group: str, envelope: Envelope) -> Iterator[None]:
-        """Do not count an attempt whose connection was lost, went silent or became read-only."""
+        """Do not count an attempt that met a lost, silent, read-only or full database."""
         try:
             yield
         except Exception as error:
             cause, reason = getattr(error, "orig", None), describe_failure(error)
             state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
             if reason != SILENT and state != "57P01":
-                if not getattr(error, "connection_invalidated", False):
+                full = state == "53100" or (cause and cause.args[:1] in ((1021,), (1114,)))
+                if not (full or getattr(error, "connection_invalidated", False)):
                     raise
                 # An outage fails the next claim. Repeated losses are the handler's own doing.
                 self._losses.append((group, envelope.id))

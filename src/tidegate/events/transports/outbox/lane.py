@@ -92,7 +92,7 @@ class Lane:
         self._suspects = 0  # rows still to be sent one by one after a takeover
         self._failing_since = self._assigned_at = self._busy_at = 0.0
         self._step_started = math.inf
-        self._outdated = True
+        self._outdated, self._unrecorded = True, False
         self._working: frozenset[int] = frozenset()
         claim.busy = lambda: self._working
         claim.changed = self._reassigned
@@ -242,7 +242,8 @@ class Lane:
         if first is None or not all(isinstance(one, UNAVAILABLE) for one in results):
             if seconds < self._context.config.events.publish_timeout / 4:
                 self._limits[retrying] = min(limit * 2, self._config.batch_size)
-            self._report_recovery()
+            if not self._unrecorded:  # otherwise the database is failing, not the target
+                self._report_recovery()
             return True
         if self._sender.partly_available:
             return True
@@ -327,8 +328,9 @@ class Lane:
             try:
                 await self._store.record(items, effect, rows)
             except BaseException:
-                self._outdated = True
+                self._outdated = self._unrecorded = True
                 raise
+            self._unrecorded = False
             self._sender.recorded()
 
     def _outage_seconds(self) -> float:
