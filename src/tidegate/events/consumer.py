@@ -109,7 +109,10 @@ class Message(Receipt):
         retry_in: the seconds left of a delay in the `RetryStore`, even if that is 0 or less.
     """
 
-    __slots__ = ("attempts", "due", "failure", "id", "reclaimed", "size", "source", "suspect")
+    __slots__ = (
+        *("attempts", "due", "failure", "id", "leased_since", "reclaimed", "size", "source"),
+        "suspect",
+    )
 
     def __init__(
         self,
@@ -126,6 +129,7 @@ class Message(Receipt):
         self.size = size
         self.attempts = attempts
         self.reclaimed = reclaimed
+        self.leased_since = float("inf")  # when the inbox first found another consumer's lease
         self.due = monotonic() + retry_in if retry_in else 0.0
         # True until an attempt ends without a crash.
         self.suspect = reclaimed and attempts > 0 and retry_in is None

@@ -20,6 +20,7 @@ from tests.events.consumers.support import (
 )
 from tests.events.outbox.support import ASYNC_DRIVERS, sql, sync_engine, with_driver
 from tidegate import EventBus
+from tidegate.backends.sql import Database
 from tidegate.events import (
     DatabaseUnavailable,
     InboxRetentionTooShort,
@@ -28,6 +29,7 @@ from tidegate.events import (
     Retry,
     SchemaMismatch,
 )
+from tidegate.events.inbox.store import Store
 from tidegate.events.sql import upgrade
 from tidegate.events.transports import Capabilities, MemoryTransport
 
@@ -169,6 +171,19 @@ async def test_expired_leases_are_taken_over_and_old_rows_deleted(redis, url):
         record(bus)
         await until(lambda: sql(url, "SELECT count(*) FROM tidegate_inbox HAVING count(*) = 1"))
     assert await sql(url, "SELECT event_id, status FROM tidegate_inbox") == [("e", "completed")]
+
+
+async def test_a_resent_event_does_not_wait_out_a_dead_workers_lease(
+    redis, sqlite_url, monkeypatch
+):
+    monkeypatch.setattr("tidegate.events.inbox.lease.ABANDONED_AFTER", 0.2)
+    owner = Store(Database(sqlite_url), 600).create_lock()
+    lease = f"'e', 'g', 'processing', '{owner}', datetime('now', '570 seconds')"
+    await sql(sqlite_url, f"INSERT INTO tidegate_inbox VALUES ({lease})")
+    async with make_bus(redis, inbox(sqlite_url)) as bus:
+        seen = record(bus)
+        await bus.publish(item(1), id="e")
+        await until(lambda: seen)
 
 
 @MODES

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from tidegate.errors import InboxInProgress, InboxLockLost
 from tidegate.events.consumer import InboxUnavailable, Message
 from tidegate.events.dlq import deduplication_id
-from tidegate.events.inbox.store import storable
+from tidegate.events.inbox.store import ABANDONED_AFTER, storable
 from tidegate.events.middleware.base import Middleware
 
 if TYPE_CHECKING:
@@ -35,8 +35,10 @@ class LeaseInbox(Middleware):
     If the transport provides a `Receipt`, queued events are claimed ahead, and only the
     acknowledgement waits for the completion to be written.
 
-    A lease is taken over before it expires if the broker has reclaimed the message and the
-    renewals have stopped too. A consumer whose event loop is only blocked keeps renewing.
+    A lease is taken over before it expires if its renewals have stopped, and the broker has
+    reclaimed the message or it has waited for that long too. The broker does not know that a
+    message which the relay sent again had an owner. A consumer whose event loop is only
+    blocked keeps renewing.
     """
 
     order = 100
@@ -119,6 +121,8 @@ class LeaseInbox(Middleware):
             await written
             claim, _ = self._claims.pop(event_id, ("busy", 0.0))
         if claim == "busy":
+            if isinstance(receipt, Message):
+                receipt.leased_since = min(receipt.leased_since, monotonic())
             raise InboxInProgress(event_id, self.group)
         return claim == "acquired"
 
@@ -175,4 +179,6 @@ class LeaseInbox(Middleware):
 
 
 def _is_reclaimed(receipt: Receipt | None) -> bool:
-    return isinstance(receipt, Message) and receipt.reclaimed
+    return isinstance(receipt, Message) and (
+        receipt.reclaimed or monotonic() > receipt.leased_since + ABANDONED_AFTER
+    )

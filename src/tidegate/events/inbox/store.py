@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
     from tidegate.backends.sql import Database
 
-__all__ = ["Claim", "Store", "storable"]
+__all__ = ["ABANDONED_AFTER", "Claim", "Store", "storable"]
 
 Claim = Literal["acquired", "completed", "busy"]
 
 _MAX_LENGTH: Final = 128
 _CLEANUP_CHUNK: Final = 1000
 _RENEWALS_PER_LEASE: Final = 4
-_ABANDONED_AFTER: Final = 20.0
+ABANDONED_AFTER: Final = 20.0
 
 
 def storable(name: str) -> str:
@@ -40,7 +40,7 @@ class Store:
     def __init__(self, database: Database, lease: float) -> None:
         self.database = database
         self.lease = lease
-        self.renewal_interval = min(lease, _ABANDONED_AFTER) / _RENEWALS_PER_LEASE
+        self.renewal_interval = min(lease, ABANDONED_AFTER) / _RENEWALS_PER_LEASE
         # An expiry reveals the last renewal only if the owner has the same lease duration.
         self._lock_prefix = f"{crc32(b'%f' % lease):08x}"
         self.table = table = Tables(sa.MetaData(schema=database.schema)).inbox
@@ -83,7 +83,7 @@ class Store:
             chosen,
             processing,
             table.c.lock_id.startswith(self._lock_prefix),
-            table.c.expires_at <= database.now(lease - _ABANDONED_AFTER),
+            table.c.expires_at <= database.now(lease - ABANDONED_AFTER),
         )
 
     def create_lock(self) -> str:
