@@ -3,12 +3,11 @@
 import json
 import os
 import signal
-import subprocess
-import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.chaos.forkserver import Child
 from tests.chaos.programs.control import DONE
 
 ROOT = Path(__file__).parents[2]
@@ -47,13 +46,9 @@ class Process:
 
     def spawn(self):
         env = {**os.environ, **self.env, "PYTHONPATH": f"{self.source}{os.pathsep}{ROOT}"}
-        env.pop("PYTHONDONTWRITEBYTECODE", None)
         self._log.read()
         with self._log.path.open("ab") as log:
-            command = [sys.executable, "-u", "-Xfaulthandler", "-m", *self.arguments]
-            self.popen = subprocess.Popen(
-                command, bufsize=0, stdin=subprocess.PIPE, stdout=log, stderr=log, env=env
-            )
+            self.popen = Child(self.arguments, env, log.fileno())
 
     def wait_until_ready(self, *, retries=0):
         deadline = time.monotonic() + TIMEOUT
@@ -80,14 +75,13 @@ class Process:
         return map(json.loads, self._records.read())
 
     def stop(self):
-        self.popen.terminate()
+        self.popen.send_signal(signal.SIGTERM)
         self.popen.wait(TIMEOUT)
         self.kill()
 
     def kill(self):
         if self.popen:
-            with self.popen:
-                self.popen.kill()
+            self.popen.close()
             self.popen = None
 
     @contextmanager
