@@ -96,6 +96,8 @@ class Database:
         InvalidConfig: the URL is malformed or names an unsupported database.
     """
 
+    migration_advice = "Create them with `tidegate db upgrade`."
+
     def __init__(self, url: str, schema: str | None = None, **engine_options: Any) -> None:
         try:
             self.url = parse_url(url)
@@ -243,9 +245,7 @@ class Database:
 
     def missing_tables(self) -> SchemaMismatch:
         """Return the error for a database without Tidegate's tables."""
-        return SchemaMismatch(
-            f"Tidegate's tables are missing in {self}. Create them with `tidegate db upgrade`."
-        )
+        return SchemaMismatch(f"Tidegate's tables are missing in {self}. {self.migration_advice}")
 
     def _abort(self, connection: Any) -> None:
         """Close a DBAPI connection's socket without waiting for the server."""

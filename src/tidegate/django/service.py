@@ -28,6 +28,8 @@ _STOP_SECONDS: Final = 10.0
 class ProjectService(LiveService):
     """Relays every database that carries events. A failing secondary one affects no other."""
 
+    migration_advice = "Run `manage.py migrate`."
+
     def __init__(self) -> None:
         given = read_settings()
         urls = {build_url(connections[alias]): alias for alias in list_aliases()}

@@ -23,7 +23,12 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Frame
 
-__all__ = ["Outbox"]
+__all__ = ["MIGRATION_ADVICE", "Outbox"]
+
+MIGRATION_ADVICE: Final = (
+    "Create them with your own migrations (`alembic revision --autogenerate`, then `alembic "
+    "upgrade head`) or `create_all`. Without either, run `tidegate db upgrade --url URL`."
+)
 
 _LOG: Final = logging.getLogger("tidegate.live")
 
@@ -47,6 +52,7 @@ class Outbox:
         self._database = Database("sqlite:///unused" if self._in_memory else url)
         if self._in_memory:
             self._database.name = MEMORY
+        self._database.migration_advice = MIGRATION_ADVICE
         self._known: WeakKeyDictionary[sa.Pool, bool] = WeakKeyDictionary()
         self._warned = False
         self.use_schema(None)

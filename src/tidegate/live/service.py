@@ -19,6 +19,7 @@ from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.limits import StreamLimits
 from tidegate.live.channels import encode_channel
+from tidegate.live.outbox import MIGRATION_ADVICE
 from tidegate.stream import EventStream, refuse
 from tidegate.web import build_client_routes
 
@@ -39,7 +40,6 @@ MAX_AGE: Final = 300.0
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 2.0
-_MIGRATE: Final = " Your application's own migrations can create them too."
 _IDLE_CHANNEL: Final = "tidegate-idle"
 _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
 _STREAM_OPTIONS: Final = ("heartbeat", "retry_ms", "write_timeout", "max_age", "refusal")
@@ -61,6 +61,8 @@ class LiveService:
         options: passed to `Gateway`. Without ``authorize`` or ``access``, the gateway's own routes
             deny every request.
     """
+
+    migration_advice = MIGRATION_ADVICE
 
     def __init__(
         self,
@@ -205,8 +207,9 @@ class LiveService:
         if not task.cancelled() and (error := task.exception()) and str(error) != self._problem:
             self._problem = str(error)
             trace = None if isinstance(error, TidegateError) else error
-            hint = _MIGRATE if "tables are missing" in self._problem else ""
-            _LOG.error("Live updates are not running: %s%s", error, hint, exc_info=trace)
+            cause, missing, _ = self._problem.partition(" Create them with ")
+            advice = f" {self.migration_advice}" if missing else ""
+            _LOG.error("Live updates are not running: %s%s", cause, advice, exc_info=trace)
 
 
 def _choose_broker(url: str, schema: str | None) -> str:

@@ -50,6 +50,11 @@ def _parse_live(parser: Any, token: Any) -> _LiveNode:
         raise template.TemplateSyntaxError(
             '{% live %} needs a channel, as in {% live "user" user.pk %}.'
         )
+    if any(isinstance(one.var, str) and ("{" in one.var or one.var[-1:] == ":") for one in parts):
+        raise template.TemplateSyntaxError(
+            f"{{% {token.contents} %}} cannot match a model's channel. Pass its parts without "
+            'braces or colons, as in {% live "user" user.pk %}.'
+        )
     nodelist = parser.parse(["endlive"])
     parser.delete_first_token()
     # The position tells equal tags apart. Unlike a line number, it survives most deploys.

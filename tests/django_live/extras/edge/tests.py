@@ -354,6 +354,9 @@ class Tag(SimpleTestCase):
     def test_mistakes_are_named(self):
         with pytest.raises(TemplateSyntaxError, match="needs a channel"):
             Template("{% live %}{% endlive %}")
+        for arguments in '"user:{user.pk}"', '"user:" user.pk':
+            with pytest.raises(TemplateSyntaxError, match="without braces or colons"):
+                Template(f"{{% live {arguments} %}}{{% endlive %}}")
         with pytest.raises(InvalidChannelName):
             self.render("{% live 'my news' %}{% endlive %}")
         with (
