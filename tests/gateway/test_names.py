@@ -13,7 +13,7 @@ from tidegate.gateway.names import (
     namespace_of,
 )
 
-ALLOWED = string.ascii_letters + string.digits + "._~:@-"
+ALLOWED = string.ascii_letters + string.digits + "._~:@|+=-"
 names = st.text(ALLOWED, min_size=1, max_size=200).filter(lambda name: name not in {".", ".."})
 
 
