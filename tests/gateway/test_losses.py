@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 
+from tests.nats_servers import nats_server
 from tests.redis_servers import redis_server
 from tests.servers import eventually
 from tidegate.client import Publisher
@@ -82,6 +83,32 @@ async def test_newer_events_do_not_hide_a_loss_and_other_channels_are_not_marked
         await until_marked(gateway, "lost")
         found = [await marks(gateway, name) for name in ("lost", "kept", "removed", "trimmed")]
         assert found == [1, 0, 0, 0]
+
+
+@pytest.mark.backends
+async def test_a_new_epoch_is_not_marked_where_positions_restart(monkeypatch):
+    monkeypatch.setattr("tidegate.gateway.losses._INTERVAL", 0)
+    with nats_server() as nats:
+        async with create_gateway(nats.url) as gateway:
+            for _ in range(3):
+                await gateway.publish("room", "step")
+            await asyncio.sleep(0.01)  # timestamps are in milliseconds
+            nats.api("STREAM.DELETE.tidegate_channels")
+            async with Publisher(nats.url) as other:
+                await other.publish("room", "step")
+            await gateway.node.losses.check()
+            assert await marks(gateway, "room") == 0
+
+
+async def test_the_loss_of_a_new_epoch_is_marked_in_the_restored_one():
+    with redis_server() as redis:
+        async with create_gateway(redis.url) as gateway:
+            await gateway.publish("room", "step")
+            redis.command("SAVE")
+            await gateway.remove_history("room")
+            await gateway.publish("room", "step")
+            await asyncio.to_thread(redis.restart)
+            await until_marked(gateway, "room")
 
 
 async def test_a_loss_is_found_without_a_reconnect_and_forgetting_is_reported(monkeypatch, caplog):

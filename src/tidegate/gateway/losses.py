@@ -225,7 +225,7 @@ class LossMonitor:
 
         async def read() -> None:
             for name, (watched, positions) in todo:
-                if await self._is_lost(name, watched.epoch, positions, heads.get(name)):
+                if await self._is_lost(name, watched, positions, heads.get(name)):
                     lost.append(name)
                 elif self._watched.get(name) is watched:
                     proven, before = set(positions[:-1]), len(watched.positions)
@@ -239,7 +239,7 @@ class LossMonitor:
             self._report(lost)
 
     async def _is_lost(
-        self, name: str, epoch: str, positions: list[str], head: Head | None
+        self, name: str, watched: _Watched, positions: list[str], head: Head | None
     ) -> bool:
         if head is not None and positions == [head.position]:
             return False
@@ -249,11 +249,19 @@ class LossMonitor:
                 limit = 1 if index == len(positions) - 1 else HISTORY_LIMIT
                 async with asyncio.timeout(CALL_SECONDS):
                     page = await self._broker.history(name, after=position, limit=limit)
-                if page.epoch != epoch:
+                if page.epoch != watched.epoch:
                     # A new epoch makes clients resync, but an older one that was restored does not.
-                    start = page.publications[0].prev if page.publications else page.head.position
-                    return "" < start < position
+                    return await self._has_older_events(name, watched)
                 found = find(page, position)
             if found == "history_rewound":
                 return True
         return False
+
+    async def _has_older_events(self, name: str, watched: _Watched) -> bool:
+        """Compare by time, because some brokers restart their positions with each epoch."""
+        async with asyncio.timeout(CALL_SECONDS):
+            page = await self._broker.history(name, limit=1)
+        if not page.publications:
+            return bool(page.head.position)
+        stamp = msgspec.json.decode(page.publications[0].payload)["_meta"]["serverTimestamp"]
+        return bool(stamp / 1000 < self._clock() - (self._monotonic() - watched.published))
