@@ -56,6 +56,8 @@ async def test_a_stop_keeps_the_backlog_and_the_cancelled_job(url, name):
         await until_status(old, backlog=298, queued=298)
         with pytest.raises(ShutdownTimeout, match="handler"):
             await old.stop(0.5)
+    async with make_bus(url, relay=False) as observer:  # a slow release leaves the lease to expire
+        await until_status(observer, relays=[])
     async with new:
         await new.publish(item(300), key="k")
         await until(lambda: 300 in after)
