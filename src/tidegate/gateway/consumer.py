@@ -205,6 +205,10 @@ class ChannelConsumer:
             self._request_read(PendingRead.FRESH)
             return
         ours = next((p for e, p in self._candidates if e == channel.epoch_hash), None)
+        if channel.unconfirmed and ours != channel.chain.head:
+            # Replaying a lost event would cost the client a resync and a repeat.
+            self._request_read(PendingRead.FRESH)
+            return
         if ours is None and not self._fresh:
             # This node may not have seen the new epoch yet.
             self._request_read(PendingRead.FRESH)

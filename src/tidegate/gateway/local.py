@@ -159,8 +159,13 @@ class LocalChannel:
 
     @property
     def stale(self) -> bool:
-        """Whether the ring may have missed events or an epoch change, or hold lost events."""
-        return self._stale or bool(self._unlinked) or self.verified < self._host.interrupted_at
+        """Whether the ring may have missed events or an epoch change."""
+        return self._stale or bool(self._unlinked)
+
+    @property
+    def unconfirmed(self) -> bool:
+        """Whether the broker may have lost some of the ring's events in a recent outage."""
+        return self.verified < self._host.interrupted_at
 
     # -- positions -------------------------------------------------------------------------
 
