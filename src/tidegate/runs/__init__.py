@@ -3,6 +3,7 @@
 import tidegate.stream  # noqa: F401 - raises MissingExtra without Starlette
 from tidegate.errors import RunFailed
 from tidegate.runs.runs import Run, Runs, User
+from tidegate.runs.sources import Source
 from tidegate.runs.streams import RunProtocol
 
-__all__ = ["Run", "RunFailed", "RunProtocol", "Runs", "User"]
+__all__ = ["Run", "RunFailed", "RunProtocol", "Runs", "Source", "User"]

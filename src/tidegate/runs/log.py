@@ -6,25 +6,28 @@ holds that run's records. ``$`` is invalid in channel names, so no gateway route
 Records have consecutive versions from 0, and the final one has `END`. Brokers suppress a version
 that is not newer. Retries therefore store no duplicates, a run has exactly one outcome, and any
 node can fence off the producer by writing the final record.
+
+If the run has an ``on_end``, a mark without a version follows once that call has returned.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from tidegate.errors import BrokerUnavailable, RunFailed
+from tidegate.gateway.brokers.base import HISTORY_LIMIT
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.publishing import Publishable, encode_event, published
 from tidegate.namespace import HistoryPolicy, Namespace
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncGenerator, AsyncIterator
 
     from tidegate.gateway.brokers.base import Publication, PublishRequest
     from tidegate.gateway.service import GatewayService
@@ -35,6 +38,7 @@ __all__ = [
     "HEARTBEAT",
     "Pointer",
     "RunLog",
+    "RunState",
     "broker_timeout",
     "decode_data",
     "final_event",
@@ -50,10 +54,26 @@ _ANY_NAMESPACE: Final = Namespaces()
 
 
 class Pointer(msgspec.Struct, frozen=True):
-    """Identifies a key's latest run."""
+    """Identifies a key's latest run, and whether it has an ``on_end``."""
 
     id: str
     metadata: Any = None
+    saves: bool = False
+
+
+class RunState(msgspec.Struct, frozen=True):
+    """What a run's newest records say.
+
+    Attributes:
+        version: of the newest record before the final one.
+        code: the error code of a run that stopped or failed.
+        saved: ``on_end`` has succeeded.
+    """
+
+    status: str
+    version: int
+    code: str | None = None
+    saved: bool = False
 
 
 class RunLog:
@@ -89,23 +109,67 @@ class RunLog:
         """End a run from any node. Return false if it had already ended."""
         return await self.append(self.encode(channel, END, *final_event(failure)))
 
-    async def last(self, channel: str) -> Publication | None:
-        """Return a run's newest record, unless the run has expired."""
-        page = await self.gateway.node.broker.history(channel, limit=1, newest_first=True)
-        return page.publications[0] if page.publications else None
+    async def mark_saved(self, channel: str, *, saved: bool) -> None:
+        """Record that ``on_end`` has returned, and whether it succeeded."""
+        await self.append(self.encode(channel, None, HEARTBEAT, saved))
+
+    async def read_state(self, channel: str, *, verify: bool = True) -> RunState | None:
+        """Return a run's state, unless it has expired or was refused before it started.
+
+        With `verify`, a finished run is read in full, and has failed if a record is missing.
+        """
+        records: list[Publication] = []
+        versions: list[int] = []
+        async with aclosing(self._read_backwards(channel, 3)) as newest:
+            async for record in newest:
+                if record.version is not None and record.version != END:
+                    versions.append(record.version)
+                    break
+                records.append(record)
+        if not (records or versions):
+            return None
+        version = max(versions, default=-1)
+        saved = any(one.version is None and decode_data(one) for one in records)
+        final = next((one for one in records if one.version == END), None)
+        if final is None:
+            return RunState("running", version, None, saved)
+        outcome = decode_data(final)
+        status, code = final.type.removeprefix("run_"), outcome.get("code")
+        if code == "refused" and "last" not in outcome:
+            return None  # The caller was told to retry.
+        if status == "finished" and verify and not await self.is_complete(channel, outcome["last"]):
+            status, code = "failed", "history_lost"
+        return RunState(status, version, code, saved)
+
+    async def is_complete(self, channel: str, last: int) -> bool:
+        """Return whether all records up to a version are stored."""
+        count = 0
+        async for record in self._read_backwards(channel, HISTORY_LIMIT):
+            count += record.version is not None and record.version <= last
+        return count == last + 1
+
+    async def _read_backwards(self, channel: str, limit: int) -> AsyncGenerator[Publication, None]:
+        after = None
+        while True:
+            page = await self.gateway.node.broker.history(
+                channel, after=after, limit=limit, newest_first=True
+            )
+            for record in page.publications:
+                yield record
+            if page.complete or not page.publications:
+                return
+            after = page.publications[-1].position
 
     async def ends_with(self, channel: str, batch: list[PublishRequest]) -> bool:
-        """Return whether a run's newest records are exactly this batch."""
-        versions, after = [one.version for one in batch], None
-        while versions:
-            page = await self.gateway.node.broker.history(
-                channel, after=after, limit=len(versions), newest_first=True
-            )
-            records = page.publications
-            if not records or any(one.version != versions.pop() for one in records):
-                return False
-            after = records[-1].position
-        return True
+        """Return whether a run's newest records are exactly this batch and its predecessor."""
+        versions = [(batch[0].version or 0) - 1, *(one.version for one in batch)]
+        async with aclosing(self._read_backwards(channel, len(versions))) as newest:
+            async for record in newest:
+                if record.version != versions.pop():
+                    return False
+                if not versions:
+                    return True
+        return False
 
     async def read_pointer(self, channel: str) -> tuple[Pointer | None, str]:
         """Return the pointer, if any, and its revision."""

@@ -4,35 +4,70 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.errors import BrokerUnavailable, InvalidEvent, RunFailed
 from tidegate.gateway.brokers.base import PublishError
-from tidegate.runs.log import END, FINAL_TYPES, HEARTBEAT, final_event
+from tidegate.runs.log import END, FINAL_TYPES, HEARTBEAT, broker_timeout, final_event
 from tidegate.runs.reader import INTERRUPTED, history_lost
+from tidegate.runs.sources import close_source, leave_request
 from tidegate.sessions.run import event_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
     from tidegate.gateway.brokers.base import PublishRequest
     from tidegate.runs.log import RunLog
+    from tidegate.runs.sources import ClosableIterator
 
-__all__ = ["CLEANUP_SECONDS", "Producer", "close_source"]
+__all__ = ["CLEANUP_SECONDS", "Merge", "MergeTimer", "OnEnd", "Producer", "close_source"]
+
+OnEnd = Callable[[str, list[Any]], Awaitable[object]]
+"""Receives a run's status and its stored items."""
+
+Merge = Callable[[Any, Any], Any]
+"""Returns one item that replaces two consecutive ones, or ``None``."""
 
 CLEANUP_SECONDS: Final = 5.0
 
 _log = logging.getLogger("tidegate.runs")
 
 _MAX_PENDING: Final = 64
+_MAX_MERGED: Final = 64
 _EVENT_OVERHEAD: Final = 200
 _RETRY_SECONDS: Final = 0.2
+_MARK_SECONDS: Final = 1.0
+
+_MAX_DELAY: Final = 0.1
+_FULL_LOAD: Final = 5000
+"""The items per second on a node at which the delay reaches its maximum."""
 
 
-async def close_source(source: object) -> None:
-    """Close an async iterator that supports it."""
-    if hasattr(source, "aclose"):
-        await source.aclose()
+class MergeTimer:
+    """One timer for a node's runs, so that the broker receives their merged items in one batch.
+
+    Attributes:
+        items: the number of items since the load was last measured.
+    """
+
+    def __init__(self) -> None:
+        self.items = 0
+        self._delay = self._measured_at = 0.0
+        self._due: list[Callable[[], None]] = []
+
+    def schedule(self, flush: Callable[[], None]) -> None:
+        """Call `flush` after a delay that is proportional to the node's load."""
+        if not self._due:
+            loop = asyncio.get_running_loop()
+            if (elapsed := loop.time() - self._measured_at) >= _MAX_DELAY:
+                self._delay = _MAX_DELAY * min(1, self.items / elapsed / _FULL_LOAD)
+                self.items, self._measured_at = 0, loop.time()
+            loop.call_later(self._delay, self._fire)
+        self._due.append(flush)
+
+    def _fire(self) -> None:
+        due, self._due = self._due, []
+        for flush in due:
+            flush()
 
 
 class Producer:
@@ -41,17 +76,39 @@ class Producer:
     The generator has its own task, so events that it yields during a write form the next batch.
 
     Attributes:
-        task: the writer. It owns the generator's task.
+        task: the writer. It owns the generator's task, and finally calls ``on_end``.
+        status: the stored outcome once `task` is done; ``failed`` if it is unknown.
+        unsaved: see `Run.unsaved`.
     """
 
     def __init__(
-        self, log: RunLog, channel: str, source: AsyncIterator[Any], *, max_bytes: int
+        self,
+        log: RunLog,
+        channel: str,
+        source: ClosableIterator,
+        *,
+        max_bytes: int,
+        merge: Merge | None,
+        timer: MergeTimer,
+        on_end: OnEnd | None,
+        on_end_timeout: float,
     ) -> None:
+        self.status = "failed"
+        self.unsaved = on_end is not None
         self._log = log
         self._channel = channel
         self._max_bytes = max_bytes
-        self._version = 0
+        self._merge = merge
+        self._timer = timer
+        self._on_end = on_end
+        self._on_end_timeout = on_end_timeout
+        self._size = self._version = self._stored_version = 0
+        self._position: str | None = None
         self._ended = False
+        self._writing = True
+        self._latest: Any = None
+        self._held = 0  # The number of items merged into _latest, if it is not queued yet.
+        self._output: list[tuple[int, Any]] = []
         self._pending: list[PublishRequest] = []
         self._has_pending = asyncio.Event()
         self._has_room = asyncio.Event()
@@ -63,11 +120,11 @@ class Producer:
     def tick(self, now: float, *, timeout: float, producer_timeout: float) -> None:
         """Enforce the deadlines, and write a heartbeat if the generator is silent."""
         silence = now - self._written_at
-        if self._pending and silence > producer_timeout and not self.task.cancelling():
+        if self._pending and silence > producer_timeout and self._writing:
             _log.error(
                 "cancelling %s: the broker stored nothing for %.0f s", self._channel, silence
             )
-            self.task.cancel()
+            self.abandon()
         elif now - self._started_at > timeout:
             self.end(RunFailed("timeout", f"the run exceeded its timeout of {timeout:g} s"))
         elif not (self._pending or self._ended) and silence > producer_timeout / 20:
@@ -77,12 +134,19 @@ class Producer:
 
     def end(self, failure: RunFailed | None) -> None:
         """Queue the final record and cancel the generator. The first outcome wins."""
+        self._flush()
         if not self._ended:
             event_type, data = final_event(failure)
             self._queue(
                 self._log.encode(self._channel, END, event_type, data | {"last": self._version})
             )
             self._cancel_generator()
+
+    def abandon(self) -> None:
+        """Stop waiting for the broker. ``on_end`` is still called."""
+        if self._writing:
+            self._writing = False
+            self.task.cancel()
 
     def _cancel_generator(self) -> None:
         # Only once: a second cancellation would interrupt the generator's cleanup.
@@ -95,54 +159,104 @@ class Producer:
         self._pending.append(request)
         self._has_pending.set()
 
-    async def _run(self, source: AsyncIterator[Any]) -> None:
-        generator = self._loop.create_task(self._generate(source))
-        try:
-            while True:
-                await self._has_pending.wait()
-                if await self._write_batch():
-                    break
-        except Exception:  # noqa: BLE001 - readers detect the missing heartbeats
-            _log.exception("cannot write to %s", self._channel)
-        finally:
-            self._pending.clear()
-            self._cancel_generator()
-            await asyncio.wait([generator], timeout=CLEANUP_SECONDS)
-            if generator.cancel():
-                _log.warning("the generator of %s did not stop when cancelled", self._channel)
+    # -- the writer's task -----------------------------------------------------------------
 
-    async def _write_batch(self) -> bool:
-        """Try to store the pending records. Return whether the run's final record is stored."""
+    async def _run(self, source: ClosableIterator) -> None:
+        async with leave_request():
+            generator = self._loop.create_task(self._generate(source))
+            try:
+                await self._write_all()
+            except Exception:  # noqa: BLE001 - readers detect the missing heartbeats
+                _log.exception("cannot write to %s", self._channel)
+            except asyncio.CancelledError:
+                if self._writing:
+                    raise
+                self.task.uncancel()
+            finally:
+                self._writing = False
+                self._pending.clear()
+                self._cancel_generator()
+                await asyncio.wait([generator], timeout=CLEANUP_SECONDS)
+                if generator.cancel():
+                    _log.warning("the generator of %s did not stop when cancelled", self._channel)
+            if self._on_end is not None:
+                await self._save(self._on_end)
+
+    async def _write_all(self) -> None:
+        failure = None
+        while True:
+            await self._has_pending.wait()
+            try:
+                if failure is None:
+                    failure = await self._write_batch()
+                if failure is not None:
+                    # If another node ended the run first, its outcome stays.
+                    self._cancel_generator()
+                    await self._log.end(self._channel, failure)
+                    if (state := await self._log.read_state(self._channel)) is not None:
+                        self.status = state.status
+                        if state.code != "history_lost":
+                            self._stored_version = max(self._stored_version, state.version)
+                    return
+                if self._ended and not self._pending:
+                    return
+            except BrokerUnavailable:
+                await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _write_batch(self) -> RunFailed | None:
+        """Store the pending records. Return why the run cannot continue, if it cannot."""
         batch = self._pending[:]
-        if len(batch) > 1 and batch[-1].type == "run_finished":
-            batch.pop()  # Report success only after every event is confirmed.
-        suppressed = False
+        if batch[-1].type == "run_finished":
+            # Report success only after every event is confirmed, and is still stored.
+            if len(batch) > 1:
+                batch.pop()
+            elif not await self._log.is_complete(self._channel, self._stored_version):
+                return history_lost()
+        position, linked = self._position, True
         for result in await self._log.gateway.publish_encoded(batch):
             if not isinstance(result, PublishError):
-                suppressed |= result.suppressed
+                linked &= not result.suppressed and position in {None, result.prev}
+                position = result.position
             elif result.certain and result.code != "broker_unavailable":
                 _log.error("the broker rejected an event of %s: %s", self._channel, result.error)
-                await self._log.end(self._channel, _internal_failure())
-                return True
+                return _internal_failure()
             else:
-                await asyncio.sleep(_RETRY_SECONDS)
-                return False
-        try:
-            if suppressed and not await self._log.ends_with(self._channel, batch):
-                # A retry could not fill a gap. If another node ended the run, its outcome stays.
-                await self._log.end(self._channel, history_lost())
-                return True
-        except BrokerUnavailable:
-            await asyncio.sleep(_RETRY_SECONDS)
-            return False
+                raise BrokerUnavailable(result.error)
+        final = batch[-1].version == END
+        # A retry is also unlinked, but has left no gap.
+        if not linked and (final or not await self._log.ends_with(self._channel, batch)):
+            return history_lost()
+        if final:
+            self.status = batch[-1].type.removeprefix("run_")
+        self._position = position
+        self._stored_version += len(batch)
         self._written_at = self._loop.time()
         del self._pending[: len(batch)]
         self._has_room.set()
         if not self._pending:
             self._has_pending.clear()
-        return batch[-1].version == END
+        return None
 
-    async def _generate(self, source: AsyncIterator[Any]) -> None:
+    async def _save(self, on_end: OnEnd) -> None:
+        output = [item for version, item in self._output if version <= self._stored_version]
+        try:
+            async with asyncio.timeout(self._on_end_timeout) as deadline:
+                await on_end(self.status, output)
+            self.unsaved = False
+        except (Exception, asyncio.CancelledError):
+            if self.task.cancelling():
+                raise
+            problem = "exceeded on_end_timeout" if deadline.expired() else "failed"
+            _log.exception("on_end of %s %s", self._channel, problem)
+        try:
+            async with broker_timeout(_MARK_SECONDS):
+                await self._log.mark_saved(self._channel, saved=not self.unsaved)
+        except BrokerUnavailable as error:
+            _log.warning("cannot record that on_end of %s returned: %s", self._channel, error)
+
+    # -- the generator's task --------------------------------------------------------------
+
+    async def _generate(self, source: ClosableIterator) -> None:
         # Set only now: a task cancelled before its first step would not close the source.
         self._generator = asyncio.current_task()
         failure: RunFailed | None = _internal_failure()
@@ -151,38 +265,69 @@ class Producer:
                 if not self._ended:
                     await self._queue_all(source)
             finally:
-                await close_source(source)
+                self._generator = None  # A stop must not interrupt the close.
+                await source.aclose()
             failure = None
-        except RunFailed as error:
-            if error.code == INTERRUPTED:
-                # Clients reconnect on this code, so it cannot be an outcome.
-                _log.exception("the generator of %s was interrupted", self._channel)
-            else:
-                failure = error
-        except Exception:  # noqa: BLE001 - the generator is application code
-            _log.exception("the generator of %s failed", self._channel)
+        except Exception as error:  # noqa: BLE001 - the generator is application code
+            failure = self._to_failure(error)
         finally:
             self.end(failure)
 
-    async def _queue_all(self, source: AsyncIterator[Any]) -> None:
-        size = 0
+    def _to_failure(self, error: Exception) -> RunFailed:
+        # Clients reconnect on INTERRUPTED, so it cannot be an outcome.
+        if isinstance(error, RunFailed) and error.code != INTERRUPTED:
+            return error
+        _log.error("the generator of %s failed", self._channel, exc_info=error)
+        return _internal_failure()
+
+    async def _queue_all(self, source: ClosableIterator) -> None:
+        merge, timer = self._merge, self._timer
         async for item in source:
             if self._ended:
                 return
-            request = self._log.encode(self._channel, self._version + 1, *event_of(item))
-            if request.type in FINAL_TYPES or request.type == HEARTBEAT:
-                raise InvalidEvent(
-                    "reserved_event_type", f"{request.type} is reserved in runs; use another type"
-                )
-            size += len(request.payload) + _EVENT_OVERHEAD
-            if size > self._max_bytes:
-                raise RunFailed(
-                    "too_large", f"the run exceeded {self._max_bytes} bytes; raise max_bytes"
-                )
-            self._queue(request)
+            timer.items += 1
+            if merge is None or not self._size or (merged := merge(self._latest, item)) is None:
+                self._queue_held()
+                self._queue_item(item)
+            elif self._held:
+                self._latest = merged
+                self._held += 1
+                if self._held >= _MAX_MERGED:
+                    self._queue_held()
+            else:
+                # It continues an item that is already queued, so it is not a first token.
+                self._latest, self._held = item, 1
+                timer.schedule(self._flush)
             while len(self._pending) >= _MAX_PENDING:
                 self._has_room.clear()
                 await self._has_room.wait()
+
+    def _flush(self) -> None:
+        try:
+            self._queue_held()
+        except Exception as error:  # noqa: BLE001 - encoding can call application code
+            self.end(self._to_failure(error))
+
+    def _queue_held(self) -> None:
+        if self._held and not self._ended:
+            self._held = 0
+            self._queue_item(self._latest)
+
+    def _queue_item(self, item: object) -> None:
+        request = self._log.encode(self._channel, self._version + 1, *event_of(item))
+        if request.type in FINAL_TYPES or request.type == HEARTBEAT:
+            raise InvalidEvent(
+                "reserved_event_type", f"{request.type} is reserved in runs; use another type"
+            )
+        self._size += len(request.payload) + _EVENT_OVERHEAD
+        if self._size > self._max_bytes:
+            raise RunFailed(
+                "too_large", f"the run exceeded {self._max_bytes} bytes; raise max_bytes"
+            )
+        self._queue(request)
+        self._latest = item
+        if self._on_end is not None:
+            self._output.append((self._version, item))
 
 
 def _internal_failure() -> RunFailed:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.channel.names import STATE_RESYNC_REQUIRED
 from tidegate.errors import BrokerUnavailable, RunFailed
@@ -38,6 +38,8 @@ def history_lost() -> RunFailed:
 class Reader:
     """One subscription to a run. It stays in `readers` until it ends.
 
+    If the run `saves`, its end is held back until ``on_end`` has returned, or until a probe.
+
     Attributes:
         on_ready: see `ReadFeed.on_ready`.
         ended: `take` has returned every event that it will return.
@@ -47,7 +49,11 @@ class Reader:
     full: Final = False
     """Makes the subscription serve a slow reader from history instead of evicting it."""
 
-    def __init__(self, log: RunLog, channel: str, cursor: str | None, readers: set[Reader]) -> None:
+    def __init__(
+        self, log: RunLog, channel: str, cursor: str | None, readers: set[Reader], *, saves: bool
+    ) -> None:
+        self._saves = saves
+        self._final_taken = False
         self._log = log
         self._channel = channel
         self._readers = readers
@@ -86,24 +92,38 @@ class Reader:
                     self.end(history_lost())
                 continue
             record = frame.publication
-            if record.version == self._version + 1:
+            if record.version is None:
+                self._saves = False
+                if self._final_taken:
+                    self.end(self.failure)
+            elif record.version == self._version + 1:
                 self._version += 1
                 if record.type != HEARTBEAT:
                     return frame
             elif record.version != END:
                 self.end(history_lost())
-            elif "code" in (data := decode_data(record)):
-                self.end(RunFailed(data["code"], data["error"]))
             else:
-                self.end(None if data["last"] == self._version else history_lost())
+                self._take_final(decode_data(record))
         if self.subscription.ended:
             self.end(interruption())
         return None
 
+    def _take_final(self, data: dict[str, Any]) -> None:
+        if "code" in data:
+            self.failure = RunFailed(data["code"], data["error"])
+        elif data["last"] != self._version:
+            self.failure = history_lost()
+        self._final_taken = True
+        self._checked_version, self._progress_at = self._version, asyncio.get_running_loop().time()
+        if not self._saves or data.get("code") == "producer_lost":
+            self.end(self.failure)
+
     def end(self, failure: RunFailed | None) -> None:
         """Release the subscription. The first outcome wins."""
         if not self.ended:
-            self.ended, self.failure = True, failure
+            self.ended = True
+            if not self._final_taken:
+                self.failure = failure
             self._readers.discard(self)
             self.subscription.abort()
 
@@ -117,13 +137,16 @@ class Reader:
 
     async def probe(self) -> None:
         """Fail the run if the broker confirms that the producer is silent."""
+        if self._final_taken:
+            self.end(self.failure)
+            return
         version = self._checked_version
         try:
             async with broker_timeout(_PROBE_SECONDS):
-                last = await self._log.last(self._channel)
-                if last is None or (last.version or 0) < version:
+                state = await self._log.read_state(self._channel, verify=False)
+                if state is None or (state.status == "running" and state.version < version):
                     self.end(history_lost())
-                elif last.version == version:
+                elif state.status == "running" and state.version == version:
                     error = "the process that produced this run stopped responding; start a new run"
                     await self._log.end(self._channel, RunFailed("producer_lost", error))
         except BrokerUnavailable:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 from uuid import UUID
@@ -17,16 +17,15 @@ from tidegate.channel.options import checked_integer
 from tidegate.errors import RunFailed, RunRefused
 from tidegate.gateway.events import GatewayEvent
 from tidegate.runs.log import (
-    END,
     HEARTBEAT,
     Pointer,
     RunLog,
     broker_timeout,
-    decode_data,
     pointer_channel,
 )
-from tidegate.runs.producer import CLEANUP_SECONDS, Producer, close_source
-from tidegate.runs.reader import Reader, interruption
+from tidegate.runs.producer import CLEANUP_SECONDS, MergeTimer, Producer
+from tidegate.runs.reader import INTERRUPTED, Reader, interruption
+from tidegate.runs.sources import to_async
 from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource
 from tidegate.sessions.periodic import PeriodicTask
 from tidegate.stream import Drain, EventStream
@@ -35,9 +34,13 @@ from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.signals import chain_of_loop
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
     from starlette.requests import Request
 
     from tidegate.gateway import Gateway
+    from tidegate.runs.producer import Merge, OnEnd
+    from tidegate.runs.sources import ClosableIterator, Source
 
 __all__ = ["Run", "Runs", "User"]
 
@@ -45,6 +48,8 @@ __all__ = ["Run", "Runs", "User"]
 
 User = str | int | UUID | None
 """The owner of a run. All callers that pass ``None`` share one set of keys."""
+
+_log = logging.getLogger("tidegate.runs")
 
 _FLUSH_SECONDS: Final = 1.0
 
@@ -61,6 +66,7 @@ class Runs:
         producer_timeout: seconds without a heartbeat until readers fail the run.
         shutdown_timeout: seconds that shutdown waits for this node's runs before failing them.
         max_runs: the limit of active runs on this node.
+        on_end_timeout: seconds after which an ``on_end`` call is cancelled.
 
     Raises:
         ValueError: an option is out of range.
@@ -76,19 +82,22 @@ class Runs:
         producer_timeout: float = 10.0,
         shutdown_timeout: float = 20.0,
         max_runs: int = 10_000,
+        on_end_timeout: float = 10.0,
     ) -> None:
         if not 0 < producer_timeout < retention < math.inf:
             raise ValueError(
                 f"producer_timeout ({producer_timeout}) must be positive and less than "
                 f"retention ({retention}), which must be finite"
             )
-        if not 0 < timeout < math.inf:
-            raise ValueError(f"timeout must be positive and finite, not {timeout}")
+        for name, seconds in ("timeout", timeout), ("on_end_timeout", on_end_timeout):
+            if not 0 < seconds < math.inf:
+                raise ValueError(f"{name} must be positive and finite, not {seconds}")
         if not shutdown_timeout >= 0:
             raise ValueError(f"shutdown_timeout must not be negative, not {shutdown_timeout}")
         self._max_bytes = checked_integer("max_bytes", max_bytes, 1)
         self._max_runs = checked_integer("max_runs", max_runs, 1)
         self._timeout = timeout
+        self._on_end_timeout = on_end_timeout
         self._producer_timeout = producer_timeout
         self._shutdown_timeout = shutdown_timeout
         self._log = RunLog(gateway, retention=retention, timeout=timeout)
@@ -103,6 +112,7 @@ class Runs:
         self._draining = False
         # Not the gateway's drain, which would close the streams before their runs finish.
         self._streams = Drain()
+        self._timer = MergeTimer()
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(PeriodicTask(self._tick, self._producer_timeout / 20))
             signals = self._signals = chain_of_loop()
@@ -122,31 +132,40 @@ class Runs:
     async def start(
         self,
         key: str,
-        source: AsyncIterator[Any],
+        source: Source,
         *,
         user: User,
         replace: bool = True,
         metadata: Any = None,
+        on_end: OnEnd | None = None,
+        merge: Merge | None = None,
     ) -> Run:
         """Start a run. Every node can find it once this returns.
 
         Args:
             key: any string, such as a chat id. A user has at most one active run per key.
             source: yields items as for `Sessions.start`. It is closed, even if it is not used.
+                A synchronous iterable is read in its own thread.
             user: the authenticated owner.
             replace: stop the key's previous run. If false, return that run while it is retained.
             metadata: a small JSON value for `Run.metadata`.
+            on_end: awaited once on this node with ``(status, output)``, after the outcome is
+                stored. ``output`` lists the stored items as yielded or merged. Streams end after
+                it returns. If it fails, the error is logged and the run stays `Run.unsaved`. It is
+                not called unless this call starts a run.
+            merge: ``merge(previous, item)`` returns a new item that replaces both, or ``None``.
+                It must not modify its arguments, and its result may be discarded. An item that
+                does not merge is sent at once. Others wait up to 0.1 s, depending on load.
 
         Raises:
             RunRefused: the node is shutting down or has reached ``max_runs``.
             BrokerUnavailable: the broker is unreachable.
         """
-        if not isinstance(source, AsyncIterator):
-            raise TypeError(f"a run needs an async generator, not {type(source).__name__}")
+        items = to_async(source)
         async with AsyncExitStack() as unused:
-            unused.push_async_callback(close_source, source)
+            unused.push_async_callback(_close_unused, items)
             async with broker_timeout():
-                pointer = Pointer(secrets.token_hex(12), metadata)
+                pointer = Pointer(secrets.token_hex(12), metadata, saves=on_end is not None)
                 run = await self._claim(self._locate(key, user), pointer, replace=replace)
                 if run.id != pointer.id:
                     return run
@@ -157,7 +176,16 @@ class Runs:
                     await self._log.end(run._channel, RunFailed("refused", str(error)))
                     raise
             unused.pop_all()
-        producer = Producer(self._log, run._channel, source, max_bytes=self._max_bytes)
+        producer = Producer(
+            self._log,
+            run._channel,
+            items,
+            max_bytes=self._max_bytes,
+            merge=merge,
+            timer=self._timer,
+            on_end=on_end,
+            on_end_timeout=self._on_end_timeout,
+        )
         self._producers[run._channel] = producer
         producer.task.add_done_callback(lambda _: self._producers.pop(run._channel))
         self._signals.guard()
@@ -166,7 +194,7 @@ class Runs:
     async def get(self, key: str, *, user: User) -> Run | None:
         """Return the user's latest run of a key, if it is retained. Raises `BrokerUnavailable`."""
         async with broker_timeout():
-            run, _ = await self._read_latest(self._locate(key, user))
+            run, _ = await self._read_latest(self._locate(key, user), verify=True)
         return run
 
     def _locate(self, key: str, user: User) -> str:
@@ -177,26 +205,21 @@ class Runs:
             raise TypeError(f"user must be an id (str, int or UUID), not {type(user).__name__}")
         return pointer_channel(None if user is None else str(user), str(key))
 
-    async def _read_latest(self, channel: str) -> tuple[Run | None, str]:
+    async def _read_latest(self, channel: str, *, verify: bool) -> tuple[Run | None, str]:
         pointer, revision = await self._log.read_pointer(channel)
         if pointer is None:
             return None, revision
         run = Run(self, channel, pointer)
-        last = await self._log.last(run._channel)
-        if last is None:
+        state = await self._log.read_state(run._channel, verify=verify)
+        if state is None:
             return None, revision
-        if last.version == END:
-            outcome = decode_data(last)
-            if outcome.get("code") == "refused" and "last" not in outcome:
-                # No producer started, and the caller was told to retry.
-                return None, revision
-            run.status = last.type.removeprefix("run_")
+        run.status, run.unsaved = state.status, pointer.saves and not state.saved
         return run, revision
 
     async def _claim(self, channel: str, pointer: Pointer, *, replace: bool) -> Run:
         run = Run(self, channel, pointer)
         while True:
-            previous, revision = await self._read_latest(channel)
+            previous, revision = await self._read_latest(channel, verify=not replace)
             if previous is not None and not replace:
                 return previous
             self._check_capacity()
@@ -213,9 +236,9 @@ class Runs:
         if len(self._producers) >= self._max_runs:
             raise RunRefused(f"the server has reached max_runs ({self._max_runs}); retry later")
 
-    def _open_reader(self, channel: str, cursor: str | None) -> Reader:
+    def _open_reader(self, run: Run, cursor: str | None) -> Reader:
         self._signals.guard()
-        return Reader(self._log, channel, cursor, self._readers)
+        return Reader(self._log, run._channel, cursor, self._readers, saves=run._saves)
 
     def _tick(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -234,15 +257,19 @@ class Runs:
     async def drain(self) -> None:
         """Wait up to ``shutdown_timeout`` for this node's runs, fail the rest and close streams."""
         self.refuse()
-        if tasks := [producer.task for producer in self._producers.values()]:
+        if producers := list(self._producers.values()):
+            tasks = [producer.task for producer in producers]
             try:
                 await asyncio.wait(tasks, timeout=self._shutdown_timeout)
                 self._fail_producers()
                 await asyncio.wait(tasks, timeout=CLEANUP_SECONDS + _FLUSH_SECONDS)
             finally:
-                for task in tasks:
-                    task.cancel()
-            await asyncio.wait(tasks, timeout=_FLUSH_SECONDS)
+                for producer in producers:
+                    producer.abandon()
+            saving = self._on_end_timeout if any(one.unsaved for one in producers) else 0
+            await asyncio.wait(tasks, timeout=saving + _FLUSH_SECONDS)
+            for task in tasks:
+                task.cancel()
             # Let the final records travel back from the broker to this node's readers.
             for _ in range(20):
                 if self._readers:
@@ -263,13 +290,23 @@ class Runs:
             )
 
 
+async def _close_unused(source: ClosableIterator) -> None:
+    try:
+        async with asyncio.timeout(CLEANUP_SECONDS):
+            await source.aclose()
+    except Exception:  # noqa: BLE001 - must not replace the result of start
+        _log.exception("cannot close an unused source")
+
+
 class Run:
     """A handle to a run on any node, from `Runs.start` or `Runs.get`.
 
     Attributes:
         id: a random id that tells the runs of one key apart.
         metadata: as passed to `Runs.start`.
-        status: ``running``, ``finished``, ``stopped`` or ``failed``, when the handle was created.
+        status: ``running``, ``finished``, ``stopped`` or ``failed``, at the time of the lookup.
+        unsaved: the run has an ``on_end`` that had not succeeded by then. A page that reloads must
+            replay such a run even if it has ended, because the database lacks its output.
     """
 
     def __init__(self, runs: Runs, channel: str, pointer: Pointer) -> None:
@@ -278,6 +315,31 @@ class Run:
         self.id = pointer.id
         self.metadata = pointer.metadata
         self.status = "running"
+        self.unsaved = self._saves = pointer.saves
+
+    async def wait(self) -> str:
+        """Wait until the run has ended and its ``on_end`` has returned. Update and return `status`.
+
+        Cancelling the wait does not stop the run.
+
+        Raises:
+            RunFailed: ``interrupted``, if this node lost the broker or shut down while it waited
+                for another node's run.
+        """
+        if (producer := self._runs._producers.get(self._channel)) is not None:
+            await asyncio.wait([producer.task])
+            self.status = producer.status
+            return self.status
+        try:
+            async with aclosing(self.events()) as events:
+                async for _ in events:
+                    pass
+            self.status = "finished"
+        except RunFailed as failure:
+            if failure.code == INTERRUPTED:
+                raise
+            self.status = "stopped" if failure.code == "stopped" else "failed"
+        return self.status
 
     async def stop(self) -> bool:
         """End the run and cancel its generator. Return false if it had already ended.
@@ -306,7 +368,7 @@ class Run:
         if detach_of(request.scope) is not None:
             # A detached socket closes with its stream, so the client must not pool it.
             options["headers"] = {**(options.get("headers") or {}), "connection": "close"}
-        open_reader = partial(self._runs._open_reader, self._channel)
+        open_reader = partial(self._runs._open_reader, self)
         return EventStream(
             RunSource(open_reader, protocol, self._runs._streams), request, **options
         )
@@ -317,7 +379,7 @@ class Run:
         Raises:
             RunFailed: the run did not finish, or cannot be read to its end.
         """
-        reader = self._runs._open_reader(self._channel, cursor)
+        reader = self._runs._open_reader(self, cursor)
         ready = asyncio.Event()
         reader.on_ready = ready.set
         try:

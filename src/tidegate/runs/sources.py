@@ -1,0 +1,208 @@
+"""Adapts synchronous and asynchronous iterables to closable async iterators."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import sys
+import threading
+import weakref
+from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Mapping
+from contextlib import ExitStack, asynccontextmanager, suppress
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+
+from tidegate.errors import RunFailed
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+__all__ = ["ClosableIterator", "Source", "close_source", "leave_request", "to_async"]
+
+Source = AsyncIterable[Any] | Iterable[Any]
+"""What a run publishes: a generator or an SDK's stream, async or not."""
+
+_MAX_THREADS: Final = 1000
+_thread_slots: Final = threading.BoundedSemaphore(_MAX_THREADS)
+_DONE: Final = object()
+
+
+class ClosableIterator(Protocol):
+    """An async iterator with ``aclose``."""
+
+    def __aiter__(self) -> Self: ...
+
+    async def __anext__(self) -> Any: ...
+
+    async def aclose(self) -> None:
+        """Close the source, whether or not it was read. Idempotent."""
+
+
+def to_async(source: Source) -> ClosableIterator:
+    """Wrap a source without reading it. A synchronous one is read and closed in its own thread.
+
+    Raises:
+        TypeError: the source is not an iterable of items.
+    """
+    if isinstance(source, AsyncGenerator | _AsyncSource | _ThreadSource):
+        return source
+    if isinstance(source, AsyncIterable):
+        return _AsyncSource(source)
+    if isinstance(source, Iterable) and not isinstance(source, str | bytes | Mapping):
+        return _ThreadSource(source)
+    raise TypeError(
+        f"a run needs an async generator or another iterable of items, not "
+        f"{type(source).__name__}. Call a generator function, and await a coroutine, first."
+    )
+
+
+async def close_source(source: object) -> None:
+    """Call ``aclose`` or ``close``, if the source has one."""
+    close = getattr(source, "aclose", None) or getattr(source, "close", None)
+    if close is not None and inspect.isawaitable(result := close()):
+        await result
+
+
+class _AsyncSource:
+    def __init__(self, source: AsyncIterable[Any]) -> None:
+        self._source: Any = source
+        self._iterator: AsyncIterator[Any] | None = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        if self._iterator is None:
+            self._iterator = aiter(self._source)
+        return await anext(self._iterator)
+
+    async def aclose(self) -> None:
+        source, self._source = self._source, None
+        try:
+            if source is not None and self._iterator is not source:
+                await close_source(self._iterator)
+        finally:
+            await close_source(source)
+
+
+class _ThreadSource:
+    """One thread per source, because generators hold thread-local state such as connections."""
+
+    def __init__(self, source: Iterable[Any]) -> None:
+        self._source = source
+        # Holds at most one request for an item, and None to close.
+        self._requests: SimpleQueue[asyncio.Future[Any] | None] = SimpleQueue()
+        self._closed: asyncio.Future[Any] | None = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        loop = asyncio.get_running_loop()
+        if self._closed is None:
+            self._closed = self._start_thread(loop.create_future())
+        if self._closed.done():
+            raise StopAsyncIteration
+        request = loop.create_future()
+        self._requests.put(request)
+        if (item := await request) is _DONE:
+            raise StopAsyncIteration
+        return item
+
+    def _start_thread(self, closed: asyncio.Future[Any]) -> asyncio.Future[Any]:
+        if not _thread_slots.acquire(blocking=False):
+            raise RunFailed(
+                "refused", f"the server is running {_MAX_THREADS} synchronous sources; retry later"
+            )
+        arguments = _serve_requests, self._source, self._requests, closed
+        try:
+            # A daemon, so that a blocked generator cannot prevent the process from exiting.
+            threading.Thread(
+                target=contextvars.copy_context().run,
+                args=arguments,
+                name="tidegate-run",
+                daemon=True,
+            ).start()
+        except RuntimeError:
+            _thread_slots.release()
+            raise
+        weakref.finalize(self, self._requests.put, None)
+        return closed
+
+    async def aclose(self) -> None:
+        if self._closed is None:
+            close = getattr(self._source, "close", lambda: None)
+            self._closed = asyncio.get_running_loop().run_in_executor(None, close)
+        if not self._closed.done():
+            self._requests.put(None)
+            await self._closed
+
+
+def _serve_requests(
+    source: Iterable[Any],
+    requests: SimpleQueue[asyncio.Future[Any] | None],
+    closed: asyncio.Future[Any],
+) -> None:
+    iterator = error = None
+    try:
+        with ExitStack() as stack:
+            stack.callback(_thread_slots.release)
+            stack.callback(_close_django_connections)
+            stack.callback(getattr(source, "close", lambda: None))
+            while (request := requests.get()) is not None:
+                try:
+                    if iterator is None and (iterator := iter(source)) is not source:
+                        stack.callback(getattr(iterator, "close", lambda: None))
+                    _resolve(request, next(iterator, _DONE), None)
+                except BaseException as raised:  # noqa: BLE001 - raised by the reader
+                    _resolve(request, None, raised)
+    except BaseException as raised:  # noqa: BLE001 - raised by aclose
+        error = raised
+    _resolve(closed, None, error)
+
+
+def _resolve(future: asyncio.Future[Any], item: object, error: BaseException | None) -> None:
+    if error is not None and (
+        not isinstance(error, Exception) or isinstance(error, StopIteration | StopAsyncIteration)
+    ):
+        # These would stop the event loop, or pass for the end of the source.
+        cause, error = error, RuntimeError(f"the source raised {type(error).__name__}")
+        error.__cause__ = cause
+
+    def resolve() -> None:
+        if future.done():
+            return
+        if error is None:
+            future.set_result(item)
+        else:
+            future.set_exception(error)
+
+    with suppress(RuntimeError):  # The loop is closed.
+        future.get_loop().call_soon_threadsafe(resolve)
+
+
+def _close_django_connections() -> None:
+    if (db := sys.modules.get("django.db")) and sys.modules["django.conf"].settings.configured:
+        db.connections.close_all()
+
+
+@asynccontextmanager
+async def leave_request() -> AsyncIterator[None]:
+    """Give this task its own ``sync_to_async`` thread, because the request's thread exits.
+
+    The thread starts on first use. Other context variables keep the request's values.
+    """
+    sync = sys.modules.get("asgiref.sync")
+    if sync is None:
+        yield
+        return
+    context, threads = sync.ThreadSensitiveContext(), sync.SyncToAsync.context_to_thread_executor
+    sync.AsyncToSync.executors.current = None
+    sync.SyncToAsync.thread_sensitive_context.set(context)
+    try:
+        yield
+    finally:
+        if (executor := threads.pop(context, None)) is not None:
+            executor.submit(_close_django_connections)
+            executor.shutdown(wait=False)
