@@ -16,6 +16,7 @@ from tidegate.events.bus import EventBus
 from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.live.service import LiveService
+from tidegate.runs import Runs
 from tidegate.stream.signals import chain_of_loop
 
 __all__ = ["ProjectService"]
@@ -37,6 +38,8 @@ class ProjectService(LiveService):
         super().__init__(first, broker=given.broker, max_age=given.max_age, **given.options)
         self._secondary = {url: alias for url, alias in urls.items() if url != first}
         self._supervisor: asyncio.Task[None] | None = None
+        self._run_options = given.runs
+        self._runs: Runs | None = None
 
     async def start(self) -> None:
         """Start in this event loop; see `LiveService.start`."""
@@ -46,8 +49,18 @@ class ProjectService(LiveService):
             if self.gateway.node.standby is not None:
                 _LOG.error('To serve streams from several processes, set TIDEGATE["BROKER"].')
 
+    async def get_runs(self) -> Runs:
+        """Return the gateway's runs, which start on first use. Raises as `start` does."""
+        await self.start()
+        if self._runs is None:
+            self._runs = await Runs(self.gateway, **self._run_options).__aenter__()
+        return self._runs
+
     async def stop(self) -> None:
-        """Close all streams and stop."""
+        """Wait for this process's runs, close all streams and stop."""
+        if self._runs is not None:
+            await self._runs.__aexit__()
+            self._runs = None
         supervisor, self._supervisor = self._supervisor, None
         if supervisor is not None:
             supervisor.cancel()

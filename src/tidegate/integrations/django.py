@@ -6,15 +6,18 @@ an empty placeholder, and `StreamMiddleware` sends the stream after Django has f
 
 from __future__ import annotations
 
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, StreamingHttpResponse
 
+from tidegate.runs import Run, Runs
 from tidegate.stream import EventStream
 
 # isort: split
 # After tidegate.stream, which names the extra to install if Starlette is missing.
+from starlette.applications import Starlette
 from starlette.requests import Request
 
 if TYPE_CHECKING:
@@ -25,7 +28,13 @@ if TYPE_CHECKING:
     from tidegate.channel import Channel
     from tidegate.stream.opening import StreamSource, WireSource
 
-__all__ = ["DeferredResponse", "EventStreamResponse", "StreamMiddleware", "can_defer"]
+__all__ = [
+    "DeferredResponse",
+    "EventStreamResponse",
+    "StreamMiddleware",
+    "can_defer",
+    "check_can_defer",
+]
 
 _STREAMS: Final = "tidegate.django.streams"
 _MARKER: Final = b"tidegate-placeholder"
@@ -37,10 +46,25 @@ def can_defer(request: HttpRequest) -> bool:
     return _STREAMS in getattr(request, "scope", {})
 
 
+def check_can_defer(request: HttpRequest) -> None:
+    """Raise `ImproperlyConfigured` unless `can_defer`."""
+    if not can_defer(request):
+        raise ImproperlyConfigured(
+            "This view needs StreamMiddleware and an ASGI server. In asgi.py, set application = "
+            "StreamMiddleware(get_asgi_application(), gateway), or use get_asgi_application from "
+            "tidegate.django.asgi. Serve it with uvicorn instead of runserver or a WSGI server."
+        )
+
+
 class DeferredResponse(StreamingHttpResponse):  # type: ignore[misc]
-    """A placeholder that `StreamMiddleware` replaces with an ASGI response. See `can_defer`."""
+    """Sends an ASGI response, such as a run adapter's, after Django has finished the request.
+
+    Raises:
+        ImproperlyConfigured: the request did not pass through `StreamMiddleware`.
+    """
 
     def __init__(self, response: ASGIApp, request: HttpRequest) -> None:
+        check_can_defer(request)
         super().__init__(_empty_body(), content_type="text/event-stream")
         streams = request.scope[_STREAMS]
         key = b"%d" % len(streams)
@@ -51,6 +75,8 @@ class DeferredResponse(StreamingHttpResponse):  # type: ignore[misc]
 class EventStreamResponse(DeferredResponse):
     """Streams `source` from a sync or async view. `options` are those of `EventStream`.
 
+    For a `Run`, they are those of `Run.stream`.
+
     Django middleware can add headers and cookies or replace the response, but never sees events.
 
     Raises:
@@ -58,15 +84,17 @@ class EventStreamResponse(DeferredResponse):
     """
 
     def __init__(
-        self, source: Channel | StreamSource | WireSource, request: HttpRequest, **options: Any
+        self,
+        source: Channel | StreamSource | WireSource | Run,
+        request: HttpRequest,
+        **options: Any,
     ) -> None:
-        if not can_defer(request):
-            raise ImproperlyConfigured(
-                "EventStreamResponse needs StreamMiddleware and an ASGI server. In asgi.py, set "
-                "application = StreamMiddleware(get_asgi_application(), gateway), and serve it "
-                "with uvicorn instead of runserver or a WSGI server."
-            )
-        super().__init__(EventStream(source, Request(request.scope), **options), request)
+        check_can_defer(request)
+        if isinstance(source, Run):
+            response = source.stream(request, **options)
+        else:
+            response = EventStream(source, Request(request.scope), **options)
+        super().__init__(response, request)
 
 
 class StreamMiddleware:
@@ -76,16 +104,19 @@ class StreamMiddleware:
         app: the result of ``get_asgi_application()``.
         gateway: a `Gateway` or `Sessions`. It receives the lifespan events, which Django does not
             support. Its HTTP routes are not exposed.
+        runs: entered after the gateway, and exited before it.
     """
 
-    def __init__(self, app: ASGIApp, gateway: ASGIApp) -> None:
+    def __init__(self, app: ASGIApp, gateway: ASGIApp, *, runs: Runs | None = None) -> None:
         self._app = app
-        self._gateway = gateway
+        self._lifespan = gateway
+        if runs is not None:
+            self._lifespan = Starlette(lifespan=lambda _: _enter_both(gateway, runs))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI connection."""
         if scope["type"] == "lifespan":
-            await self._gateway(scope, receive, send)
+            await self._lifespan(scope, receive, send)
             return
         streams: dict[bytes, ASGIApp] = {}
         stream: ASGIApp | None = None
@@ -117,6 +148,12 @@ class StreamMiddleware:
         await self._app({**scope, _STREAMS: streams}, watch_disconnect, intercept_placeholder)
         if stream is not None and not disconnected:
             await stream(scope, receive, add_django_headers)
+
+
+@asynccontextmanager
+async def _enter_both(gateway: Any, runs: Runs) -> AsyncIterator[None]:
+    async with gateway, runs:
+        yield
 
 
 async def _empty_body() -> AsyncIterator[bytes]:

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from tidegate.errors import BrokerUnavailable, RunFailed
-from tidegate.gateway.brokers.base import HISTORY_LIMIT
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.publishing import Publishable, encode_event, published
 from tidegate.namespace import HistoryPolicy, Namespace
@@ -114,25 +113,22 @@ class RunLog:
         await self.append(self.encode(channel, None, HEARTBEAT, saved))
 
     async def read_state(self, channel: str, *, verify: bool = True) -> RunState | None:
-        """Return a run's state, unless it has expired or was refused before it started.
+        """Return a run's state, unless its records are gone or it was refused a producer.
 
         With `verify`, a finished run is read in full, and has failed if a record is missing.
         """
         records: list[Publication] = []
-        versions: list[int] = []
+        version = -1
         async with aclosing(self._read_backwards(channel, 3)) as newest:
             async for record in newest:
                 if record.version is not None and record.version != END:
-                    versions.append(record.version)
+                    version = record.version
                     break
                 records.append(record)
-        if not (records or versions):
-            return None
-        version = max(versions, default=-1)
         saved = any(one.version is None and decode_data(one) for one in records)
         final = next((one for one in records if one.version == END), None)
         if final is None:
-            return RunState("running", version, None, saved)
+            return None if version < 0 else RunState("running", version, None, saved)
         outcome = decode_data(final)
         status, code = final.type.removeprefix("run_"), outcome.get("code")
         if code == "refused" and "last" not in outcome:
@@ -143,10 +139,18 @@ class RunLog:
 
     async def is_complete(self, channel: str, last: int) -> bool:
         """Return whether all records up to a version are stored."""
-        count = 0
-        async for record in self._read_backwards(channel, HISTORY_LIMIT):
-            count += record.version is not None and record.version <= last
-        return count == last + 1
+        count, after = 0, None
+        while True:
+            page = await self.gateway.node.broker.history(channel, after=after)
+            for record in page.publications:
+                if record.version != count:
+                    return False
+                if count == last:
+                    return True
+                count += 1
+            if page.complete or not page.publications:
+                return False
+            after = page.publications[-1].position
 
     async def _read_backwards(self, channel: str, limit: int) -> AsyncGenerator[Publication, None]:
         after = None
@@ -170,6 +174,11 @@ class RunLog:
                 if not versions:
                     return True
         return False
+
+    async def may_exist(self, channel: str) -> bool:
+        """Return false if the broker has no such channel, which reading it would create."""
+        has_channel = getattr(self.gateway.node.broker, "has_channel", None)
+        return has_channel is None or bool(await has_channel(channel))
 
     async def read_pointer(self, channel: str) -> tuple[Pointer | None, str]:
         """Return the pointer, if any, and its revision."""

@@ -6,15 +6,16 @@ import asyncio
 import logging
 import math
 import secrets
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from uuid import UUID
 
+from starlette.requests import Request
 from starlette.responses import Response
 
 from tidegate.channel.options import checked_integer
-from tidegate.errors import RunFailed, RunRefused
+from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused
 from tidegate.gateway.events import GatewayEvent
 from tidegate.runs.log import (
     HEARTBEAT,
@@ -29,14 +30,13 @@ from tidegate.runs.sources import to_async
 from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource
 from tidegate.sessions.periodic import PeriodicTask
 from tidegate.stream import Drain, EventStream
-from tidegate.stream.detach import detach_of
 from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.signals import chain_of_loop
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from starlette.requests import Request
+    from starlette.types import Scope
 
     from tidegate.gateway import Gateway
     from tidegate.runs.producer import Merge, OnEnd
@@ -52,6 +52,11 @@ User = str | int | UUID | None
 _log = logging.getLogger("tidegate.runs")
 
 _FLUSH_SECONDS: Final = 1.0
+
+
+class _HasScope(Protocol):
+    @property
+    def scope(self) -> Scope: ...
 
 
 class Runs:
@@ -193,8 +198,11 @@ class Runs:
 
     async def get(self, key: str, *, user: User) -> Run | None:
         """Return the user's latest run of a key, if it is retained. Raises `BrokerUnavailable`."""
+        channel = self._locate(key, user)
         async with broker_timeout():
-            run, _ = await self._read_latest(self._locate(key, user), verify=True)
+            if not await self._log.may_exist(channel):
+                return None
+            run, _ = await self._read_latest(channel, verify=True)
         return run
 
     def _locate(self, key: str, user: User) -> str:
@@ -210,6 +218,8 @@ class Runs:
         if pointer is None:
             return None, revision
         run = Run(self, channel, pointer)
+        if not await self._log.may_exist(run._channel):
+            return None, revision
         state = await self._log.read_state(run._channel, verify=verify)
         if state is None:
             return None, revision
@@ -227,8 +237,18 @@ class Runs:
                 await previous.stop()
             # Write record 0 first, so that the pointer never leads to an empty channel.
             await self._log.append(self._log.encode(run._channel, 0, HEARTBEAT))
-            if await self._log.swap_pointer(channel, revision, pointer):
-                return run
+            try:
+                if await self._log.swap_pointer(channel, revision, pointer):
+                    return run
+            except (asyncio.CancelledError, BrokerUnavailable):
+                # The swap may still happen, and a retry must not attach to a run with no producer.
+                self._log.gateway.node.start_task(partial(self._withdraw, run), "run withdrawal")
+                raise
+
+    async def _withdraw(self, run: Run) -> None:
+        with suppress(BrokerUnavailable):
+            async with broker_timeout():
+                await self._log.end(run._channel, RunFailed("refused", "the run did not start"))
 
     def _check_capacity(self) -> None:
         if self._draining or self._log.gateway.drain.draining:
@@ -238,7 +258,7 @@ class Runs:
 
     def _open_reader(self, run: Run, cursor: str | None) -> Reader:
         self._signals.guard()
-        return Reader(self._log, run._channel, cursor, self._readers, saves=run._saves)
+        return Reader(self._log, run._channel, cursor, self._readers, saves=run.unsaved)
 
     def _tick(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -315,7 +335,7 @@ class Run:
         self.id = pointer.id
         self.metadata = pointer.metadata
         self.status = "running"
-        self.unsaved = self._saves = pointer.saves
+        self.unsaved = pointer.saves
 
     async def wait(self) -> str:
         """Wait until the run has ended and its ``on_end`` has returned. Update and return `status`.
@@ -355,19 +375,19 @@ class Run:
         return stopped
 
     def stream(
-        self, request: Request, *, protocol: RunProtocol | None = None, **options: Any
+        self, request: _HasScope, *, protocol: RunProtocol | None = None, **options: Any
     ) -> Response:
         """Stream the run from the request's cursor, or from its start, to its end.
 
         With a `protocol`, it always starts at the first event. `options` go to `EventStream`.
+        `request` is Starlette's or Django's.
         """
+        if not isinstance(request, Request):
+            request = Request(request.scope)
         if protocol is not None:
             options["refusal"] = "status"
         elif raw_cursor_of(request) == END_CURSOR:
             return Response(status_code=204)
-        if detach_of(request.scope) is not None:
-            # A detached socket closes with its stream, so the client must not pool it.
-            options["headers"] = {**(options.get("headers") or {}), "connection": "close"}
         open_reader = partial(self._runs._open_reader, self)
         return EventStream(
             RunSource(open_reader, protocol, self._runs._streams), request, **options

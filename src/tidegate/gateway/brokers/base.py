@@ -211,6 +211,9 @@ class Broker(Protocol):
     If the store is unreachable, `publish` returns errors and the other methods raise
     `tidegate.errors.BrokerUnavailable`. A cancelled call may still take effect. Calls must not
     block each other.
+
+    A broker may also provide ``async has_channel(channel) -> bool``, which creates nothing. Without
+    it, looking up a missing run creates an empty channel.
     """
 
     @property

@@ -361,6 +361,9 @@ class MemoryStore:
         found.snapshot = Snapshot(state=state, position=position, epoch=found.epoch)
         return found.snapshot
 
+    def __contains__(self, channel: str) -> bool:
+        return channel in self._channels
+
     def get_snapshot(self, channel: str) -> Snapshot | None:
         """Return the stored state, if there is one."""
         found = self._channels.get(channel)
@@ -568,6 +571,11 @@ class MemoryBroker:
         self._running()
         now = self._clock()
         return {channel: self._store.head(channel, now) for channel in channels}
+
+    async def has_channel(self, channel: str) -> bool:
+        """Return whether a channel exists, without creating it."""
+        self._running()
+        return channel in self._store
 
     async def remove_history(self, channel: str) -> Head:
         """Drop a channel's events and snapshot; see `Broker.remove_history`."""

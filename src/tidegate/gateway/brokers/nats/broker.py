@@ -177,6 +177,10 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         async with self._running.pages:
             return await read_page(store, channel, after, limit, newest_first=newest_first)
 
+    async def has_channel(self, channel: str) -> bool:
+        """Return whether a channel exists, without creating it."""
+        return await self._running.store.read(channel) is not None
+
     async def remove_history(self, channel: str) -> Head:
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
         return await self._running.store.remove_history(channel)

@@ -269,6 +269,11 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
             publications=events, head=Head(epoch, pack(head)), complete=len(events) == len(rows)
         )
 
+    async def has_channel(self, channel: str) -> bool:
+        """Return whether a channel exists, without creating it."""
+        query = "SELECT 1 FROM @channel WHERE name = $1"
+        return bool(await self._running.pool.fetch(query, channel))
+
     async def remove_history(self, channel: str) -> Head:
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
         state = self._running

@@ -243,6 +243,12 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
             complete=bool(complete),
         )
 
+    async def has_channel(self, channel: str) -> bool:
+        """Return whether a channel exists, without creating it."""
+        router = self._running.router
+        meta_key, _ = router.layout.locate(channel).channel_keys(channel)
+        return bool(await router.call("EXISTS", meta_key))
+
     async def remove_history(self, channel: str) -> Head:
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
         router = self._running.router

@@ -293,6 +293,10 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
                     raise
         return heads
 
+    async def has_channel(self, channel: str) -> bool:
+        """Return whether a channel exists, without creating it."""
+        return bool(await self._read(lambda connection, _: read_heads(connection, [channel], None)))
+
     async def remove_history(self, channel: str) -> Head:
         """Drop a channel's events and snapshot; see `Broker.remove_history`."""
 
