@@ -2,83 +2,146 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import secrets
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from starlette.responses import Response
 
+from tidegate.errors import BrokerUnavailable, RunFailed
 from tidegate.integrations.common import (
     DONE,
-    Chunk,
     Chunks,
+    RewrittenStream,
+    build_failure,
+    build_merge,
+    build_on_end,
     encode_chunk,
     handle_unavailable,
+    read_type,
     to_chunk,
 )
+from tidegate.integrations.ui_messages import build_message, split_message
 from tidegate.runs import RunProtocol
+from tidegate.runs.reader import INTERRUPTED
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator
+    from collections.abc import AsyncIterator, Iterator
 
-    from starlette.requests import Request
+    from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
+    from tidegate.runs import Run, Runs, Source, User
 
-    from tidegate.errors import RunFailed
-    from tidegate.runs import Runs, User
+__all__ = ["PROTOCOL", "resume", "start", "stop", "stream"]
 
-__all__ = ["PROTOCOL", "resume", "stop", "stream"]
+_BODY_SECONDS: Final = 10.0
+_HEADERS: Final = {"x-vercel-ai-ui-message-stream": "v1"}
+# Without it, sendAutomaticallyWhen restarts a stopped answer that has a tool result or approval.
+# It is not sent after other answers, because clients before version 7 reject it.
+_INTERRUPTED: Final = {"type": "finish", "finishReason": "interrupted"}
+
+_merge: Final = build_merge(
+    {"text-delta": "delta", "reasoning-delta": "delta", "tool-input-delta": "inputTextDelta"}
+)
 
 
-def _encode_end(failure: RunFailed | None) -> bytes:
+def _encode_end(failure: RunFailed | None, before_abort: bytes = b"") -> bytes:
     if failure is None:
         return DONE
     if failure.code == "stopped":
-        return encode_chunk({"type": "abort"}) + DONE
+        return before_abort + encode_chunk({"type": "abort"}) + DONE
     return encode_chunk({"type": "error", "errorText": failure.error})
 
 
-PROTOCOL: Final = RunProtocol(_encode_end, {"x-vercel-ai-ui-message-stream": "v1"})
+PROTOCOL: Final = RunProtocol(_encode_end, _HEADERS)
+_CONTINUATION: Final = RunProtocol(
+    partial(_encode_end, before_abort=encode_chunk(_INTERRUPTED)), _HEADERS
+)
+
+
+async def start(
+    runs: Runs,
+    chat_id: str,
+    source: Source,
+    *,
+    user: User,
+    body: Any = None,
+    message_id: str | None = None,
+    on_end: Save | None = None,
+) -> Run:
+    """Start an answer without a request, stopping the chat's previous one if it is still running.
+
+    Args:
+        runs: where the answer is stored.
+        chat_id: the run's key.
+        source: yields text deltas as strings, or UI message chunks.
+        user: the authenticated owner.
+        body: what ``useChat`` posted. After a tool result or approval, the answer continues the
+            assistant message in it, and keeps that message's id.
+        message_id: the id of a new answer. Random by default.
+        on_end: awaited once with the run's status and the whole ``UIMessage`` as a dict.
+    """
+    earlier = _find_continued(body)
+    message_id = earlier["id"] if earlier else message_id or secrets.token_hex(12)
+    message = {"id": message_id, "role": "assistant", "parts": []}
+    return await runs.start(
+        chat_id,
+        Chunks(partial(_convert, message_id, earlier), source),
+        user=user,
+        metadata=message_id,
+        merge=_merge,
+        on_end=build_on_end(on_end, lambda chunks: build_message(earlier or message, chunks)),
+    )
 
 
 @handle_unavailable
 async def stream(
     runs: Runs,
-    request: Request,
+    request: AnyRequest,
     chat_id: str,
-    source: AsyncIterator[Any],
+    source: Source,
     *,
     user: User,
+    body: Any = None,
     message_id: str | None = None,
+    on_end: Save | None = None,
     **options: Any,
 ) -> Response:
-    """Answer ``POST /api/chat``, stopping the chat's previous answer if it is still running.
+    """Answer ``POST /api/chat``: `start` an answer and stream it.
 
-    `source` yields text deltas as strings, or UI message chunks. `message_id` identifies the
-    answer and is random by default. `options` go to `EventStream`.
+    `body` defaults to the request's JSON. `options` go to `EventStream`.
     """
-    message_id = message_id or secrets.token_hex(12)
-    chunks = Chunks(_convert(source, message_id), source)
-    run = await runs.start(chat_id, chunks, user=user, metadata=message_id)
-    return run.stream(request, protocol=PROTOCOL, **options)
+    if body is None:
+        body = await _read_body(request)
+    run = await start(
+        runs, chat_id, source, user=user, body=body, message_id=message_id, on_end=on_end
+    )
+    protocol = _CONTINUATION if _find_continued(body) else PROTOCOL
+    return run.stream(request, protocol=protocol, **options)
 
 
 @handle_unavailable
 async def resume(
     runs: Runs,
-    request: Request,
+    request: AnyRequest,
     chat_id: str,
     *,
     user: User,
     replay_finished: bool = False,
     **options: Any,
 ) -> Response:
-    """Answer ``GET /api/chat/{id}/stream``: replay a running or failed answer, otherwise 204.
+    """Answer ``GET /api/chat/{id}/stream``: replay a running, failed or unsaved answer, or 204.
 
-    With `replay_finished`, finished and stopped answers are also replayed while retained.
+    With `replay_finished`, finished and stopped answers are also replayed while retained. The
+    replay of an answer that has ended does not call ``onToolCall``.
     """
     run = await runs.get(chat_id, user=user)
-    if run is None or (run.status in {"finished", "stopped"} and not replay_finished):
+    if run is None or not (replay_finished or run.unsaved or run.status in {"running", "failed"}):
         return Response(status_code=204)
-    return run.stream(request, protocol=PROTOCOL, **options)
+    replay = _Replay(await _read_continued(run), ended=run.status != "running")
+    return RewrittenStream(run.stream(request, protocol=PROTOCOL, **options), replay.rewrite)
 
 
 @handle_unavailable
@@ -90,29 +153,116 @@ async def stop(runs: Runs, chat_id: str, *, user: User, message_id: str | None =
     return Response(status_code=204)
 
 
-async def _convert(source: AsyncIterator[Any], message_id: str) -> AsyncGenerator[Chunk, None]:
-    yield {"type": "start", "messageId": message_id}
+async def _read_body(request: AnyRequest) -> Any:
+    # The route may have consumed the body, or use another format.
+    with suppress(Exception):
+        if isinstance(request.body, bytes):  # Django
+            return json.loads(request.body)
+        async with asyncio.timeout(_BODY_SECONDS):
+            return await request.json()
+    return None
+
+
+def _find_continued(body: Any) -> Chunk | None:
+    """Return a copy of the assistant message to which the client will append the answer."""
+    if hasattr(body, "model_dump"):
+        body = to_chunk(body)
+    if not isinstance(body, dict) or body.get("trigger") == "regenerate-message":
+        return None
+    # Applications that save the history often post only the last message.
+    posted = body.get("messages") or [body.get("message")]
+    messages = [one for one in posted if isinstance(one, dict)] if isinstance(posted, list) else []
+    named = [one for one in messages if "id" in one and one["id"] == body.get("messageId")]
+    match (named or messages)[-1:]:
+        case [{"role": "assistant", "id": str()} as message]:
+            parts = message.get("parts") if isinstance(message.get("parts"), list) else []
+            valid = [x for x in parts if isinstance(x, dict) and isinstance(x.get("type"), str)]
+            return to_chunk(message | {"parts": valid})
+    return None
+
+
+async def _read_continued(run: Run) -> Chunk | None:
+    try:
+        async with aclosing(run.events()) as events:
+            async for event in events:
+                return event.meta.get("continues")
+    except RunFailed as failure:
+        if failure.code == INTERRUPTED:
+            raise BrokerUnavailable(failure.error) from None
+    return None
+
+
+async def _convert(message_id: str, earlier: Chunk | None, source: AsyncIterator[Any]) -> Items:
+    first = {"type": "start", "messageId": message_id}
+    # The client that posted has the earlier parts. Only `resume` reads the metadata.
+    yield {"type": "message", "data": first, "meta": earlier and {"continues": earlier}}
     text_id = None
     finish: Chunk = {"type": "finish"}
     async for item in source:
-        if item is None:
-            continue
         if isinstance(item, str):
             if text_id is None:
                 text_id = secrets.token_hex(4)
-                yield {"type": "text-start", "id": text_id}
-            yield {"type": "text-delta", "id": text_id, "delta": item}
+                yield "message", {"type": "text-start", "id": text_id}
+            yield "message", {"type": "text-delta", "id": text_id, "delta": item}
+            continue
+        if item is None:
             continue
         if text_id is not None:
-            yield {"type": "text-end", "id": text_id}
+            yield "message", {"type": "text-end", "id": text_id}
             text_id = None
-        chunk = to_chunk(item)
-        if chunk["type"] == "finish":
-            finish = chunk
-        elif chunk["type"] != "start":
-            yield chunk
-        elif "messageMetadata" in chunk:
-            yield {"type": "message-metadata", "messageMetadata": chunk["messageMetadata"]}
+        match read_type(chunk := to_chunk(item)):
+            case "error":
+                raise build_failure(chunk.get("errorText"))
+            case "abort":
+                raise RunFailed("stopped", str(chunk.get("reason") or "the agent stopped"))
+            case "finish":
+                finish = chunk
+            case "start" if "messageMetadata" in chunk:
+                metadata = chunk["messageMetadata"]
+                yield "message", {"type": "message-metadata", "messageMetadata": metadata}
+            # pydantic-ai's "done" stands for [DONE].
+            case kind if kind not in {"start", "done"}:
+                yield "message", chunk
     if text_id is not None:
-        yield {"type": "text-end", "id": text_id}
-    yield finish
+        yield "message", {"type": "text-end", "id": text_id}
+    yield "message", finish
+
+
+class _Replay:
+    """Rewrites a stream for a resuming client, which clears the message at the start chunk."""
+
+    def __init__(self, earlier: Chunk | None, *, ended: bool) -> None:
+        self._earlier = earlier
+        self._ended = ended
+        self._has_tools = False
+        self._calls: dict[str, Chunk] = {}
+
+    def rewrite(self, chunk: Chunk) -> Iterator[Chunk]:
+        kind = chunk.get("type")
+        self._has_tools |= "toolCallId" in chunk
+        if kind == "abort" and (self._has_tools or self._earlier):
+            yield _INTERRUPTED
+        yield from self._disarm(chunk) if self._ended else [chunk]
+        if kind == "start" and self._earlier:
+            for earlier in split_message(self._earlier):
+                yield from self._disarm(earlier)
+
+    def _disarm(self, chunk: Chunk) -> Iterator[Chunk]:
+        """Yield chunks with the same effect on the message that do not call ``onToolCall``."""
+        kind, call_id = chunk.get("type"), str(chunk.get("toolCallId"))
+        if kind == "tool-input-available" and not chunk.get("providerExecuted"):
+            self._calls[call_id] = chunk
+            fields = {name: value for name, value in chunk.items() if name != "input"}
+            text = json.dumps(chunk.get("input"))
+            yield fields | {"type": "tool-input-start"}
+            yield {"type": "tool-input-delta", "toolCallId": call_id, "inputTextDelta": text}
+            return
+        if kind in ("tool-approval-request", "tool-output-denied") and call_id in self._calls:
+            # These keep the rawInput of the delta, which servers reject in the next request. The
+            # first chunk clears it, and only an approval response can then clear providerExecuted.
+            approval = {"approvalId": call_id}
+            yield self._calls.pop(call_id) | {"providerExecuted": True}
+            yield {"type": "tool-approval-request", "toolCallId": call_id} | approval
+            reset = {"type": "tool-approval-response", "approved": False, "providerExecuted": False}
+            yield reset | approval
+        yield chunk

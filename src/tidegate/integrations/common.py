@@ -1,59 +1,211 @@
-"""Chunk conversion and error responses shared by the LLM adapters."""
+"""Chunk conversion and responses shared by the LLM adapters."""
 
 from __future__ import annotations
 
-from functools import wraps
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
+import msgspec
+from starlette.responses import Response
+
 from tidegate.channel.event import encode_json
-from tidegate.errors import BrokerUnavailable, RunRefused
-from tidegate.runs.producer import close_source
+from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused
+from tidegate.runs.reader import INTERRUPTED
+from tidegate.runs.sources import to_async
+from tidegate.serialization import to_builtins
+from tidegate.sessions.run import event_of
+from tidegate.stream.detach import EXTENSION
 from tidegate.stream.responses import error_response, retry_after
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+    from collections.abc import Coroutine
 
-    from starlette.responses import Response
+    from starlette.types import Message, Receive, Scope, Send
 
-__all__ = ["DONE", "Chunk", "Chunks", "encode_chunk", "handle_unavailable", "to_chunk"]
+    from tidegate.runs import Source
+    from tidegate.runs.producer import Merge, OnEnd
+
+__all__ = [
+    "DONE",
+    "AnyRequest",
+    "Chunk",
+    "Chunks",
+    "Items",
+    "RewrittenStream",
+    "Save",
+    "build_failure",
+    "build_merge",
+    "build_on_end",
+    "encode_chunk",
+    "handle_unavailable",
+    "pick",
+    "read_type",
+    "to_chunk",
+]
 
 DONE: Final = b"data: [DONE]\n\n"
 
+AnyRequest = Any
+"""A Starlette or Django request."""
+
 Chunk = dict[str, Any]
+Items = AsyncGenerator[Any, None]
+"""What an adapter gives `Runs.start`: mostly ``("message", chunk)`` pairs."""
+
+Save = Callable[[str, Any], Awaitable[object]]
+"""An adapter's ``on_end``. It receives the run's status and the assembled answer."""
+
 P = ParamSpec("P")
+
+# Fields that hold the application's JSON, in which null is a value.
+_PAYLOADS: Final = frozenset({"data", "input", "output", "result", "snapshot", "state", "value"})
 
 
 class Chunks:
-    """Yields `chunks` as unnamed events. Closing it also closes their `source`."""
+    """Iterates over ``convert(source)``. Closing it also closes a source that was never read."""
 
-    def __init__(self, chunks: AsyncGenerator[Chunk, None], source: AsyncIterator[Any]) -> None:
-        self._chunks = chunks
-        self._source = source
+    def __init__(self, convert: Callable[[AsyncIterator[Any]], Items], source: Source) -> None:
+        self._source = to_async(source)
+        self._convert = convert
 
-    def __aiter__(self) -> Chunks:
-        return self
-
-    async def __anext__(self) -> tuple[str, Chunk]:
-        return "message", await anext(self._chunks)
+    def __aiter__(self) -> Items:
+        return self._convert(self._source)
 
     async def aclose(self) -> None:
-        """Close both iterators."""
-        await self._chunks.aclose()
-        await close_source(self._source)
+        """Close the source."""
+        await self._source.aclose()
 
 
 def to_chunk(item: Any) -> Chunk:
-    """Convert a dict or pydantic model to a protocol chunk."""
-    if hasattr(item, "model_dump"):
-        item = item.model_dump(mode="json", by_alias=True, exclude_none=True)
-    if not isinstance(item, dict):
+    """Copy a dict or pydantic model to a protocol chunk."""
+    if isinstance(item, dict):
+        chunk: Chunk = to_builtins(item)
+    elif hasattr(item, "model_dump"):
+        chunk = item.model_dump(mode="json", by_alias=True)
+        _omit_absent(item, chunk)
+    else:
         raise TypeError(f"yield a str, dict or pydantic model, not {type(item).__name__}")
-    return item
+    return chunk
+
+
+def read_type(chunk: Chunk) -> str:
+    """Return the type of an AI SDK or AG-UI chunk."""
+    if not isinstance(kind := chunk.get("type"), str):
+        raise TypeError(
+            f"a chunk with the fields {sorted(chunk)} has no type. Yield the protocol's chunks, or "
+            f"a model's text deltas as strings."
+        )
+    return kind
+
+
+def _omit_absent(model: Any, dumped: Any) -> None:
+    """Remove each null that stands for an absent field, since clients reject it."""
+    if isinstance(dumped, list) and isinstance(model, list | tuple):
+        for pair in zip(model, dumped, strict=False):
+            _omit_absent(*pair)
+    elif isinstance(dumped, dict):
+        for name, key, nullable in _list_fields(type(model)):  # type: ignore[arg-type]
+            if (value := dumped.get(key)) is None:
+                if not (nullable and name in model.model_fields_set):
+                    dumped.pop(key, None)
+            elif isinstance(value, dict | list) and name not in _PAYLOADS:
+                _omit_absent(getattr(model, name), value)
+
+
+@lru_cache(maxsize=512)
+def _list_fields(model: type) -> list[tuple[str, str, bool]]:
+    return [
+        (name, field.serialization_alias or name, field.default is not None or name in _PAYLOADS)
+        for name, field in getattr(model, "model_fields", {}).items()
+    ]
+
+
+def pick(chunk: Chunk, *names: str) -> Chunk:
+    """Return those of the named fields that a chunk has."""
+    return {name: chunk[name] for name in names if name in chunk}
 
 
 def encode_chunk(chunk: Chunk) -> bytes:
     """Encode a chunk as an unnamed SSE frame."""
     return b"data: %b\n\n" % encode_json(chunk)
+
+
+def build_failure(message: object, code: object = None) -> RunFailed:
+    """Build the failure for a source's error chunk."""
+    if not code or code in ("stopped", INTERRUPTED):  # These codes do not mean a failure.
+        code = "agent_error"
+    return RunFailed(str(code), str(message or "the agent failed"))
+
+
+def build_merge(fields: dict[str, str]) -> Merge:
+    """Build a ``merge`` for chunks that differ only in their timestamp and their type's field."""
+
+    def merge(previous: Any, item: Any) -> tuple[str, Chunk] | None:
+        chunk = item[1]
+        if (field := fields.get(chunk["type"])) is None or not isinstance(previous, tuple):
+            return None
+        first = previous[1]
+        text, more = first.get(field), chunk.get(field)
+        if not (text and isinstance(text, str) and isinstance(more, str)):
+            return None
+        merged = {**chunk, field: text}
+        if "timestamp" in first:
+            merged["timestamp"] = first["timestamp"]
+        if merged != first:
+            return None
+        merged[field] = text + more
+        return "message", merged
+
+    return merge
+
+
+def build_on_end(save: Save | None, assemble: Callable[[list[Chunk]], Any]) -> OnEnd | None:
+    """Build the run's ``on_end``, which passes the assembled chunks to `save`."""
+    if save is None:
+        return None
+
+    async def on_end(status: str, items: list[Any]) -> None:
+        # Decoded from JSON, so that the output is what the client received.
+        chunks = msgspec.json.decode(encode_json([event_of(item)[1] for item in items]))
+        await save(status, assemble(chunks))
+
+    return on_end
+
+
+class RewrittenStream(Response):
+    """Sends ``rewrite(chunk)`` in place of each chunk of a protocol's stream."""
+
+    def __init__(self, stream: Response, rewrite: Callable[[Chunk], Iterable[Chunk]]) -> None:
+        self._stream = stream
+        self._rewrite = rewrite
+        self.status_code = stream.status_code
+        self.raw_headers = stream.raw_headers
+        self.background = stream.background
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send the response."""
+        rest = b""
+
+        async def send_rewritten(message: Message) -> None:
+            nonlocal rest
+            if message["type"] == "http.response.body" and message.get("body"):
+                *frames, rest = (rest + message["body"]).split(b"\n\n")
+                body = b"".join(map(self._rewrite_frame, frames))
+                message = {**message, "body": body if message.get("more_body") else body + rest}
+            await send(message)
+
+        self._stream.background = self.background
+        # A detached socket would bypass the ASGI messages.
+        extensions = dict(scope.get("extensions") or {})
+        extensions.pop(EXTENSION, None)
+        await self._stream({**scope, "extensions": extensions}, receive, send_rewritten)
+
+    def _rewrite_frame(self, frame: bytes) -> bytes:
+        if not frame.startswith(b"data: {"):
+            return frame + b"\n\n"
+        chunks = self._rewrite(msgspec.json.decode(frame.removeprefix(b"data: ")))
+        return b"".join(map(encode_chunk, chunks))
 
 
 def handle_unavailable(

@@ -4,28 +4,35 @@ from __future__ import annotations
 
 import secrets
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.integrations.common import (
     DONE,
-    Chunk,
     Chunks,
+    build_failure,
+    build_on_end,
     encode_chunk,
     handle_unavailable,
     to_chunk,
 )
 from tidegate.runs import RunProtocol
+from tidegate.stream.responses import error_response
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator
+    from collections.abc import AsyncIterator
 
-    from starlette.requests import Request
     from starlette.responses import Response
 
     from tidegate.errors import RunFailed
-    from tidegate.runs import Runs, User
+    from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
+    from tidegate.runs import Run, Runs, Source, User
 
-__all__ = ["PROTOCOL", "stream"]
+__all__ = ["PROTOCOL", "resume", "start", "stream"]
+
+_TEXT_FIELDS: Final = frozenset({"content", "reasoning", "reasoning_content", "refusal"})
+# These strings are repeated in deltas. Any other string is a fragment.
+_WHOLE_FIELDS: Final = frozenset({"finish_reason", "format", "id", "role", "type"})
 
 
 def _encode_end(failure: RunFailed | None) -> bytes:
@@ -38,49 +45,170 @@ def _encode_end(failure: RunFailed | None) -> bytes:
 PROTOCOL: Final = RunProtocol(_encode_end)
 
 
-@handle_unavailable
-async def stream(
+async def start(
     runs: Runs,
-    request: Request,
-    source: AsyncIterator[Any],
+    source: Source,
     *,
     user: User,
     model: str,
     key: str | None = None,
-    **options: Any,
-) -> Response:
-    """Answer a streaming ``POST /v1/chat/completions``.
+    on_end: Save | None = None,
+) -> Run:
+    """Start a completion without a request. A known key returns its run and leaves `source` unused.
 
-    `source` yields text deltas as strings, or complete chunks. The run's `key` defaults to the
-    ``Idempotency-Key`` header, then to the completion's id. A known key replays that run and
-    leaves `source` unused. `options` go to `EventStream`.
+    Args:
+        runs: where the completion is stored.
+        source: yields text deltas as strings, or complete chunks.
+        user: the authenticated owner.
+        model: the name in chunks that have none.
+        key: the run's key. The completion's id by default.
+        on_end: awaited once with the run's status and the ``ChatCompletion`` as a dict.
     """
     completion_id = f"chatcmpl-{secrets.token_hex(12)}"
-    key = key or request.headers.get("idempotency-key") or completion_id
     base = {
         "id": completion_id,
         "object": "chat.completion.chunk",
         "created": int(time.time()),
         "model": model,
     }
-    run = await runs.start(key, Chunks(_convert(source, base), source), user=user, replace=False)
+    return await runs.start(
+        key or completion_id,
+        Chunks(partial(_convert, base), source),
+        user=user,
+        replace=False,
+        merge=_merge,
+        on_end=build_on_end(on_end, partial(_build_completion, base)),
+    )
+
+
+@handle_unavailable
+async def stream(
+    runs: Runs,
+    request: AnyRequest,
+    source: Source,
+    *,
+    user: User,
+    model: str,
+    key: str | None = None,
+    on_end: Save | None = None,
+    **options: Any,
+) -> Response:
+    """Answer a streaming ``POST /v1/chat/completions``: `start` a completion and stream it.
+
+    `key` defaults to the ``Idempotency-Key`` header. `options` go to `EventStream`.
+    """
+    key = key or request.headers.get("idempotency-key")
+    run = await start(runs, source, user=user, model=model, key=key, on_end=on_end)
     return run.stream(request, protocol=PROTOCOL, **options)
 
 
-async def _convert(source: AsyncIterator[Any], base: Chunk) -> AsyncGenerator[Chunk, None]:
+@handle_unavailable
+async def resume(
+    runs: Runs, request: AnyRequest, key: str, *, user: User, **options: Any
+) -> Response:
+    """Replay a completion from its start, or return 404."""
+    if (run := await runs.get(key, user=user)) is None:
+        return error_response(404, "unknown_run", "the run has not started, or has expired")
+    return run.stream(request, protocol=PROTOCOL, **options)
+
+
+async def _convert(base: Chunk, source: AsyncIterator[Any]) -> Items:
     role = {"role": "assistant"}
     finished = False
     async for item in source:
-        if item is None:
-            continue
         if isinstance(item, str):
-            yield base | {
-                "choices": [{"index": 0, "delta": role | {"content": item}, "finish_reason": None}]
-            }
+            choice = {"index": 0, "delta": {**role, "content": item}, "finish_reason": None}
+            yield "message", {**base, "choices": [choice]}
             role = {}
-        else:
+        elif item is not None:
             chunk = to_chunk(item)
-            finished |= any(choice.get("finish_reason") for choice in chunk.get("choices", ()))
-            yield base | chunk | {"id": base["id"]}
+            if isinstance(error := chunk.get("error"), dict):
+                raise build_failure(error.get("message"), error.get("code"))
+            if error:
+                raise build_failure(error)
+            for choice in chunk.get("choices") or ():
+                finished |= bool(choice.get("finish_reason"))
+                if (choice.get("delta") or {}).get("role"):
+                    role = {}
+            yield "message", base | chunk | {"id": base["id"]}
     if not finished:
-        yield base | {"choices": [{"index": 0, "delta": role, "finish_reason": "stop"}]}
+        yield "message", base | {"choices": [{"index": 0, "delta": role, "finish_reason": "stop"}]}
+
+
+def _merge(previous: tuple[str, Chunk], item: tuple[str, Chunk]) -> tuple[str, Chunk] | None:
+    first, second = previous[1], item[1]
+    try:
+        (one,), (other,) = first["choices"], second["choices"]
+        delta = _merge_deltas(one["delta"], other["delta"])
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return None
+    if delta is None or one.get("logprobs") or {**other, "delta": one["delta"]} != one:
+        return None
+    merged = {**second, "choices": first["choices"]}
+    # These can differ in every chunk. The second is random padding.
+    for name in "created", "obfuscation":
+        if name in first:
+            merged[name] = first[name]
+    if merged != first:
+        return None
+    merged["choices"] = [{**one, "delta": delta}]
+    return "message", merged
+
+
+def _merge_deltas(first: Chunk, second: Chunk) -> Chunk | None:
+    if first.keys() != second.keys():
+        return None
+    merged, started = dict(first), False
+    for name, more in second.items():
+        value = first[name]
+        if name in _TEXT_FIELDS and isinstance(more, str):
+            if bool(value) != bool(more):
+                return None
+            merged[name] = value + more
+        elif name == "tool_calls" and more:
+            (one,), (other,) = value, more
+            if not (one.keys() == other.keys() == {"index", "function"}) or (
+                one["index"] != other["index"]
+                or not (one["function"].keys() == other["function"].keys() == {"arguments"})
+            ):
+                return None
+            arguments = one["function"]["arguments"] + other["function"]["arguments"]
+            merged[name] = [{**one, "function": {"arguments": arguments}}]
+        elif more != value or (more and name != "role"):
+            return None
+        started = started or (name != "role" and bool(value))
+    return merged if started else None
+
+
+def _build_completion(base: Chunk, chunks: list[Chunk]) -> Chunk:
+    completion = dict(base)
+    choices: list[Chunk] = []
+    for chunk in chunks:
+        completion |= {name: value for name, value in chunk.items() if value}
+        _accumulate(choices, [{"index": 0} | choice for choice in chunk.get("choices") or ()])
+    for choice in choices:
+        message = {"role": "assistant", "content": None} | (choice.pop("delta", None) or {})
+        for call in message.get("tool_calls") or ():
+            call.pop("index", None)
+        choice.update(message=message, finish_reason=choice.get("finish_reason"))
+    completion.pop("obfuscation", None)
+    return completion | {"object": "chat.completion", "choices": choices}
+
+
+def _accumulate(total: Any, delta: Any) -> Any:
+    if isinstance(total, dict) and isinstance(delta, dict):
+        for name, value in delta.items():
+            if value is not None:
+                whole = name in _WHOLE_FIELDS and value
+                total[name] = value if whole else _accumulate(total.get(name), value)
+        return total
+    if isinstance(delta, list):
+        total = total if isinstance(total, list) else []
+        for entry in delta:
+            index = entry.get("index") if isinstance(entry, dict) else None
+            if same := [one for one in total if index is not None and one.get("index") == index]:
+                _accumulate(same[0], entry)
+            else:
+                total.append(entry)
+        return total
+    return total + delta if isinstance(total, str) and isinstance(delta, str) else delta
