@@ -1,7 +1,8 @@
-"""CPU per token of runs on Redis, and CPU per delivery of the two stream formats.
+"""CPU and delay per token of runs through the AI SDK adapter, against plain ASGI.
 
-Each server is one uvicorn process. The baseline is the usual resumable route without Tidegate: a
-background task calls XADD per token, and sse-starlette streams a blocking XREAD loop.
+Each case is one uvicorn process. The baseline is a `StreamingResponse` that sends the same chunks
+and stores nothing. Every token holds the time at which it was due, so its delay includes a busy
+event loop.
 """
 
 from __future__ import annotations
@@ -9,24 +10,26 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import secrets
+import statistics
 import sys
 import time
-from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 import httpx
-import redis.asyncio
 import uvloop
-from sse_starlette import EventSourceResponse
 from starlette.applications import Starlette
-from starlette.responses import JSONResponse, Response
+from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from bench.harness import Benchmark, Goal, Options, Report, Summary, Table
+from bench.harness import Benchmark, Goal, Options, Report, Summary, Table, interleave
+from tests.postgres_servers import postgres_broker
 from tests.redis_servers import redis_server
 from tests.servers import ServedProcess, serve_command
-from tidegate import EventStream, Gateway
+from tidegate import Gateway
 from tidegate.integrations import ai_sdk
 from tidegate.runs import Runs
 
@@ -37,152 +40,141 @@ if TYPE_CHECKING:
 
 __all__ = ["BENCHMARK", "create_app"]
 
-RATE = 50
-MARK = "§"
+RATE: Final = 50
+PLAIN: Final = "plain ASGI"
+
+_TOKEN: Final = re.compile(rb"<(\d+)>")
 
 
-async def _tokens(request: Request) -> AsyncIterator[str]:
+async def _generate_tokens(request: Request) -> AsyncIterator[str]:
     start = time.monotonic()
     for number in range(request.path_params["count"]):
-        await asyncio.sleep(start + number / RATE - time.monotonic())
-        yield f" word{MARK}"
+        due = start + number / RATE
+        await asyncio.sleep(due - time.monotonic())
+        yield f"<{int(due * 1000)}>"
+
+
+async def _encode_plain(request: Request) -> AsyncIterator[str]:
+    async for token in _generate_tokens(request):
+        yield f"data: {json.dumps({'type': 'text-delta', 'id': '12345678', 'delta': token})}\n\n"
+    yield "data: [DONE]\n\n"
 
 
 def create_app() -> Starlette:
-    """Create the server for all cases."""
-    gateway, local = Gateway(os.environ["BENCH_REDIS"], drain_seconds=0), Gateway()
+    """Create the server for ``BENCH_BROKER``, or the baseline if that is empty."""
+    broker = os.environ["BENCH_BROKER"]
+    gateway = Gateway(broker or "memory:", drain_seconds=0)
     runs = Runs(gateway)
-    client: Any = redis.asyncio.from_url(
-        os.environ["BENCH_REDIS"], decode_responses=True, max_connections=1000
-    )
 
-    async def tidegate(request: Request) -> Response:
-        return await ai_sdk.stream(runs, request, secrets.token_hex(), _tokens(request), user=1)
-
-    async def produce(key: str, request: Request) -> None:
-        async for token in _tokens(request):
-            chunk = {"type": "text-delta", "id": "12345678", "delta": token}
-            await client.xadd(key, {"data": json.dumps(chunk, ensure_ascii=False)})
-        await client.xadd(key, {"data": "[DONE]"})
-        await client.expire(key, 600)
-
-    async def follow(request: Request) -> AsyncIterator[dict[str, str]]:
-        key, cursor, fields = secrets.token_hex(), "0", {"data": ""}
-        producer = asyncio.create_task(produce(key, request))
-        while fields["data"] != "[DONE]":
-            for _, entries in await client.xread({key: cursor}, block=1000):
-                cursor = entries[-1][0]
-                for _, fields in entries:
-                    yield fields
-        await producer
-
-    async def baseline(request: Request) -> Response:
-        return EventSourceResponse(follow(request))
-
-    async def stream(request: Request) -> Response:
-        return EventStream(local.subscribe("room"), request)
-
-    async def publish(request: Request) -> Response:
-        async for token in _tokens(request):
-            await local.publish("room", "message", token + "x" * 100)
-        return Response()
+    async def chat(request: Request) -> Response:
+        if not broker:
+            return StreamingResponse(_encode_plain(request), media_type="text/event-stream")
+        tokens = _generate_tokens(request)
+        return await ai_sdk.stream(runs, request, secrets.token_hex(), tokens, user=1)
 
     async def cpu(_: Request) -> Response:
-        info = await client.info("cpu")
-        return JSONResponse([time.process_time(), info["used_cpu_sys"] + info["used_cpu_user"]])
+        return JSONResponse(time.process_time())
 
     @asynccontextmanager
     async def lifespan(_: object) -> AsyncIterator[None]:
-        async with gateway, local, runs, client:
+        async with gateway, runs:
             yield
 
-    routes = [Route(f"/{one.__name__}/{{count:int}}", one) for one in (tidegate, baseline, publish)]
-    return Starlette(
-        routes=[*routes, Route("/stream", stream), Route("/cpu", cpu)], lifespan=lifespan
-    )
+    routes = [Route("/chat/{count:int}", chat), Route("/cpu", cpu)]
+    return Starlette(routes=routes, lifespan=lifespan if broker else None)
 
 
-async def _measure(server: ServedProcess, case: str, streams: int, count: int) -> list[float]:
-    """Return server and Redis CPU in µs per delivery, and deliveries per second and stream."""
-    fanout = case in {"raw", "envelope"}
-    path = f"/stream?format={case}" if fanout else f"/{case}/{count}"
+class _Client(asyncio.Protocol):
+    """Only records what arrives, so that parsing does not delay other clients."""
 
-    async def connect(delay: float) -> asyncio.StreamReader:
-        await asyncio.sleep(delay)
-        reader, writer = await asyncio.open_connection(*server.address)
-        stack.callback(writer.close)
-        writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-        await reader.readuntil(b"\r\n\r\n")
-        return reader
+    def __init__(self) -> None:
+        self.reads: list[tuple[float, bytes]] = []
+        self.closed = asyncio.Event()
 
-    async def read(reader: asyncio.StreamReader) -> None:
-        for _ in range(count):
-            await reader.readuntil(MARK.encode())
-        if not fanout:
-            await reader.readuntil(b"[DONE]")
+    def data_received(self, data: bytes) -> None:
+        self.reads.append((time.monotonic(), data))
+
+    def connection_lost(self, _: Exception | None) -> None:
+        self.closed.set()
+
+    def list_delays(self) -> list[float]:
+        """Return each token's delay in milliseconds."""
+        delays, rest = [], b""
+        for received, data in self.reads:
+            *frames, rest = (rest + data).split(b"\n\n")
+            delays += [received * 1000 - int(due) for due in _TOKEN.findall(b"".join(frames))]
+        return delays
+
+
+async def _measure(server: ServedProcess, streams: int, count: int) -> tuple[float, float, float]:
+    """Return the server's CPU in µs per token, and the median and p99 delay in ms."""
+    request = f"GET /chat/{count} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
+
+    async def read(number: int) -> _Client:
+        # Runs start during the first tenth of their duration.
+        await asyncio.sleep(0.1 * count / RATE * number / streams)
+        loop = asyncio.get_running_loop()
+        transport, client = await loop.create_connection(_Client, *server.address)
+        transport.write(request)
+        await client.closed.wait()
+        return client
 
     async with (
         asyncio.timeout(120),
-        AsyncExitStack() as stack,
         httpx.AsyncClient(base_url=server, timeout=120, trust_env=False) as http,
     ):
-        before, start = (await http.get("/cpu")).json(), time.monotonic()
-        readers = await asyncio.gather(*[connect(0.1 * n / streams) for n in range(streams)])
-        reading = asyncio.gather(*map(read, readers))
-        if fanout:
-            before, start = (await http.get("/cpu")).json(), time.monotonic()
-            await http.get(f"/publish/{count}")
-        await reading
-        rate = count / (time.monotonic() - start)
-        after = (await http.get("/cpu")).json()
-    return [*((b - a) / (streams * count) * 1e6 for a, b in zip(before, after, strict=True)), rate]
+        before = (await http.get("/cpu")).json()
+        clients = await asyncio.gather(*map(read, range(streams)))
+        cpu = (await http.get("/cpu")).json() - before
+    delays = [delay for client in clients for delay in client.list_delays()]
+    if len(delays) != streams * count:
+        raise RuntimeError(f"{len(delays)} of {streams * count} tokens arrived:\n{server.output}")
+    percentiles = statistics.quantiles(delays, n=100)
+    return cpu / len(delays) * 1e6, percentiles[49], percentiles[98]
 
 
 def run(options: Options) -> Report:
-    """Measure all cases in alternating order, against a private Redis."""
-    streams = options.size(200, 10)
-    order = ["tidegate", "baseline", "raw", "envelope"]
-    samples: dict[str, list[list[float]]] = {case: [] for case in order}
+    """Measure all cases in alternating order, against private Redis and PostgreSQL servers."""
+    streams, count = options.size(200, 10), options.size(4 * RATE, 5)
     command = [sys.executable, "-m", "uvicorn", "--factory", "bench.runs:create_app", "--port=0"]
-    command += ["--no-access-log", "--http=tidegate.stream:DetachProtocol"]
-    with (
-        redis_server() as broker,
-        serve_command(*command, alive="/cpu", env={"BENCH_REDIS": broker.url}) as server,
-    ):
-        for case in order:
-            uvloop.run(_measure(server, case, streams, 3))  # Fills the connection pools.
-        for number in range(options.passes):
-            if number == 3:
-                # Only the formats are close enough to need more passes.
-                order = ["envelope", "raw"]
-            for case in order:
-                samples[case].append(
-                    uvloop.run(_measure(server, case, streams, options.size(RATE, 5)))
-                )
-            order.reverse()
-    total = {case: [one[0] + one[1] for one in taken] for case, taken in samples.items()}
+    command += ["--no-access-log"]
+
+    def measure(server: ServedProcess, tokens: int = count) -> tuple[float, float, float]:
+        return uvloop.run(_measure(server, streams, tokens))
+
+    with redis_server() as redis, postgres_broker() as postgres, ExitStack() as stack:
+        cases = {}
+        for case, url in {PLAIN: "", "Redis": redis.url, "PostgreSQL": postgres.url}.items():
+            http = "--http=tidegate.stream:DetachProtocol" if url else "--http=httptools"
+            server = stack.enter_context(
+                serve_command(*command, http, alive="/cpu", env={"BENCH_BROKER": url})
+            )
+            measure(server, 5)  # Fills the connection pools.
+            cases[case] = partial(measure, server)
+        samples = interleave(cases, passes=options.passes, warm_up=False)
+    plain_cpu, _, plain_p99 = zip(*samples[PLAIN], strict=True)
+    rows, against = [], {}
+    for case, taken in samples.items():
+        cpu, median, p99 = zip(*taken, strict=True)
+        added = [ours - plain for ours, plain in zip(p99, plain_p99, strict=True)]
+        against[case] = Summary.of_ratios(cpu, plain_cpu), Summary.of(added)
+        rows.append((case, *map(Summary.of, (cpu, median, p99)), *against[case]))
     return Report(
         tables=[
             Table(
-                f"{streams} streams, {RATE} events per second offered to each",
-                ["", "server CPU µs per event", "Redis CPU µs per event", "events/s per stream"],
-                [
-                    (case, *map(Summary.of, zip(*taken, strict=True)))
-                    for case, taken in samples.items()
-                ],
+                f"{streams} runs of {count} tokens, {RATE} per second each",
+                ["", "CPU µs per token", "median ms", "p99 ms", "CPU ratio", "added p99 ms"],
+                rows,
             )
         ],
         goals=[
-            Goal(f"CPU of {a} against {b}", Summary.of_ratios(total[a], total[b]).median, 1)
-            for a, b in (("tidegate", "baseline"), ("raw", "envelope"))
+            Goal("CPU on Redis against plain ASGI", against["Redis"][0].median, 1.5),
+            Goal("added p99 delay on Redis, in ms", against["Redis"][1].median, 150),
         ],
-        notes=[
-            "tidegate, baseline (sse-starlette, XADD/XREAD): a run per stream, with its startup.",
-            "raw, envelope: one channel on the memory broker.",
-        ],
+        notes=["CPU is the server process's, with each run's start and end, without the broker's."],
     )
 
 
 BENCHMARK = Benchmark(
-    name="runs", about="runs against sse-starlette on Redis; raw against enveloped streams", run=run
+    name="runs", about="runs on Redis and PostgreSQL against plain ASGI with no storage", run=run
 )

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from tidegate.errors import RunFailed
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable
 
 __all__ = ["ClosableIterator", "Source", "close_source", "leave_request", "to_async"]
 
@@ -31,9 +31,9 @@ _DONE: Final = object()
 class ClosableIterator(Protocol):
     """An async iterator with ``aclose``."""
 
-    def __aiter__(self) -> Self: ...
+    def __aiter__(self) -> AsyncIterator[Any]: ...
 
-    async def __anext__(self) -> Any: ...
+    def __anext__(self) -> Awaitable[Any]: ...
 
     async def aclose(self) -> None:
         """Close the source, whether or not it was read. Idempotent."""
@@ -69,13 +69,13 @@ class _AsyncSource:
         self._source: Any = source
         self._iterator: AsyncIterator[Any] | None = None
 
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Any:
+    def __aiter__(self) -> AsyncIterator[Any]:
         if self._iterator is None:
             self._iterator = aiter(self._source)
-        return await anext(self._iterator)
+        return self._iterator
+
+    def __anext__(self) -> Awaitable[Any]:
+        return anext(aiter(self))
 
     async def aclose(self) -> None:
         source, self._source = self._source, None
