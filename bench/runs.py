@@ -153,12 +153,13 @@ def run(options: Options) -> Report:
             cases[case] = partial(measure, server)
         samples = interleave(cases, passes=options.passes, warm_up=False)
     plain_cpu, _, plain_p99 = zip(*samples[PLAIN], strict=True)
-    rows, against = [], {}
+    rows: list[list[str | Summary]] = []
+    against = {}
     for case, taken in samples.items():
         cpu, median, p99 = zip(*taken, strict=True)
         added = [ours - plain for ours, plain in zip(p99, plain_p99, strict=True)]
         against[case] = Summary.of_ratios(cpu, plain_cpu), Summary.of(added)
-        rows.append((case, *map(Summary.of, (cpu, median, p99)), *against[case]))
+        rows.append([case, *map(Summary.of, (cpu, median, p99)), *against[case]])
     return Report(
         tables=[
             Table(

@@ -37,7 +37,7 @@ _EVENT_OVERHEAD: Final = 200
 _RETRY_SECONDS: Final = 0.2
 _MARK_SECONDS: Final = 1.0
 
-_MAX_DELAY: Final = 0.1
+_MAX_DELAY: Final = 0.08
 _FULL_LOAD: Final = 5000
 """The items per second on a node at which the delay reaches its maximum."""
 
@@ -239,8 +239,9 @@ class Producer:
 
     async def _save(self, on_end: OnEnd) -> None:
         output = [item for version, item in self._output if version <= self._stored_version]
+        deadline = asyncio.timeout(self._on_end_timeout)
         try:
-            async with asyncio.timeout(self._on_end_timeout) as deadline:
+            async with deadline:
                 await on_end(self.status, output)
             self.unsaved = False
         except (Exception, asyncio.CancelledError):

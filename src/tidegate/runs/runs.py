@@ -160,7 +160,7 @@ class Runs:
                 not called unless this call starts a run.
             merge: ``merge(previous, item)`` returns a new item that replaces both, or ``None``.
                 It must not modify its arguments, and its result may be discarded. An item that
-                does not merge is sent at once. Others wait up to 0.1 s, depending on load.
+                does not merge is sent at once. Others wait up to 80 ms, depending on load.
 
         Raises:
             RunRefused: the node is shutting down or has reached ``max_runs``.
@@ -286,8 +286,9 @@ class Runs:
             finally:
                 for producer in producers:
                     producer.abandon()
-            saving = self._on_end_timeout if any(one.unsaved for one in producers) else 0
-            await asyncio.wait(tasks, timeout=saving + _FLUSH_SECONDS)
+            saving = any(one.unsaved for one in producers)
+            extra = CLEANUP_SECONDS + self._on_end_timeout if saving else 0
+            await asyncio.wait(tasks, timeout=extra + _FLUSH_SECONDS)
             for task in tasks:
                 task.cancel()
             # Let the final records travel back from the broker to this node's readers.

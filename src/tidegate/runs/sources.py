@@ -49,8 +49,9 @@ def to_async(source: Source) -> ClosableIterator:
         return source
     if isinstance(source, AsyncIterable):
         return _AsyncSource(source)
-    if isinstance(source, Iterable) and not isinstance(source, str | bytes | Mapping):
-        return _ThreadSource(source)
+    given: object = source
+    if isinstance(given, Iterable) and not isinstance(given, str | bytes | Mapping):
+        return _ThreadSource(given)
     raise TypeError(
         f"a run needs an async generator or another iterable of items, not "
         f"{type(source).__name__}. Call a generator function, and await a coroutine, first."
@@ -152,8 +153,10 @@ def _serve_requests(
             stack.callback(getattr(source, "close", lambda: None))
             while (request := requests.get()) is not None:
                 try:
-                    if iterator is None and (iterator := iter(source)) is not source:
-                        stack.callback(getattr(iterator, "close", lambda: None))
+                    if iterator is None:
+                        iterator = iter(source)
+                        if iterator is not source:
+                            stack.callback(getattr(iterator, "close", lambda: None))
                     _resolve(request, next(iterator, _DONE), None)
                 except BaseException as raised:  # noqa: BLE001 - raised by the reader
                     _resolve(request, None, raised)
