@@ -37,7 +37,7 @@ _EVENT_OVERHEAD: Final = 200
 _RETRY_SECONDS: Final = 0.2
 _MARK_SECONDS: Final = 1.0
 
-_MAX_DELAY: Final = 0.08
+_MAX_DELAY: Final = 0.1
 _FULL_LOAD: Final = 5000
 """The items per second on a node at which the delay reaches its maximum."""
 

@@ -160,7 +160,7 @@ class Runs:
                 not called unless this call starts a run.
             merge: ``merge(previous, item)`` returns a new item that replaces both, or ``None``.
                 It must not modify its arguments, and its result may be discarded. An item that
-                does not merge is sent at once. Others wait up to 80 ms, depending on load.
+                does not merge is sent at once. Others wait up to 0.1 s, depending on load.
 
         Raises:
             RunRefused: the node is shutting down or has reached ``max_runs``.
