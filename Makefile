@@ -80,36 +80,18 @@ check: venv-npm ## check formatting, lint, types and import rules
 	$(PY) scripts/import_cycles.py
 
 .PHONY: bench
-bench: venv-bench ## run the single-node benchmarks and write bench/results/ (list them with ARGS=--list)
+bench: venv-bench ## run benchmarks and write bench/results/ (ARGS=--list, ARGS="--only NAME")
+	$(if $(filter --all centrifugo%,$(ARGS)),@scripts/bootstrap.sh centrifugo)
+	$(if $(filter --all proxies dashboard,$(ARGS)),@scripts/bootstrap.sh proxies browser)
 	$(PY) -m bench.run $(ARGS)
-
-.PHONY: bench-long
-bench-long: bench-streams bench-cluster bench-outbox bench-consumers ## run every benchmark (over an hour)
-	$(PY) -m bench.run --passes 9
-
-.PHONY: bench-cluster
-bench-cluster: venv-brokers ## measure the Redis, NATS and PostgreSQL brokers
-	$(PY) -m bench.run --only cluster --only nats_broker --only postgres_broker --json bench/results/cluster.json $(ARGS)
-
-.PHONY: bench-outbox
-bench-outbox: venv-databases ## measure the outbox relay (ARGS="rate backlog latency")
-	$(PY) -m bench.outbox $(ARGS)
-
-.PHONY: bench-consumers
-bench-consumers: venv-databases ## measure Redis Streams consumers (ARGS="consume relay memory")
-	$(PY) -m bench.consumers $(ARGS)
 
 .PHONY: bench-streams
 bench-streams: venv-bench ## compare streaming with other servers (50 minutes; select with ARGS="--only nchan")
 	$(PY) -m bench.streams $(ARGS)
 
-.PHONY: bench-streams-quick
-bench-streams-quick: venv-bench ## smoke-test the streaming benchmark
-	$(PY) -m bench.streams --quick $(ARGS)
-
-.PHONY: bench-quick
-bench-quick: venv-bench ## smoke-test the single-node benchmarks
-	$(PY) -m bench.run --quick $(ARGS)
+.PHONY: bench-long
+bench-long: bench-streams ## run every benchmark (about two hours)
+	$(MAKE) bench ARGS="--all $(ARGS)"
 
 .PHONY: fuzz
 fuzz: venv ## fuzz each parser for 3 minutes (FUZZERS=sse ARGS=-max_total_time=10)
@@ -119,34 +101,6 @@ fuzz: venv ## fuzz each parser for 3 minutes (FUZZERS=sse ARGS=-max_total_time=1
 .PHONY: chaos
 chaos: venv-brokers ## check the guarantee from commit to client under faults (ARGS=--help)
 	$(PY) -m tests.chaos.run $(ARGS)
-
-.PHONY: storm
-storm: venv ## measure 5,000 clients reconnecting at once
-	$(PY) -m bench.scenarios.storm $(ARGS)
-
-.PHONY: refused
-refused: venv ## measure the retries of 2,000 clients rejected at a limit
-	$(PY) -m bench.scenarios.refused $(ARGS)
-
-.PHONY: catch-up
-catch-up: venv ## measure a replay of 100,000 events over a slow link
-	$(PY) -m bench.scenarios.catch_up $(ARGS)
-
-.PHONY: churn
-churn: venv ## look for leaks at 500 new streams per second for ten minutes
-	$(PY) -m bench.scenarios.churn $(ARGS)
-
-.PHONY: proxy-check
-proxy-check: venv-proxies ## measure time to first byte and idle streams behind nginx and Caddy
-	$(PY) -m bench.scenarios.proxies $(ARGS)
-
-.PHONY: drain
-drain: venv ## measure a graceful shutdown with 10,000 streams
-	$(PY) -m bench.scenarios.drain $(ARGS)
-
-.PHONY: slow-clients
-slow-clients: venv ## measure when stalled clients are disconnected
-	$(PY) -m bench.scenarios.slow_clients $(ARGS)
 
 .PHONY: fmt
 fmt: venv ## format and apply ruff's fixes

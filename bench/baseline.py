@@ -6,21 +6,20 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
-from bench.harness import Benchmark, Goal, Options, Report, Summary, Table, interleave
+from bench.harness import Benchmark, Figures, Options, Report, compare
 from bench.streams.competitors import Competitor, competitors
 from bench.streams.measure import MeasureFailed, measure
 from bench.streams.place import raise_open_files
-from bench.streams.plan import Load, steady
+from bench.streams.plan import Load, Run, steady
 from bench.streams.programs import HERE, build
 
 if TYPE_CHECKING:
     from bench.streams.place import Cores
 
-__all__ = ["BENCHMARK", "at_commit", "measure_streams", "select_cores"]
-
+_FAULTS = ("failed", "lost", "gaps", "dup", "late", "misrouted", "closed", "pub_errors")
 _FIGURES = {
     "KiB per idle stream": ("memory", "uss_kb_per_conn"),
     "µs CPU per delivery": ("run", "cpu_s_per_million"),
@@ -29,7 +28,9 @@ _FIGURES = {
 }
 
 
+@cache
 def select_cores() -> Cores:
+    """Return the server's core and the client's."""
     cores = sorted(os.sched_getaffinity(0))
     return cores[0], cores[-1]
 
@@ -48,35 +49,30 @@ def at_commit(server: Competitor, commit: str) -> Competitor:
     return replace(server, name=commit, environment={"PYTHONPATH": str(folder / "built")})
 
 
-def measure_streams(server: Competitor, streams: int, rate: int, shape: str) -> dict[str, float]:
+def measure_streams(
+    server: Competitor, streams: int, rate: int, shape: str, *, warm_up: bool = False
+) -> Figures:
     """Open streams on a new server and deliver `rate` events per second for two seconds."""
-    runs = (steady(streams, rate, 2, each=shape == "private"),)
-    load = Load(shape, streams, {server.name: runs}, shape, idle=0.2 if shape == "private" else 2)
-    records = measure(server, load, client=build().load, cores=select_cores())
-    phases = {record["phase"]: record for record in reversed(records)}
-    if phases["connect"]["failed"] or phases["run"]["delivered"] != phases["run"]["expected"]:
-        raise MeasureFailed(f"{server.name} lost streams or events: {phases}")
+    private = shape == "private"
+    first = Run("warm-up", f"window=8,events={streams if private else 1}")
+    runs = (*[first] * warm_up, steady(streams, rate, 2, each=private))
+    load = Load(shape, streams, {server.name: runs}, shape, idle=0.2 if private else 2)
+    records = measure(server, load, client=build(with_go=False).load, cores=select_cores())
+    if any(record.get(fault) for record in records for fault in _FAULTS):
+        raise MeasureFailed(f"{server.name} lost streams or events: {records}")
+    phases = {record["phase"]: record for record in records}
     return {name: phases[phase][key] for name, (phase, key) in _FIGURES.items()}
 
 
+def find_tidegate() -> Competitor:
+    return competitors(build(with_go=False), raise_open_files())["tidegate"]
+
+
 def _run(options: Options) -> Report:
-    current = competitors(build(), raise_open_files())["tidegate"]
-    earlier = at_commit(current, options.baseline or "HEAD")
-    streams = options.size(5000, 200)
-    cases = {
-        server.name: partial(measure_streams, server, streams, 5 * streams, "shared")
-        for server in (current, earlier)
-    }
-    samples = interleave(cases, passes=options.passes, warm_up=False)
-    rows, goals = [], []
-    for figure in _FIGURES:
-        new, old = (Summary.of([one[figure] for one in samples[name]]) for name in cases)
-        ratio = new.median / max(old.median, 0.01)
-        rows.append((figure, new, old, ratio))
-        if figure != "connections/s":
-            goals.append(Goal(f"{figure}, relative to {earlier.name}", ratio, 1.1))
-    columns = ["", "working tree", earlier.name, "ratio"]
-    return Report([Table(f"{streams:,} streams on one channel", columns, rows)], goals)
+    current, commit, streams = find_tidegate(), options.baseline or "HEAD", options.size(5000, 200)
+    sides = {"working tree": current, commit: at_commit(current, commit)}
+    scenario = partial(measure_streams, streams=streams, rate=5 * streams, shape="shared")
+    return compare(options, sides, [scenario], {n: 1.1 for n in _FIGURES if n != "connections/s"})
 
 
 BENCHMARK = Benchmark("baseline", "memory, fan-out and connection cost against a commit", _run)

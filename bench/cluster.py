@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import re
-import resource
 import time
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
@@ -239,8 +238,6 @@ async def _measure(redis: RedisServer, options: Options) -> Report:
 
 def run(options: Options) -> Report:
     """Measure against a private standalone Redis."""
-    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     with redis_server() as redis:
         return uvloop.run(_measure(redis, options))
 

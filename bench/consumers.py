@@ -1,26 +1,33 @@
 """Redis Streams consumers and the relay to Redis, beside FastStream and bare scripts.
 
-Usage: python -m bench.consumers [consume] [relay] [memory]
-
-Each case runs in a new process and drains a prefilled backlog. Handlers only count.
+Each case runs in a new process and drains a prefilled backlog. Handlers only count, except in
+the inbox benchmark, where each inserts a row.
 """
 
 from __future__ import annotations
 
 import asyncio
-import multiprocessing
-import re
-import sys
 import time
-from concurrent.futures import ProcessPoolExecutor
-from pathlib import Path
+from functools import partial
 from typing import Any
 
 import asyncpg
 import msgspec
+import sqlalchemy as sa
 from redis.asyncio import Redis
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from tests.databases import postgres_server
+from bench.harness import (
+    Benchmark,
+    Figures,
+    Options,
+    Report,
+    Table,
+    compare,
+    in_new_process,
+    read_peak_mib,
+)
+from tests.databases import DatabaseServer, postgres_server
 from tests.redis_servers import redis_server
 from tidegate import EventBus
 from tidegate.events import RawEvent
@@ -39,6 +46,11 @@ FRAME = (
     '"time":"2030-01-01T00:00:00Z","tidegatepublished":"2030-01-01T00:00:00Z",'
     '"data":{"text":"' + "x" * 189 + '"}}'
 )
+CLAIM = (
+    "INSERT INTO tidegate_inbox (event_id, group_name, status, lock_id, expires_at) "
+    "VALUES ({}, 'g', 'completed', '', now()) ON CONFLICT DO NOTHING RETURNING 1"
+)
+WORK = sa.text("INSERT INTO orders (item) VALUES ('rope')")
 
 
 class Case:
@@ -48,15 +60,17 @@ class Case:
         self.redis_url, self.database_url, self.total = redis_url, database_url, total
         self.redis: Any = Redis.from_url(redis_url, protocol=2, socket_timeout=60)
         self.seen = self.untimed = 0
-        self.started = self.rate = 0.0
+        self.started = self.rate = self.cpu = 0.0
         self.done = asyncio.Event()
 
     def count(self, events: int = 1) -> None:
         if not self.seen:
             self.started, self.untimed = time.perf_counter(), events
+            self.cpu = time.process_time()
         self.seen += events
         if self.seen == self.total:
             self.rate = (self.total - self.untimed) / (time.perf_counter() - self.started)
+            self.cpu = 1e6 * (time.process_time() - self.cpu) / (self.total - self.untimed)
             self.done.set()
 
     def bus(self, inbox: str = "off", *, outbox: bool = False, relay: bool = False) -> EventBus:
@@ -79,7 +93,7 @@ class Case:
 
     async def fill_stream(self) -> None:
         for start in range(0, self.total, 1000):
-            await self.redis.eval(FILL, 1, STREAM, start, start + 999, FRAME)
+            await self.redis.eval(FILL, 1, STREAM, start, min(start + 1000, self.total) - 1, FRAME)
         await self.redis.xgroup_create(STREAM, "g", "0")
 
     async def fill_outbox(self) -> None:
@@ -137,6 +151,48 @@ class Case:
     async def tidegate_transactional(self) -> None:
         await self.tidegate("transactional")
 
+    async def inbox(self, kind: str, concurrency: int) -> None:
+        """Commit an inbox row and a row of the application for each event."""
+        await self.fill_stream()
+        url, claim = self.database_url, sa.text(CLAIM.format(":id"))
+        engine = create_async_engine(url.replace(":", "+asyncpg:", 1), pool_size=concurrency)
+
+        async def handler(_: dict[str, Any], tx: Any) -> None:
+            await tx.execute(WORK)
+            self.count()
+
+        async def commit(event_id: str) -> None:
+            if kind == "asyncpg":
+                async with pool.acquire() as connection, connection.transaction():
+                    if await connection.fetchval(CLAIM.format("$1"), event_id):
+                        await connection.execute(WORK.text)
+                        self.count()
+            else:
+                async with AsyncSession(engine) as session, session.begin():
+                    if await session.scalar(claim, {"id": event_id}):
+                        await handler({}, session)
+
+        async def consume() -> None:
+            while found := await self.redis.xreadgroup("g", "c", {STREAM: ">"}, count=10):
+                for _, fields in found[0][1]:
+                    await commit(msgspec.json.decode(fields[b"frame"])["id"])
+                await self.redis.xack(STREAM, "g", *(entry[0] for entry in found[0][1]))
+
+        async def keep(_: object) -> None:
+            """Replace the pool's reset, which costs a round trip."""
+
+        async with asyncpg.create_pool(url, min_size=1, max_size=concurrency, reset=keep) as pool:
+            await pool.execute("CREATE TABLE orders (id bigserial PRIMARY KEY, item text)")
+            if kind == "Tidegate":
+                bus = self.bus("transactional")
+                bus.subscribe("order.placed", handler, group="g", concurrency=concurrency)
+                async with bus:
+                    await self.done.wait()
+            else:
+                await asyncio.gather(*(consume() for _ in range(concurrency)))
+            assert await pool.fetchval("SELECT count(*) FROM orders") == self.total
+        await engine.dispose()
+
     async def bare_relay(self) -> None:
         await self.fill_outbox()
         connection = await asyncpg.connect(self.database_url)
@@ -161,51 +217,64 @@ class Case:
                 self.count(await self.redis.xlen(STREAM) - self.seen)
 
 
-def measure(name: str, total: int, redis_url: str, database_url: str) -> tuple[float, float]:
-    """Return events per second and the peak resident memory in MiB."""
+def measure(redis_url: str, url: str, name: str, total: int, *arguments: object) -> list[float]:
+    """Return events per second, µs of CPU per event and the peak resident memory in MiB."""
 
-    async def run() -> float:
-        await upgrade(database_url)
-        case = Case(redis_url, database_url, total)
+    async def run() -> list[float]:
+        await upgrade(url)
+        case = Case(redis_url, url, total)
         async with asyncio.timeout(300), case.redis:
-            await getattr(case, name)()
-        return case.rate
+            await getattr(case, name)(*arguments)
+        return [case.rate, case.cpu, read_peak_mib()]
 
-    rate = asyncio.run(run())
-    return rate, int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) / 1024
-
-
-# The first case of each part is its baseline.
-PARTS = {
-    "consume": [
-        ("faststream", 5000),
-        ("bare_consumer", 50_000),
-        ("tidegate", 50_000),
-        ("tidegate_two_competing", 30_000),
-        ("tidegate_lease", 20_000),
-        ("tidegate_transactional", 1000),
-    ],
-    "relay": [("bare_relay", 40_000), ("tidegate_relay", 40_000)],
-    "memory": [("tidegate", 10_000), ("tidegate", 1_000_000)],
-}
+    return asyncio.run(run())
 
 
-def main() -> None:
-    context = multiprocessing.get_context("spawn")
+def _measure_alone(postgres: DatabaseServer, *arguments: object) -> list[float]:
+    with redis_server() as redis:
+        return in_new_process(measure, redis.url, postgres.create_database(), *arguments)
+
+
+def _run(cases: list[tuple[str, int]], options: Options) -> Report:
+    cases = [(name, options.size(total, min(total // 10, 2000))) for name, total in cases]
     with postgres_server(durable=True) as postgres:
-        for part in sys.argv[1:] or PARTS:
-            print(f"\n{part:24}{'events':>10}{'per second':>12}{'ratio':>8}{'peak MiB':>10}")
-            baseline = 0.0
-            for name, total in PARTS[part]:
-                with redis_server() as redis, ProcessPoolExecutor(1, context) as pool:
-                    job = pool.submit(measure, name, total, redis.url, postgres.create_database())
-                    rate, peak = job.result()
-                baseline = baseline or rate
-                print(
-                    f"{name:24}{total:10,}{rate:12,.0f}{rate / baseline:8.2f}{peak:10.0f}",
-                    flush=True,
-                )
+        rows = [(*case, *_measure_alone(postgres, *case)) for case in cases]
+    columns = ["", "events", "events/s", "µs CPU per event", "peak MiB"]
+    return Report([Table("One run each", columns, rows)])
 
 
-if __name__ == "__main__":
-    main()
+def _run_inbox(bare: str, options: Options) -> Report:
+    def drain(concurrency: int, total: int, kind: str) -> Figures:
+        rate, cpu, _ = _measure_alone(postgres, "inbox", total, kind, concurrency)
+        name = f"concurrency {concurrency}"
+        return {f"{name}, events/s": rate, f"{name}, µs CPU per event": cpu}
+
+    sizes = {1: options.size(1500, 100), 16: options.size(6000, 300)}
+    scenarios = [partial(drain, *size) for size in sizes.items()]
+    targets = {f"concurrency {n}, events/s": 0.6 for n in sizes}
+    with postgres_server(durable=True) as postgres:
+        return compare(options, {"Tidegate": "Tidegate", f"bare {bare}": bare}, scenarios, targets)
+
+
+_RATES = [
+    ("faststream", 5000),
+    ("bare_consumer", 50_000),
+    ("tidegate", 50_000),
+    ("tidegate_two_competing", 30_000),
+    ("tidegate_lease", 20_000),
+    ("tidegate_transactional", 1000),
+]
+_RELAYS = [("bare_relay", 40_000), ("tidegate_relay", 40_000)]
+_BACKLOGS = [("tidegate", 10_000), ("tidegate", 1_000_000)]
+
+RATE = Benchmark("consumers_rate", "Redis Streams consumers", partial(_run, _RATES))
+RELAY = Benchmark("consumers_relay", "the outbox to Redis Streams", partial(_run, _RELAYS))
+MEMORY = Benchmark("consumers_memory", "a consumer's memory by backlog", partial(_run, _BACKLOGS))
+ASYNCPG = Benchmark(
+    "inbox_asyncpg", "the transactional inbox beside bare asyncpg", partial(_run_inbox, "asyncpg")
+)
+SESSION = Benchmark(
+    "inbox_session",
+    "the transactional inbox beside a bare AsyncSession",
+    partial(_run_inbox, "session"),
+)

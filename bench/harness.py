@@ -1,17 +1,19 @@
-"""Side-by-side measurement: passes of all cases in turn, medians, tables, and the place.
+"""What all benchmarks share: options, alternating passes, reports and the machine's description.
 
-A machine changes its speed while one measures. So each pass runs every case once, the next pass in
-the opposite order, and what is compared are medians over the passes.
+A machine's speed drifts. So each pass runs every case once, the next pass reverses the order, and
+reports compare medians.
 """
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import platform
 import statistics
 import subprocess
 import time
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -19,21 +21,8 @@ from typing import TYPE_CHECKING, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-__all__ = [
-    "Benchmark",
-    "Goal",
-    "Options",
-    "Report",
-    "Sample",
-    "Stopwatch",
-    "Summary",
-    "Table",
-    "environment",
-    "interleave",
-    "render",
-]
-
 T = TypeVar("T")
+Figures = dict[str, float]
 
 
 @dataclass(frozen=True)
@@ -53,35 +42,6 @@ class Options:
     def size(self, full: int, quick: int) -> int:
         """``full``, or ``quick`` where only a run is wanted."""
         return quick if self.quick else full
-
-
-@dataclass(frozen=True)
-class Sample:
-    """One pass of one case.
-
-    Attributes:
-        cpu: CPU seconds of this process, user and system.
-        wall: seconds by the clock on the wall.
-    """
-
-    cpu: float
-    wall: float
-
-
-class Stopwatch:
-    """Measures what runs inside ``with``; then ``.sample`` is there."""
-
-    sample: Sample
-
-    def __enter__(self) -> Stopwatch:
-        self._wall = time.perf_counter()
-        self._cpu = time.process_time()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        cpu = time.process_time() - self._cpu
-        wall = time.perf_counter() - self._wall
-        self.sample = Sample(cpu=cpu, wall=wall)
 
 
 @dataclass(frozen=True)
@@ -113,34 +73,40 @@ class Table:
 
 @dataclass(frozen=True)
 class Goal:
-    """A bound that a figure is held against.
-
-    Attributes:
-        what: what was measured, as a phrase.
-        measured: the figure.
-        at_most: the bound.
-    """
+    """A measured figure and its bound."""
 
     what: str
     measured: float
-    at_most: float
+    at_most: float | None = None
+    at_least: float | None = None
 
     @property
     def met(self) -> bool:
-        return self.measured <= self.at_most
+        if self.at_most is not None:
+            return self.measured <= self.at_most
+        return self.measured >= (self.at_least or 0)
+
+    @property
+    def bound(self) -> str:
+        return f"at least {self.at_least:g}" if self.at_least else f"at most {self.at_most:g}"
 
 
 @dataclass(frozen=True)
 class Report:
-    """What one benchmark found."""
+    """A benchmark's results. Goals depend on the machine's speed; failures are faults."""
 
-    tables: Sequence[Table]
-    goals: Sequence[Goal] = ()
-    notes: Sequence[str] = ()
-    samples: Mapping[str, Sequence[Sample]] = field(default_factory=dict)
+    tables: Sequence[Table] = ()
+    goals: list[Goal] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+
+    def limit(self, what: str, figure: float, at_most: float, unit: str = "s") -> None:
+        self.goals.append(Goal(f"{what}, {unit}", figure, at_most))
+
+    def check(self, what: str, *, good: bool) -> None:
+        (self.notes if good else self.failures).append(what)
 
     def as_json(self) -> dict[str, object]:
-        """Everything in it, as JSON can hold it."""
         return {
             **asdict(self),
             "goals": [{**asdict(goal), "met": goal.met} for goal in self.goals],
@@ -149,13 +115,7 @@ class Report:
 
 @dataclass(frozen=True)
 class Benchmark:
-    """One entry of ``bench/run.py``.
-
-    Attributes:
-        name: how it is chosen with ``--only``.
-        about: one line, what it measures.
-        run: measures and returns the report; prints nothing.
-    """
+    """One name for ``bench.run --only``. ``run`` measures and prints nothing."""
 
     name: str
     about: str
@@ -182,6 +142,56 @@ def interleave(
             samples[name].append(cases[name]())
         order.reverse()
     return samples
+
+
+def compare(
+    options: Options,
+    sides: Mapping[str, T],
+    scenarios: Sequence[Callable[[T], Figures]],
+    targets: Mapping[str, float],
+) -> Report:
+    """Run each scenario for two sides, and tabulate the ratios of the first to the second.
+
+    A target is a minimum for a figure whose name ends in ``/s``, and otherwise a maximum.
+    """
+    rows, goals = [], []
+    for scenario in scenarios:
+        cases = {name: partial(scenario, side) for name, side in sides.items()}
+        samples = interleave(cases, passes=options.passes, warm_up=False).values()
+        for name in next(iter(samples))[0]:
+            first, second = (Summary.of([one[name] for one in passes]) for passes in samples)
+            ratio, bound = first.median / max(second.median, 1e-3), ""
+            if name in targets:
+                kind = "at_least" if name.endswith("/s") else "at_most"
+                goals.append(Goal(f"{name}, ratio", ratio, **{kind: targets[name]}))
+                bound = goals[-1].bound
+            rows.append((name, first, second, ratio, bound))
+    return Report([Table(" / ".join(sides), ["", *sides, "ratio", "target"], rows)], goals)
+
+
+def in_new_process(function: Callable[..., T], *arguments: object) -> T:
+    """Call `function` in a new interpreter, whose memory and global state are its own."""
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        return pool.apply_async(function, arguments).get(timeout=1000)
+
+
+def read_peak_mib() -> float:
+    """Return this process's peak resident memory."""
+    status = Path("/proc/self/status").read_text(encoding="utf-8")
+    return int(status.partition("VmHWM:")[2].split()[0]) / 1024
+
+
+def read_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process and its children."""
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    clock = ~pid << 3 | 2  # clock_getcpuclockid(3), which Python does not expose
+    return time.clock_gettime(clock) + sum(read_cpu_seconds(int(child)) for child in children)
+
+
+def measure_cpu_percent(pid: int, seconds: float) -> float:
+    before = read_cpu_seconds(pid)
+    time.sleep(seconds)
+    return 100 * (read_cpu_seconds(pid) - before) / seconds
 
 
 def environment() -> dict[str, object]:
@@ -244,6 +254,8 @@ def _cell(value: str | float | Summary) -> str:
     if isinstance(value, str):
         return value
     if isinstance(value, Summary):
+        if value.low == value.high:
+            return _number(value.median)
         return f"{_number(value.median)} ({_number(value.low)} to {_number(value.high)})"
     return _number(value)
 
@@ -267,5 +279,6 @@ def render(report: Report) -> str:
         parts.append("\n".join(report.notes))
     for goal in report.goals:
         word = "met   " if goal.met else "MISSED"
-        parts.append(f"{word}  {goal.what}: {goal.measured:.2f}, goal at most {goal.at_most:g}")
+        parts.append(f"{word}  {goal.what}: {goal.measured:.2f}, goal {goal.bound}")
+    parts += [f"FAILED  {failure}" for failure in report.failures]
     return "\n\n".join(parts)

@@ -1,16 +1,15 @@
-"""What `Live` adds to a flush, on in-memory SQLite: python -m bench.live_flush [ROUNDS]."""
+"""What `Live` adds to a flush, on in-memory SQLite."""
 
 from __future__ import annotations
 
 import cProfile
-import json
 import statistics
-import sys
 import time
 
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from bench.harness import Benchmark, Figures, Options, Report, Table, in_new_process
 from tidegate import Live
 from tidegate.live import sessions
 
@@ -46,7 +45,7 @@ def count_calls(engine: sa.Engine) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
-def main(rounds: int) -> None:
+def measure(rounds: int) -> Figures:
     engine = sa.create_engine("sqlite://")
     Base.metadata.create_all(engine)
     calls = count_calls(engine)
@@ -61,14 +60,17 @@ def main(rounds: int) -> None:
         times[listening].append(flush(engine, Unwatched))
         sessions.listen_to_sessions()
     ratios = [on / off for on, off in zip(times[True], times[False], strict=True)]
-    result = {
-        "unwatched_us": statistics.median(times[False]),
-        "unwatched_added_time": statistics.median(ratios) - 1,
-        "unwatched_added_calls": added_calls,
-        "watched_us": statistics.median(flush(engine, Watched) for _ in range(rounds)),
+    return {
+        "unwatched, µs": statistics.median(times[False]),
+        "unwatched, % more time": 100 * (statistics.median(ratios) - 1),
+        "unwatched, % more calls": 100 * added_calls,
+        "watched, µs": statistics.median(flush(engine, Watched) for _ in range(rounds)),
     }
-    print(json.dumps(result))
 
 
-if __name__ == "__main__":
-    main(int(sys.argv[1]) if sys.argv[1:] else 500)
+def _run(options: Options) -> Report:
+    figures = in_new_process(measure, options.size(500, 5))
+    return Report([Table("Flushing one row", ["", "measured"], list(figures.items()))])
+
+
+BENCHMARK = Benchmark("live_flush", "what Live adds to a SQLAlchemy flush", _run)

@@ -1,20 +1,14 @@
 """The outbox relay on PostgreSQL, beside a bare asyncpg script and txoutbox.
 
-Usage: python -m bench.outbox [rate] [backlog] [latency]
-
 Each relay runs in a new process and drains a prefilled table into a sink that only counts.
 """
 
 from __future__ import annotations
 
 import asyncio
-import multiprocessing
-import re
 import statistics
-import sys
 import tempfile
 import time
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +17,7 @@ import txoutbox
 from sqlalchemy.ext.asyncio import create_async_engine
 from txoutbox.adapters.postgres import PostgresStorage
 
+from bench.harness import Benchmark, Options, Report, Table, in_new_process, read_peak_mib
 from tests.databases import postgres_server
 from tests.servers import serve_process
 from tidegate import EventBus
@@ -110,13 +105,11 @@ async def drain(url: str, relay: str, rows: int, batch: int) -> float:
     return sink.rate
 
 
-def measure(url: str, relay: str, rows: int, batch: int) -> None:
-    rate = asyncio.run(drain(url, relay, rows, batch))
-    peak = int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) / 1024
-    print(f"{relay:22}{rows:>10,} rows  batch {batch}{rate:>9,.0f}/s{peak:>5.0f} MiB", flush=True)
+def measure(url: str, relay: str, rows: int, batch: int) -> tuple[float, float]:
+    return asyncio.run(drain(url, relay, rows, batch)), read_peak_mib()
 
 
-async def latency(url: str, config: Path) -> None:
+async def latency(url: str, config: Path, count: int) -> list[float]:
     await upgrade(url)
     engine = create_async_engine(url.replace("postgresql", "postgresql+asyncpg", 1))
     samples = []
@@ -125,7 +118,7 @@ async def latency(url: str, config: Path) -> None:
             EventBus.from_config(config, relay=False) as bus,
             connect(server, channels=["orders"], from_beginning=True) as stream,
         ):
-            for _ in range(210):
+            for _ in range(count + 10):
                 await asyncio.sleep(0.1)
                 async with engine.begin() as tx:
                     await bus.publish(EVENT, tx=tx)
@@ -134,29 +127,38 @@ async def latency(url: str, config: Path) -> None:
                     pass
                 samples.append(1000 * (time.perf_counter() - started))
     await engine.dispose()
-    cuts = statistics.quantiles(samples[10:], n=100)
-    print(f"commit to SSE client: p50 {cuts[49]:.1f} ms, p99 {cuts[98]:.1f} ms")
+    return statistics.quantiles(samples[10:], n=100)
 
 
-def main() -> None:
-    parts = sys.argv[1:] or ["rate", "backlog", "latency"]
+def _drain_all(runs: list[tuple[str, int, int]]) -> Report:
+    with postgres_server(durable=True) as server:
+        rows = [(*run, *in_new_process(measure, server.create_database(), *run)) for run in runs]
+    return Report([Table("One run each", ["", "rows", "batch", "events/s", "peak MiB"], rows)])
+
+
+def _run_rate(options: Options) -> Report:
     relays = ("bare asyncpg", "Tidegate", "Tidegate with history", "txoutbox")
-    runs = [(relay, 50_000, batch) for batch in (100, 500) for relay in relays if "rate" in parts]
-    runs += [("Tidegate", rows, 500) for rows in (10_000, 1_000_000) if "backlog" in parts]
+    batches = (500,) if options.quick else (100, 500)
+    return _drain_all([(one, options.size(50_000, 2000), n) for n in batches for one in relays])
+
+
+def _run_backlog(options: Options) -> Report:
+    return _drain_all([("Tidegate", n, 500) for n in (10_000, options.size(1_000_000, 2000))])
+
+
+def _run_latency(options: Options) -> Report:
     with postgres_server(durable=True) as server, tempfile.TemporaryDirectory() as folder:
-        for run in runs:
-            with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-                pool.submit(measure, server.create_database(), *run).result()
-        if "latency" in parts:
-            url, config = server.create_database(), Path(folder, "tidegate.toml")
-            config.write_text(f"""
-                [events]
-                database.url = "{url}"
-                transports = {{ outbox.enabled = true, live.enabled = true }}
-                routing = [{{ pattern = "*", transports = ["outbox", "live"], channel = "orders" }}]
-            """)
-            asyncio.run(latency(url, config))
+        url, config = server.create_database(), Path(folder, "tidegate.toml")
+        config.write_text(f"""
+            [events]
+            database.url = "{url}"
+            transports = {{ outbox.enabled = true, live.enabled = true }}
+            routing = [{{ pattern = "*", transports = ["outbox", "live"], channel = "orders" }}]
+        """)
+        cuts = asyncio.run(asyncio.wait_for(latency(url, config, options.size(200, 10)), 300))
+    return Report([Table("Commit to SSE client", ["p50 ms", "p99 ms"], [(cuts[49], cuts[98])])])
 
 
-if __name__ == "__main__":
-    main()
+RATE = Benchmark("outbox_rate", "the relay beside a bare script and txoutbox", _run_rate)
+BACKLOG = Benchmark("outbox_backlog", "the relay's rate and memory by backlog", _run_backlog)
+LATENCY = Benchmark("outbox_latency", "commit to client at 10 events/s", _run_latency)

@@ -6,84 +6,60 @@ import argparse
 import json
 import sys
 import time
+import traceback
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bench import (
-    baseline,
-    channel_fanout,
-    channel_publish,
-    cluster,
-    cursor,
-    events_codec,
-    events_memory,
-    gateway_fanout,
-    gateway_latency,
-    gateway_publish,
-    nats_broker,
-    postgres_broker,
-    publish,
-    runs,
-)
-from bench.harness import Benchmark, Options, environment, render
+from bench.harness import Benchmark, Options, Report, environment, render
+from bench.streams.place import raise_open_files
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["BENCHMARKS", "main"]
-
-BENCHMARKS: tuple[Benchmark, ...] = (
-    channel_publish.BENCHMARK,
-    channel_fanout.BENCHMARK,
-    cursor.BENCHMARK,
-    gateway_publish.BENCHMARK,
-    gateway_latency.BENCHMARK,
-    gateway_fanout.BENCHMARK,
-    publish.TARGETS,
-    publish.BROKERS,
-    baseline.BENCHMARK,
-    cluster.BENCHMARK,
-    nats_broker.BENCHMARK,
-    postgres_broker.BENCHMARK,
-    runs.BENCHMARK,
-    events_codec.BENCHMARK,
-    events_memory.BENCHMARK,
-)
-
-ON_REQUEST = {
-    baseline.BENCHMARK,
-    cluster.BENCHMARK,
-    nats_broker.BENCHMARK,
-    postgres_broker.BENCHMARK,
-}
-"""These run only when selected with ``--only``."""
-
+MODULES = """
+    publish asgi runs live_flush baseline centrifugo scale cluster nats_broker postgres_broker
+    outbox consumers scenarios.storm scenarios.refused scenarios.catch_up scenarios.churn
+    scenarios.drain scenarios.proxies scenarios.slow_clients scenarios.dashboard
+"""
+DEFAULT = ("publish", "publish_brokers", "asgi", "runs", "live_flush")
 LATEST = Path(__file__).resolve().parent / "results" / "latest.json"
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Measure, print, write the JSON, and return the exit status.
+def load_benchmarks() -> dict[str, Benchmark]:
+    """Import the benchmarks. Doing so at the top would add to every child process's memory."""
+    modules = [import_module(f"bench.{name}") for name in MODULES.split()]
+    values = [value for module in modules for value in vars(module).values()]
+    return {value.name: value for value in values if isinstance(value, Benchmark)}
 
-    1 only with ``--enforce`` and a missed goal: a busy machine is no reason for a red build.
-    """
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Measure, print and write the JSON. Return 1 for a failure or an enforced, missed goal."""
     parser = argparse.ArgumentParser(prog="bench", description="Side-by-side benchmarks.")
     parser.add_argument("--quick", action="store_true", help="small numbers: does it run")
     parser.add_argument("--passes", type=int, default=3, help="passes of each case (default 3)")
-    parser.add_argument("--only", action="append", choices=[b.name for b in BENCHMARKS])
+    parser.add_argument("--only", action="append", help="a name, or a prefix of names")
+    parser.add_argument("--all", action="store_true", help="run every benchmark")
     parser.add_argument("--baseline", metavar="COMMIT", help="a commit to compare with")
     parser.add_argument("--json", type=Path, default=LATEST, help="where the figures go")
     parser.add_argument("--enforce", action="store_true", help="exit 1 when a goal is missed")
     parser.add_argument("--list", action="store_true", help="list the benchmarks and stop")
     asked = parser.parse_args(arguments)
 
+    benchmarks = load_benchmarks()
     if asked.list:
-        for benchmark in BENCHMARKS:
-            print(f"{benchmark.name:18} {benchmark.about}")
+        for benchmark in benchmarks.values():
+            print(f"{benchmark.name:22} {benchmark.about}")
         return 0
     passes = 1 if asked.quick else asked.passes
     if passes < 1:
         parser.error("--passes must be at least 1")
+    selected: list[str] = []
+    for word in benchmarks if asked.all else asked.only or DEFAULT:
+        names = [word] if word in benchmarks else [n for n in benchmarks if n.startswith(word)]
+        selected += names or parser.error(f"no benchmark starts with {word!r}; see --list")
 
+    raise_open_files()
     options = Options(passes=passes, quick=asked.quick, baseline=asked.baseline)
     place = environment()
     print(
@@ -91,17 +67,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
         f"{passes} interleaved passes; m (a to b) = median, lowest, highest"
     )
     reports: dict[str, object] = {}
-    missed = 0
-    selected = asked.only or [b.name for b in BENCHMARKS if b not in ON_REQUEST]
-    for benchmark in BENCHMARKS:
-        if benchmark.name not in selected:
-            continue
+    failed = False
+    for benchmark in map(benchmarks.__getitem__, dict.fromkeys(selected)):
         print(f"\n== {benchmark.name}: {benchmark.about}\n", flush=True)
         started = time.monotonic()
-        report = benchmark.run(options)
+        try:
+            report = benchmark.run(options)
+        except Exception:  # noqa: BLE001 - keep the other benchmarks' results
+            report = Report(failures=[traceback.format_exc()])
         print(f"{render(report)}\n\ntook {time.monotonic() - started:.0f} s", flush=True)
         reports[benchmark.name] = report.as_json()
-        missed += sum(not goal.met for goal in report.goals)
+        failed |= bool(report.failures) or (asked.enforce and not all(g.met for g in report.goals))
 
     asked.json.parent.mkdir(parents=True, exist_ok=True)
     text = json.dumps(
@@ -111,7 +87,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     asked.json.write_text(text + "\n", encoding="utf-8")
     print(f"\nfigures written to {asked.json}")
-    return int(missed > 0 and asked.enforce)
+    return int(failed)
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@
 #   proxies     nginx and Caddy
 #   npm         the npm packages pinned in js/ and tests/interop/
 #   bench       taskset, wrk, and where available iproute2 and nginx with nchan
+#   centrifugo  Centrifugo, built into .tools with Go
 #
 # On Debian and Ubuntu, apt installs missing system packages. Elsewhere the script names them and
 # exits with 1. pip and npm use their own index, proxy and certificate settings.
@@ -27,6 +28,7 @@ VENV=.venv
 LOCK=requirements/dev.txt
 STAMP=$VENV/.tidegate-stamp
 NATS_MODULE=github.com/nats-io/nats-server/v2@v2.14.7
+CENTRIFUGO_MODULE=github.com/centrifugal/centrifugo/v6@v6.9.1
 C_PART=src/tidegate/stream/engine/_writes
 NPM_STAMP=node_modules/.tidegate-stamp
 
@@ -138,6 +140,14 @@ need_mysql() {
     say "installing MySQL 8 into .tools/mysql"
     "$conda" create -q -y -p "$(pwd -P)/.tools/mysql" --override-channels -c conda-forge mysql-server=8.4 >&2 ||
         die "$conda could not install mysql-server (see above)"
+}
+
+need_centrifugo() {
+    [ -x .tools/centrifugo ] && return 0
+    command -v go >/dev/null 2>&1 || die "missing: Centrifugo; install Go to build it, or link it as .tools/centrifugo"
+    say "building $CENTRIFUGO_MODULE into .tools"
+    CGO_ENABLED=0 GOBIN="$(pwd -P)/.tools" go install "$CENTRIFUGO_MODULE" >&2 ||
+        die "go could not build Centrifugo (see above)"
 }
 
 # nchan is only a comparison, so the benchmarks also run without it.
@@ -305,6 +315,7 @@ for need in "$@"; do
         proxies) need_servers nginx:nginx caddy:caddy ;;
         npm) NPM=1 ;;
         bench) need_bench ;;
+        centrifugo) need_centrifugo ;;
         *) die "unknown group: $need" ;;
     esac
 done

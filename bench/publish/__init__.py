@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -12,15 +11,22 @@ from pathlib import Path
 
 import httpx
 
-from bench.baseline import at_commit, measure_streams, select_cores
-from bench.harness import Benchmark, Goal, Options, Report, Sample, Summary, Table, interleave
+from bench.baseline import at_commit, find_tidegate, measure_streams, select_cores
+from bench.harness import (
+    Benchmark,
+    Goal,
+    Options,
+    Report,
+    Summary,
+    Table,
+    interleave,
+    read_cpu_seconds,
+)
 from bench.streams.competitors import Competitor, competitors
 from bench.streams.measure import MeasureFailed, run_server
 from bench.streams.place import raise_open_files
 from bench.streams.programs import build
 from tests.redis_servers import redis_server
-
-__all__ = ["BROKERS", "TARGETS"]
 
 _HERE = Path(__file__).parent
 _KEY = "the-api-key-of-a-benchmark-is-no-secret"
@@ -44,27 +50,22 @@ def _configure(server: Competitor, broker: str, *, key: bool) -> Competitor:
     )
 
 
-def _cpu_seconds(pid: int) -> float:
-    """Return the CPU time of a process and its children."""
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    clock = ~pid << 3 | 2  # clock_getcpuclockid(3), which Python does not expose
-    return time.clock_gettime(clock) + sum(_cpu_seconds(int(child)) for child in children)
-
-
-def _publish(server: Competitor, port: int, pid: int, batch: int, channels: int) -> Sample:
-    """Saturate the server for one second and return the time per event."""
+def publish(
+    server: Competitor, port: int, pid: int, batch: int, channels: int, seconds: float = 1
+) -> tuple[float, float, float]:
+    """Saturate the server. Return the events, their rate and the µs of CPU for each."""
     command = [
-        *("taskset", "-c", str(select_cores()[1]), "wrk", "-t1", "-d1"),
+        *("taskset", "-c", str(select_cores()[1]), "wrk", "-t1", f"-d{seconds}"),
         *("-c32" if batch == 1 else "-c8", "-s", str(_HERE / "load.lua")),
         *(f"-H{header}" for header in server.urls["private"].credentials),
         *(f"http://127.0.0.1:{port}", "--", server.name, str(batch), str(channels)),
     ]
-    before = _cpu_seconds(pid)
+    before = read_cpu_seconds(pid)
     output = subprocess.check_output(command, text=True, timeout=60)
     events, seconds, failures = map(float, output.split()[-3:])
     if failures or not events:
         raise MeasureFailed(f"publishing to {server.name} failed: {output}")
-    return Sample(cpu=(_cpu_seconds(pid) - before) / events, wall=seconds / events)
+    return events, events / seconds, 1e6 * (read_cpu_seconds(pid) - before) / events
 
 
 def _create_channels(port: int, count: int) -> None:
@@ -85,11 +86,11 @@ def _saturate(
             port, pid = stack.enter_context(run_server(server, select_cores()[0]))
             if load == _WIDE:
                 _create_channels(port, _LOADS[load][1])
-            runs[f"{server.name}: {load}"] = partial(_publish, server, port, pid, *_LOADS[load])
+            runs[f"{server.name}: {load}"] = partial(publish, server, port, pid, *_LOADS[load])
         samples = interleave(runs, passes=options.passes, warm_up=not options.quick)
-    cpu = {name: [one.cpu * 1e6 for one in passes] for name, passes in samples.items()}
+    cpu = {name: [used for _, _, used in passes] for name, passes in samples.items()}
     rows = [
-        (name, Summary.of([1 / one.wall for one in passes]), Summary.of(cpu[name]))
+        (name, Summary.of([rate for _, rate, _ in passes]), Summary.of(cpu[name]))
         for name, passes in samples.items()
     ]
     return Table("No subscribers", ["", "events/s", "µs CPU per event"], rows), cpu
@@ -106,7 +107,7 @@ def _deliver(servers: list[Competitor], options: Options) -> tuple[Table, dict[s
 
 
 def _run_targets(options: Options) -> Report:
-    tidegate = competitors(build(), raise_open_files())["tidegate"]
+    tidegate = find_tidegate()
     memory, keyed = (_configure(tidegate, "memory:", key=key) for key in (False, True))
     program = [sys.executable, str(_HERE / "minimal.py")]
     minimal = replace(tidegate, name="minimal", command=lambda port, _: [*program, str(port)])
@@ -132,7 +133,7 @@ def _run_targets(options: Options) -> Report:
 
 
 def _run_brokers(options: Options) -> Report:
-    found = competitors(build(), raise_open_files())
+    found = competitors(build(with_go=False), raise_open_files())
     nchan = [found["nchan"]] if "nchan" in found else []
     with redis_server() as redis:
         servers = [

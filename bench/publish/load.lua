@@ -9,14 +9,23 @@ function init(args)
   local nchan, channels, data = args[1] == "nchan", tonumber(args[3]), ("x"):rep(200)
   batch, marker = tonumber(args[2]), nchan and "last message id" or '"epoch"'
   wrk.headers["Content-Type"] = "application/json"
+  local path, item, list = "/v1/publish", '{"channel":"load:%d","type":"tick","data":"%s"}', "[%s]"
+  if args[1]:find("^centrifugo") then
+    path, item = "/api/publish", '{"channel":"load:%d","data":"%s"}'
+    if batch > 1 then
+      -- Without "parallel", Centrifugo makes one Redis round trip after another.
+      list = '{"parallel":' .. tostring(args[1]:find("redis") ~= nil) .. ',"commands":[%s]}'
+      path, item = "/api/batch", '{"publish":' .. item .. "}"
+    end
+  end
   for r = 0, channels / batch - 1 do
     local items = {}
     for i = 1, batch do
-      items[i] = ('{"channel":"load:%d","type":"tick","data":"%s"}'):format(r * batch + i, data)
+      items[i] = item:format(r * batch + i, data)
     end
-    local body = batch == 1 and items[1] or "[" .. table.concat(items, ",") .. "]"
+    local body = batch == 1 and items[1] or list:format(table.concat(items, ","))
     requests[r + 1] = nchan and wrk.format("POST", "/pub?c=" .. r, nil, data)
-      or wrk.format("POST", "/v1/publish", nil, body)
+      or wrk.format("POST", path, nil, body)
   end
 end
 

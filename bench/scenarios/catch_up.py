@@ -1,14 +1,12 @@
-"""Let a client on a slow link catch up with 100,000 events, and print what that costs.
+"""Let a client on a slow link catch up with 100,000 events, and report what that costs.
 
 Starts a server with a history on disk, publishes, and resumes over a socket that reads a few
 megabytes a second, while live events go on. Each event must come once and in order, the client
-must end up live without an eviction, and the server must hold little of it at any time. Ends with
-1 if a promise is broken.
+must end up live without an eviction, and the server must hold little of it at any time.
 """
 
 from __future__ import annotations
 
-import argparse
 import sys
 import tempfile
 import time
@@ -16,7 +14,7 @@ from pathlib import Path
 
 import httpx
 
-from bench.scenarios.stream import Report
+from bench.harness import Benchmark, Options, Report
 from tests.integration.slow_link import Publisher, SlowLink, memory
 from tests.servers import ServedProcess, serve_command
 
@@ -35,7 +33,7 @@ def catch_up(
     began = time.perf_counter()
     publisher.send(missed)
     seconds = time.perf_counter() - began
-    print(f"     {missed:,} events published over HTTP in {seconds:.1f} s")
+    report.notes.append(f"{missed:,} events published over HTTP in {seconds:.1f} s")
 
     pid = url.process.pid
     before = memory(pid)
@@ -50,8 +48,8 @@ def catch_up(
                 due += LIVE_EVERY
                 publisher.send()
         seconds = time.perf_counter() - began
-        print(
-            f"     caught up in {seconds:.1f} s: {link.received / MEBIBYTE:.1f} MiB "
+        report.notes.append(
+            f"caught up in {seconds:.1f} s: {link.received / MEBIBYTE:.1f} MiB "
             f"at {link.received / seconds / 1e6:.2f} MB/s, {link.last / seconds:,.0f} events/s, "
             f"{publisher.last - missed - 1:,} live events meanwhile"
         )
@@ -68,18 +66,14 @@ def catch_up(
     evictions, resyncs = figures["node"]["evictions"], figures["node"]["resyncs"]
     report.check(f"evictions: {evictions or 0}", good=not evictions)
     report.check(f"resyncs: {resyncs or 0}", good=not resyncs)
-    print(f"     {len(figures['reads'])} history reads")
+    report.notes.append(f"{len(figures['reads'])} history reads")
     grown = (memory(pid, "VmHWM") - before) / MEBIBYTE
-    report.say(f"memory beyond the {before / MEBIBYTE:.0f} MiB from before", grown, 50, "MiB")
+    report.limit(f"memory beyond the {before / MEBIBYTE:.0f} MiB from before", grown, 50, "MiB")
 
 
-def main() -> int:
-    """Run it and return the exit code."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--missed", type=int, default=100_000, help="events (default 100,000)")
-    parser.add_argument("--rate", type=float, default=3.0, help="MB/s of the link (default 3)")
-    asked = parser.parse_args()
+def _measure(options: Options) -> Report:
     report = Report()
+    missed = options.size(100_000, 5000)
     with (
         tempfile.TemporaryDirectory() as folder,
         serve_command(
@@ -89,13 +83,12 @@ def main() -> int:
             "--broker",
             f"sqlite:///{folder}/history.sqlite3",
             "--history-size",
-            str(2 * asked.missed),
+            str(2 * missed),
         ) as url,
         httpx.Client(base_url=str(url), trust_env=False, timeout=30) as client,
     ):
-        catch_up(url, client, report, missed=asked.missed, rate=asked.rate * 1e6)
-    return 0 if report.kept else 1
+        catch_up(url, client, report, missed=missed, rate=3e6)
+    return report
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+BENCHMARK = Benchmark("catch_up", "a replay of 100,000 events over a slow link", _measure)

@@ -1,19 +1,17 @@
-"""Connect and cut 500 streams a second for ten minutes, and print what is left behind.
+"""Connect and cut 500 streams a second for ten minutes, and report what is left behind.
 
 Starts a server and holds some streams open; meanwhile others come and go, cut in turn by a reset,
 by an end and by half an end, while events are published to all. In the end the server must have as
 many descriptors as before, no stream that nobody holds, and no more memory than after the first
-minute. Ends with 1 if a promise is broken.
+minute.
 """
 
 from __future__ import annotations
 
-import argparse
 import random
 import selectors
 import socket
 import struct
-import sys
 import time
 from collections import deque
 from pathlib import Path
@@ -21,13 +19,14 @@ from typing import TYPE_CHECKING
 
 import httpx
 
-from bench.scenarios.stream import Report
+from bench.harness import Benchmark, Options, Report
 from tests.integration.slow_link import memory
-from tests.servers import ServedProcess, serve_command
+from tests.servers import ServedProcess, serve_process
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+RATE = 500
 CHANNELS = 20
 HISTORY = 1000
 """Events that a channel keeps unless told otherwise."""
@@ -155,20 +154,19 @@ def fill(client: httpx.Client, load: Churn) -> None:
                 load.turn(0.01)
 
 
-def churn(url: ServedProcess, *, seconds: float, rate: int, seed: int) -> int:
-    """Let streams come and go for a while, then look; return the exit status."""
-    report = Report()
+def churn(url: ServedProcess, report: Report, *, seconds: float) -> None:
+    """Let streams come and go for a while, then check for leaks."""
     pid = url.process.pid
     with httpx.Client(base_url=str(url), trust_env=False, timeout=20) as client:
         client.get("/healthz")
         before = descriptors(pid)
-        load = Churn(url.address, random.Random(seed))
+        load = Churn(url.address, random.Random(1))
         fill(client, load)
         began = time.monotonic()
         settled: int | None = None
         published = 0
         while (passed := time.monotonic() - began) < seconds:
-            while load.opened < rate * passed and load.open_streams < MOST_OPEN:
+            while load.opened < RATE * passed and load.open_streams < MOST_OPEN:
                 load.open()
                 if load.open_streams > HELD:
                     load.cut()
@@ -183,8 +181,8 @@ def churn(url: ServedProcess, *, seconds: float, rate: int, seed: int) -> int:
         while load.open_streams:
             load.cut()
         a_second = load.opened / seconds
-        print(f"     {load.opened:,} streams in {seconds:.0f} s, {a_second:.0f} a second")
-        print(f"     {load.answered:,} were answered, and {published:,} events published")
+        report.notes.append(f"{load.opened:,} streams in {seconds:.0f} s, {a_second:.0f} a second")
+        report.notes.append(f"{load.answered:,} were answered, and {published:,} events published")
         report.check(f"refused or ended by the server: {load.refused}", good=load.refused == 0)
         deadline = time.monotonic() + 30
         while (left := subscribers(client)) and time.monotonic() < deadline:
@@ -197,19 +195,13 @@ def churn(url: ServedProcess, *, seconds: float, rate: int, seed: int) -> int:
         drift = (after - settled) / settled
         told = f"{settled / 2**20:.1f} MiB after a tenth, {after / 2**20:.1f} MiB at the end"
         report.check(f"memory: {told}, {drift:+.1%}", good=drift < DRIFT)
-    return 0 if report.kept else 1
 
 
-def main() -> int:
-    """Read the arguments, and do it."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=600)
-    parser.add_argument("--rate", type=int, default=500, help="streams opened, and cut, a second")
-    parser.add_argument("--seed", type=int, default=1)
-    asked = parser.parse_args()
-    with serve_command(sys.executable, "-m", "tidegate", "serve", "--dev", "--port", "0") as url:
-        return churn(url, seconds=asked.seconds, rate=asked.rate, seed=asked.seed)
+def _measure(options: Options) -> Report:
+    report = Report()
+    with serve_process("--dev") as url:
+        churn(url, report, seconds=options.size(600, 3))
+    return report
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+BENCHMARK = Benchmark("churn", "leaks at 500 new streams per second for ten minutes", _measure)

@@ -1,16 +1,14 @@
-"""Stop a server that has 10,000 streams, and print when its clients are asked back.
+"""Stop a server that has 10,000 streams, and report when its clients are asked back.
 
 Each stream must end with a farewell, over the time that was given for that, while the server still
 answers that it drains. When a client ended and what it was told to wait make the time of its
 return: over all clients that must be flat. Then the server is started again with the same data, and
 some hundred of them return with their cursors and miss nothing. A client that does not read holds
-nothing up, and a second signal ends it all at once; under granian too. Ends with 1 if a promise is
-broken.
+nothing up, and a second signal ends it all at once; under granian too.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import selectors
@@ -26,8 +24,8 @@ from typing import TYPE_CHECKING
 
 import httpx
 
+from bench.harness import Benchmark, Options, Report
 from bench.scenarios.storm import Storm
-from bench.scenarios.stream import Report
 from tests.integration.slow_link import Publisher
 from tests.servers import (
     ServedProcess,
@@ -212,15 +210,15 @@ def judge_returns(clients: Sequence[Client], began: float, report: Report) -> No
     # Counted from the first one on, so that every second but the last is a whole one.
     back = Counter(int(moment - first) for moment in returns)
     whole = [back[second] for second in range(int(last - first))]
-    print("     second   ended   asked back")
+    report.notes.append("second   ended   asked back")
     for second in range(int(last) + 1):
         shown = back[second - int(first)] if second >= int(first) else 0
-        print(f"     {second:6} {ended[second]:7,} {shown:12,}")
+        report.notes.append(f"{second:6} {ended[second]:7,} {shown:12,}")
     average = sum(whole) / len(whole)
     worst = max(abs(count - average) / average for count in whole)
     waits = [client.retry / 1000 for client in clients]
-    print(f"     clients wait {min(waits):.1f} to {max(waits):.1f} s")
-    report.say(
+    report.notes.append(f"clients wait {min(waits):.1f} to {max(waits):.1f} s")
+    report.limit(
         f"asked back in each of {len(whole)} whole seconds: {average:,.0f}, the farthest from that",
         100 * worst,
         100 * TOLERANCE,
@@ -244,7 +242,7 @@ def drained(
     for one in crowd.clients:
         one.last = publisher.last
     visitor = Visitor(str(url), publisher)
-    print(f"     {count:,} streams are open, and one that is not read")
+    report.notes.append(f"{count:,} streams are open, and one that is not read")
     began = time.monotonic()
     url.process.terminate()
     visitor.start()
@@ -256,12 +254,12 @@ def drained(
     clients = crowd.clients
     told = sum(one.farewell for one in clients)
     report.check(f"farewells: {told:,} of {count:,}", good=told == count)
-    report.say("the first answer of /readyz that it is not ready", visitor.red - began, 1)
-    report.say("the first new stream refused", visitor.refused - began, 1)
+    report.limit("the first answer of /readyz that it is not ready", visitor.red - began, 1)
+    report.limit("the first new stream refused", visitor.refused - began, 1)
     report.check(
         f"it answered for {visitor.gone - began:.1f} s", good=visitor.gone - began >= 0.9 * seconds
     )
-    report.say(f"the process has ended, with status {code}", took, seconds + 3)
+    report.limit(f"the process has ended, with status {code}", took, seconds + 3)
     report.check("it ended well", good=code == 0)
     judge_returns(clients, began, report)
     try:
@@ -291,7 +289,7 @@ def returned(url: ServedProcess, held: list[tuple[int, str]], last: int, report:
         storm.close()
     good = sum(one.last == last and not one.wrong for one in storm.clients)
     missed = [last - number for number, _ in held]
-    print(f"     they had missed {min(missed)} to {max(missed)} events")
+    report.notes.append(f"they had missed {min(missed)} to {max(missed)} events")
     report.check(
         f"returned after the restart, and have every event once: {good} of {len(held)}",
         good=good == len(held),
@@ -313,7 +311,7 @@ def hurried(url: ServedProcess, path: str, count: int, report: Report, *, group:
     crowd.to_end()
     url.process.wait(TIMEOUT)
     crowd.close()
-    report.say(f"a second signal, {count:,} streams: all has ended", time.monotonic() - began, 3)
+    report.limit(f"a second signal, {count:,} streams: all has ended", time.monotonic() - began, 3)
 
 
 def under_granian(count: int, seconds: float, report: Report) -> None:
@@ -328,7 +326,9 @@ def under_granian(count: int, seconds: float, report: Report) -> None:
         url.process.terminate()
         crowd.to_end()
         code = url.process.wait(TIMEOUT)
-        report.say(f"granian has ended, with status {code}", time.monotonic() - began, seconds + 3)
+        report.limit(
+            f"granian has ended, with status {code}", time.monotonic() - began, seconds + 3
+        )
         told = sum(one.farewell for one in crowd.clients)
         report.check(f"farewells: {told:,} of {count:,}", good=told == count)
         judge_returns(crowd.clients, began, report)
@@ -337,29 +337,23 @@ def under_granian(count: int, seconds: float, report: Report) -> None:
         hurried(url, "/bare", count, report, group=True)
 
 
-def main() -> int:
-    """Run it and return the exit code."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--streams", type=int, default=10_000, help="how many (default 10,000)")
-    parser.add_argument("--seconds", type=float, default=10, help="drain_seconds (default 10)")
-    parser.add_argument("--granian", type=int, default=500, help="under granian (default 500)")
-    asked = parser.parse_args()
+def _measure(options: Options) -> Report:
     report = Report()
+    streams, seconds = options.size(10_000, 500), options.size(10, 3)
     with tempfile.TemporaryDirectory() as data:
-        env = {"TIDEGATE__SERVER__DRAIN_SECONDS": str(asked.seconds)}
-        options = ["--dev", "--data", data]
+        env = {"TIDEGATE__SERVER__DRAIN_SECONDS": str(seconds)}
+        flags = ["--dev", "--data", data]
         with (
-            serve_process(*options, env=env) as url,
+            serve_process(*flags, env=env) as url,
             httpx.Client(base_url=str(url), trust_env=False, timeout=20) as client,
         ):
-            held, last = drained(url, client, asked.streams, asked.seconds, report)
-        with serve_process(*options, env={"TIDEGATE__SERVER__DRAIN_SECONDS": "1000"}) as url:
+            held, last = drained(url, client, streams, seconds, report)
+        with serve_process(*flags, env={"TIDEGATE__SERVER__DRAIN_SECONDS": "1000"}) as url:
             wait_until(lambda: httpx.get(f"{url}/readyz", trust_env=False).status_code == 200)
             returned(url, held, last, report)
-            hurried(url, STREAM, asked.streams // 5, report, group=False)
-    under_granian(asked.granian, min(asked.seconds, 5), report)
-    return 0 if report.kept else 1
+            hurried(url, STREAM, streams // 5, report, group=False)
+    under_granian(options.size(500, 100), min(seconds, 5), report)
+    return report
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+BENCHMARK = Benchmark("drain", "a graceful shutdown with 10,000 streams", _measure)

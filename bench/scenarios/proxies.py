@@ -1,16 +1,13 @@
-"""Hold streams behind nginx and Caddy for two idle minutes, and print how they fared.
+"""Hold streams behind nginx and Caddy for two idle minutes, and report how they fared.
 
 Starts ``tidegate serve``, and each configuration of ``examples/`` in front of it. Behind each, over
 HTTP/1.1 and over HTTP/2, both with TLS, the first byte of a stream must come within 200 ms, and a
-stream to which nobody publishes must live for two minutes and then get the next event. Ends with 1
-if a promise is broken.
+stream to which nobody publishes must live for two minutes and then get the next event.
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
-import sys
 import tempfile
 import threading
 import time
@@ -19,7 +16,7 @@ from pathlib import Path
 
 import httpx
 
-from bench.scenarios.stream import Report
+from bench.harness import Benchmark, Options, Report
 from tests.integration.reverse_proxies import CONFIGURATIONS, run_proxy
 from tests.servers import ServedProcess, serve_process, wait_until
 
@@ -102,11 +99,7 @@ def hold(node: ServedProcess, clients: list[Held], seconds: float, report: Repor
         report.check(f"{client.name}, {seconds:g} idle seconds: {what}", good=client.outcome == "")
 
 
-def main() -> int:
-    """Take all measurements and return the exit code."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seconds", type=float, default=120, help="of silence (default 120)")
-    asked = parser.parse_args()
+def _measure(options: Options) -> Report:
     report = Report()
     clients = []
     with ExitStack() as stack:
@@ -118,11 +111,12 @@ def main() -> int:
                 name = f"{configuration}, {version}"
                 times = first_byte(proxy.url, version)
                 what = f"{name}, first byte, median (worst {max(times):.3f} s)"
-                report.say(what, statistics.median(times), FIRST_BYTE)
+                report.limit(what, statistics.median(times), FIRST_BYTE)
                 clients.append(Held(name, proxy.url, version))
-        hold(node, clients, asked.seconds, report)
-    return 0 if report.kept else 1
+        hold(node, clients, options.size(120, 2), report)
+    return report
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+BENCHMARK = Benchmark(
+    "proxies", "time to first byte and idle streams behind nginx and Caddy", _measure
+)

@@ -1,22 +1,20 @@
-"""Let 2,000 clients come at once where 125 a second may, and print when they come back.
+"""Let 2,000 clients come at once where 125 a second may, and report when they come back.
 
 Starts a server, and opens streams over bare sockets: half of the clients as a browser's
 EventSource, which is refused by a stream that ends, half as programs, which are refused by a
 status. Each waits as long as it was told, as both kinds do. They must come back spread, none of
-them sooner than it was told, and all must get in. Ends with 1 if a promise is broken.
+them sooner than it was told, and all must get in.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import re
-import sys
 import time
 from collections import Counter
 from contextlib import suppress
 
-from bench.scenarios.stream import Report
+from bench.harness import Benchmark, Options, Report
 from tests.servers import serve_process
 
 TOKEN = "a-token-for-the-time-of-this-script"
@@ -139,35 +137,31 @@ def judge(clients: list[Client], report: Report) -> None:
     report.check(f"came more than once in the time they were told: {hasty}", good=not hasty)
     returns = show(clients)
     spread = sum(returns.values()) / (high - low)
-    report.say("busiest second, beside a flat rate", max(returns.values()) / spread, 2.0, "times")
+    report.limit("busiest second, beside a flat rate", max(returns.values()) / spread, 2.0, "times")
     outside = sum(len(client.came) == len(client.told) for client in clients)
     report.check(f"still outside: {outside}", good=not outside)
 
 
-def show(clients: list[Client]) -> Counter[int]:
+def show(clients: list[Client], report: Report) -> Counter[int]:
     """Print how many came back in each second, and return how many did for the first time."""
     began = min(client.came[0] for client in clients)
     first = Counter(int(one.came[1] - began) for one in clients if len(one.came) > 1)
     later = Counter(int(at - began) for client in clients for at in client.came[2:])
-    print("     seconds after the rush, clients that came back (+ once more)")
+    report.notes.append("seconds after the rush, clients that came back (+ once more)")
     for second in range(min(first), max([*first, *later]) + 1):
         bar = "#" * (first[second] // 4) + "+" * (later[second] // 4)
-        print(f"     {second:3} {first[second] + later[second]:4} {bar}")
+        report.notes.append(f"{second:3} {first[second] + later[second]:4} {bar}")
     return first
 
 
-def main() -> int:
-    """Run it; the exit code says whether all promises were kept."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--clients", type=int, default=2000, help="how many (default 2,000)")
-    count = parser.parse_args().clients
+def _measure(options: Options) -> Report:
     report = Report()
+    count = options.size(2000, 200)
     environment = {"TIDEGATE__GATEWAY__STREAMS_PER_SECOND": str(RATE)}
     with serve_process("--token", TOKEN, env=environment) as url:
-        print(f"     {count:,} clients come at once; {RATE} a second are let in")
+        report.notes.append(f"{count:,} clients come at once; {RATE} a second are let in")
         judge(asyncio.run(come(url.address, count)), report)
-    return 0 if report.kept else 1
+    return report
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+BENCHMARK = Benchmark("refused", "the retries of 2,000 clients rejected at a limit", _measure)

@@ -1,18 +1,18 @@
-"""Keep a server waiting in every way there is, and print when it lets go of each client.
+"""Keep a server waiting in every way there is, and report when it lets go of each client.
 
 Connections without a request, heads that come byte by byte or never end, on new and on kept
 connections, slow bodies, answers that are not read, and peers whose packets are dropped: each must
 be closed within its documented time, and meanwhile the server has to answer, and to deliver what is
-published. Ends with 1 if a promise is broken.
+published.
 
 It runs in a network namespace of its own, where a second one is made for the peers that vanish.
 """
 
 from __future__ import annotations
 
-import argparse
 import ctypes
 import os
+import pickle
 import socket
 import subprocess
 import sys
@@ -20,11 +20,11 @@ import threading
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import httpx
 
-from bench.scenarios.stream import Report
+from bench.harness import Benchmark, Options, Report
 from tests.integration.slow_link import Publisher
 from tests.servers import ServedProcess, open_stream, read_until, serve_process
 
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 TOKEN = "slow"
-INSIDE = "TIDEGATE_IN_NAMESPACE"
 HERE, AWAY = "10.99.0.1", "10.99.0.2"
 SLACK = 3.0
 
@@ -267,14 +266,14 @@ def run(url: ServedProcess, connects: int, report: Report, *, alone: bool) -> No
         live.close()
     for kind, count in all_kinds:
         name = f"{kind.name}: {len(kind.times):,} of {count:,} closed, the last one after"
-        report.say(name, max(kind.times, default=0), kind.limit + SLACK)
+        report.limit(name, max(kind.times, default=0), kind.limit + SLACK)
         report.check(f"{kind.name}: all are closed", good=not kind.open)
     if alone:
         limit = HEARTBEAT + WRITE + SLACK
-        report.say(f"{len(gone)} peers that vanished: let go of after", vanished_for, limit)
+        report.limit(f"{len(gone)} peers that vanished: let go of after", vanished_for, limit)
     for sock in gone:
         sock.close()
-    report.say("the longest that another client waited for an answer", guest.worst, 1)
+    report.limit("the longest that another client waited for an answer", guest.worst, 1)
 
 
 def watch(waiting: Sequence[Kind], began: float) -> float:
@@ -313,31 +312,27 @@ def namespace() -> list[str] | str:
     return reason
 
 
-def main() -> int:
-    """Run it and return the exit code."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument(
-        "--connects", type=int, default=1000, help="connections without a request (default 1,000)"
-    )
-    asked = parser.parse_args()
+def _serve(connects: int, *, alone: bool) -> Report:
     report = Report()
-    alone = INSIDE in os.environ
-    if alone:
-        ip("link set lo up")
-    else:
-        command = namespace()
-        if isinstance(command, list):
-            again = [*command, sys.executable, *sys.argv]
-            return subprocess.run(again, env={**os.environ, INSIDE: "1"}, check=False).returncode
-        report.check(
-            f"peers that vanish were not tried, no network namespace: {command}", good=False
-        )
-    # Any address: those who will vanish come from another network.
+    # The peers that vanish come from another network.
     host = ["--host", "0.0.0.0"] if alone else []
     with serve_process(*host, env={"TIDEGATE_TOKEN": TOKEN}) as url:
-        run(url, asked.connects, report, alone=alone)
-    return 0 if report.kept else 1
+        run(url, connects, report, alone=alone)
+    return report
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def _measure(options: Options) -> Report:
+    command, connects = namespace(), options.size(1000, 50)
+    if isinstance(command, str):
+        report = _serve(connects, alone=False)
+        report.failures.append(f"peers that vanish were not tried, no network namespace: {command}")
+        return report
+    command += [sys.executable, "-m", __name__, str(connects)]
+    return cast("Report", pickle.loads(subprocess.check_output(command, timeout=300)))
+
+
+BENCHMARK = Benchmark("slow_clients", "when stalled clients are disconnected", _measure)
+
+if __name__ == "__main__":  # in the network namespace
+    ip("link set lo up")
+    pickle.dump(_serve(int(sys.argv[1]), alone=True), sys.stdout.buffer)

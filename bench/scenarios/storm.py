@@ -1,14 +1,12 @@
-"""Let 5,000 clients of one channel come back together, and print what that costs.
+"""Let 5,000 clients of one channel come back together, and report what that costs.
 
 Starts a server, publishes, and opens 5,000 streams over bare sockets at once, each with a cursor
 that the server's ring does not reach back to. The history must be read at most once in any 100 ms,
-and every client must get exactly what it has missed, and what is published meanwhile. Ends with 1
-if a promise is broken.
+and every client must get exactly what it has missed, and what is published meanwhile.
 """
 
 from __future__ import annotations
 
-import argparse
 import re
 import selectors
 import socket
@@ -17,7 +15,7 @@ import time
 
 import httpx
 
-from bench.scenarios.stream import Report
+from bench.harness import Benchmark, Options, Report
 from tests.integration.slow_link import Publisher, memory, shortest_pause
 from tests.servers import ServedProcess, serve_command
 
@@ -147,7 +145,7 @@ def storm(url: ServedProcess, client: httpx.Client, report: Report, count: int) 
         before = memory(url.process.pid)
         clients = Storm(url.address, held, count)
         try:
-            run(clients, publisher, url.process.pid, before)
+            run(clients, publisher, url.process.pid, before, report)
             judge(clients, publisher, report)
             figures = client.get("/figures").json()
         finally:
@@ -155,12 +153,12 @@ def storm(url: ServedProcess, client: httpx.Client, report: Report, count: int) 
     node = figures["node"]
     report.check(f"evictions: {node['evictions'] or 0}", good=not node["evictions"])
     report.check(f"resyncs: {node['resyncs'] or 0}", good=not node["resyncs"])
-    print(f"     {len(figures['reads'])} history reads for {count:,} clients")
+    report.notes.append(f"{len(figures['reads'])} history reads for {count:,} clients")
     spaced = shortest_pause(figures["reads"])
     report.check(f"shortest time between two of them: {spaced * 1000:.1f} ms", good=spaced >= 0.1)
 
 
-def run(clients: Storm, publisher: Publisher, pid: int, before: int) -> None:
+def run(clients: Storm, publisher: Publisher, pid: int, before: int, report: Report) -> None:
     """Connect all and read until each of them is live, while the channel goes on."""
     first = publisher.last
     began = time.perf_counter()
@@ -177,11 +175,11 @@ def run(clients: Storm, publisher: Publisher, pid: int, before: int) -> None:
     seconds = time.perf_counter() - began
     events = sum(publisher.last - number for number, _ in clients.held) // len(clients.held)
     count = len(clients.clients)
-    print(
-        f"     all {count:,} caught up with some {events:,} events in {seconds:.1f} s, "
+    report.notes.append(
+        f"all {count:,} caught up with some {events:,} events in {seconds:.1f} s, "
         f"{count * events / seconds:,.0f} events/s, {publisher.last - first:,} live ones meanwhile"
     )
-    print(f"     memory: {(memory(pid) - before) / count / 1024:.1f} KiB a client")
+    report.notes.append(f"memory: {(memory(pid) - before) / count / 1024:.1f} KiB a client")
     publisher.send()
     waiting = {one for one in clients.clients if one.last < publisher.last and not one.ended}
     while waiting:
@@ -203,20 +201,15 @@ def judge(clients: Storm, publisher: Publisher, report: Report) -> None:
     report.check("all were answered with 200", good=all(one.head for one in all_of_them))
 
 
-def main() -> int:
-    """Run it and return the exit code."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--clients", type=int, default=5000, help="how many (default 5,000)")
-    asked = parser.parse_args()
+def _measure(options: Options) -> Report:
     report = Report()
     command = [sys.executable, "-m", "tests.integration.counted_gateway"]
     with (
         serve_command(*command, "--history-size", "10000") as url,
         httpx.Client(base_url=str(url), trust_env=False, timeout=60) as client,
     ):
-        storm(url, client, report, asked.clients)
-    return 0 if report.kept else 1
+        storm(url, client, report, options.size(5000, 200))
+    return report
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+BENCHMARK = Benchmark("storm", "5,000 clients reconnecting at once", _measure)

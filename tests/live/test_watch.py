@@ -1,7 +1,6 @@
 """`Live.watch` and `Live.publish`: which outbox rows a transaction commits."""
 
 import enum
-import json
 import subprocess
 import sys
 import uuid
@@ -111,9 +110,8 @@ def test_an_unwatched_model_adds_no_statement(live, engine, models):
 
 
 def test_an_unwatched_model_makes_under_two_percent_more_calls():
-    command = sys.executable, "-m", "bench.live_flush", "1"
-    output = subprocess.check_output(command, cwd=ROOT, timeout=100)
-    assert json.loads(output)["unwatched_added_calls"] < 0.02
+    code = "from bench.live_flush import measure; print(measure(1)['unwatched, % more calls'])"
+    assert float(subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, timeout=100)) < 2
 
 
 def test_rollbacks_and_savepoints(live, engine, models):

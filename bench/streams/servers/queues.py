@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
+import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -43,7 +43,4 @@ class Queues:
 
 def port_argument() -> int:
     """Read ``--port`` from the command line."""
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--port", type=int, required=True)
-    port: int = parser.parse_args().port
-    return port
+    return int(sys.argv[sys.argv.index("--port") + 1])

@@ -1,0 +1,108 @@
+"""Tidegate beside Centrifugo. Each scenario has a fresh server, and events have 200 bytes."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from bench.baseline import measure_streams
+from bench.centrifugo.clients import measure_resume
+from bench.centrifugo.outbox import measure_other_keys, measure_outbox
+from bench.centrifugo.servers import on_client_core, prepare, serve
+from bench.harness import Benchmark, Figures, Options, Report, compare, read_cpu_seconds
+from bench.publish import publish
+from tests.databases import postgres_server
+
+_SIDES = {"Tidegate": "tidegate", "Centrifugo": "centrifugo"}
+_BROKERS = ("redis", "memory")
+
+
+def _run_publish(options: Options) -> Report:
+    def saturate(broker: str, batch: int, name: str) -> Figures:
+        row = f"{broker}, {'single' if batch == 1 else 'batched'}"
+        with serve(name, broker) as server:
+            before = server.redis_pid and read_cpu_seconds(server.redis_pid)
+            arguments = server.program, server.port, server.pid, batch, 1000, options.size(4, 1)
+            events, rate, cpu = publish(*arguments)
+            figures = {f"{row}, events/s": rate, f"{row}, % of the server's core": cpu * rate / 1e4}
+            if server.redis_pid:
+                used = read_cpu_seconds(server.redis_pid) - before
+                figures[f"{row}, Redis µs per event"] = 1e6 * used / events
+        return figures
+
+    scenarios = [partial(saturate, broker, batch) for broker in _BROKERS for batch in (1, 100)]
+    targets = {"redis, single, events/s": 0.8, "redis, batched, events/s": 1.1}
+    return compare(options, _SIDES, scenarios, targets)
+
+
+def _run_unicast(options: Options) -> Report:
+    def deliver(broker: str, name: str) -> Figures:
+        count = options.size(1000, 50)
+        with prepare(name, broker) as (program, _):
+            figures = measure_streams(program, count, count, "private", warm_up=True)
+        return {f"{broker}, µs CPU per event": figures["µs CPU per delivery"]}
+
+    scenarios = [partial(deliver, broker) for broker in _BROKERS]
+    return compare(options, _SIDES, scenarios, {"redis, µs CPU per event": 1.2})
+
+
+def _run_fanout(options: Options) -> Report:
+    def deliver(name: str) -> Figures:
+        count = options.size(5000, 200)
+        with prepare(name, "memory") as (program, _):
+            return measure_streams(program, count, 3 * count, "shared", warm_up=True)
+
+    return compare(options, _SIDES, [deliver], {})
+
+
+def _run_resume(options: Options) -> Report:
+    def resume(broker: str, name: str) -> Figures:
+        figures: Figures = {}
+        with serve(name, broker) as server:
+            for kind in "own", "shared":
+                costs = measure_resume(server, options.size(2000, 120), shared=kind == "shared")
+                rows = [f"{broker}, {kind} channel, {unit}" for unit in ("µs CPU", "Redis µs")]
+                figures.update(zip(rows, costs, strict=False))
+        return figures
+
+    targets = {
+        "redis, own channel, µs CPU": 1.3,
+        "redis, shared channel, µs CPU": 1,
+        "memory, own channel, µs CPU": 1.3,
+    }
+    return compare(options, _SIDES, [partial(resume, broker) for broker in _BROKERS], targets)
+
+
+def _run_outbox(setup: str, options: Options) -> Report:
+    targets = {
+        "1,000 channels, events/s": 1,
+        "one channel, events/s": 2,
+        "ms added to the transaction": 1,
+    }
+    with on_client_core(), postgres_server(durable=True) as postgres:
+        scenario = partial(measure_outbox, postgres, options)
+        return compare(options, _SIDES | {"Tidegate": setup}, [scenario], targets)
+
+
+def _run_hot_key(options: Options) -> Report:
+    sides = {"beside a busy key": options.size(6000, 200), "alone": 0}
+    with on_client_core(), postgres_server(durable=True) as postgres:
+        setups = "tidegate", "tidegate with defaults"
+        scenarios = [partial(measure_other_keys, postgres, options, setup) for setup in setups]
+        return compare(options, sides, scenarios, {})
+
+
+PUBLISH = Benchmark("centrifugo_publish", "single and batched HTTP publishes", _run_publish)
+UNICAST = Benchmark("centrifugo_unicast", "CPU per event with one subscriber", _run_unicast)
+FANOUT = Benchmark("centrifugo_fanout", "CPU per delivery and memory per stream", _run_fanout)
+RESUME = Benchmark("centrifugo_resume", "CPU to resume a client that missed 10 events", _run_resume)
+OUTBOX = Benchmark(
+    "centrifugo_outbox_tuned",
+    "commit to client on Redis, batch_size 1000 and no kept rows",
+    partial(_run_outbox, "tidegate"),
+)
+DEFAULTS = Benchmark(
+    "centrifugo_outbox_defaults",
+    "commit to client on Redis, Tidegate's default settings",
+    partial(_run_outbox, "tidegate with defaults"),
+)
+HOT_KEY = Benchmark("outbox_hot_key", "other channels beside one busy key, on Redis", _run_hot_key)

@@ -1,0 +1,171 @@
+"""From a PostgreSQL transaction (fsync on) through Redis to SSE clients with a channel each.
+
+Both servers use history, NOTIFY and an idempotency key per event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import statistics
+import time
+import tomllib
+import uuid
+from collections import Counter
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import psycopg
+
+from bench.centrifugo.clients import Clients, Stream, build_data
+from bench.centrifugo.servers import serve
+from tidegate import EventBus, event
+from tidegate.events.sql import upgrade
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from bench.harness import Figures, Options
+    from tests.databases import DatabaseServer
+
+_CONFIG = """
+[events]
+database.url = "{url}"
+transports.outbox = {{ enabled = true{tuning} }}
+transports.live.enabled = true
+routing = [{{ pattern = "load.*", transports = ["outbox", "live"] }}]
+"""
+_TUNING = ', batch_size = 1000, completed_ttl = "0s"'  # Centrifugo keeps no sent rows either
+_PARTITIONS = 16  # a partition of Centrifugo makes one Redis round trip per event
+_TABLE = """
+CREATE TABLE outbox (id bigserial PRIMARY KEY, partition int, method text, payload json);
+CREATE INDEX ON outbox (partition, id)
+"""
+_INSERT = """
+INSERT INTO outbox (partition, method, payload) VALUES (%s, 'publish', %s)
+RETURNING pg_notify('outbox', partition::text)
+"""
+
+
+@event("load.tick", key="channel", channel="load:{channel}")
+class Tick(msgspec.Struct):
+    channel: int
+    text: str
+
+
+class Application:
+    """Writes to the outbox of Tidegate, or of Centrifugo if there is no `bus`."""
+
+    def __init__(
+        self, tx: psycopg.Connection[Any], bus: EventBus | None, clients: Clients, channels: int
+    ) -> None:
+        self.tx, self.bus, self.clients = tx, bus, clients
+        self.streams = [Stream(f"load:{n}") for n in range(channels)]
+        self.sent: Counter[str] = Counter()
+        clients.connect(self.streams, lambda stream: stream.opening)
+
+    def has_all(self, stream: Stream) -> bool:
+        return stream.expected == self.sent[stream.channel]
+
+    def publish(self, number: int) -> None:
+        channel = f"load:{number}"
+        text = build_data(channel, self.sent[channel])
+        self.sent[channel] += 1
+        if self.bus:
+            self.bus.publish_sync(Tick(number, text), tx=self.tx)
+        else:
+            data = {"channel": number, "text": text}
+            payload = {"channel": channel, "data": data, "idempotency_key": uuid.uuid4().hex}
+            self.tx.execute(_INSERT, (number % _PARTITIONS, json.dumps(payload)))
+
+    def transact(self, number: int | None) -> tuple[float, float]:
+        """Insert a row and publish. Return the transaction's ms, and the ms from its COMMIT."""
+        time.sleep(random.uniform(0.005, 0.015))
+        started = time.monotonic()
+        self.tx.execute("INSERT INTO orders (item) VALUES ('rope')")
+        if number is not None:
+            self.publish(number)
+        committing = time.monotonic()
+        self.tx.commit()
+        committed = time.monotonic()
+        if number is not None:
+            self.clients.wait([self.streams[number]], self.has_all)
+        return 1e3 * (committed - started), 1e3 * (time.monotonic() - committing)
+
+    def commit_backlog(self, numbers: Sequence[int]) -> float:
+        for number in numbers:
+            self.publish(number)
+        self.tx.execute(f"ANALYZE {'tidegate_outbox' if self.bus else 'outbox'}")
+        self.tx.commit()
+        return time.monotonic()
+
+    def drain(self, numbers: Sequence[int], behind: int = 0) -> float:
+        """Return the events/s of a backlog that follows `behind` events of channel 0."""
+        released = self.commit_backlog([*[0] * behind, *numbers])
+        self.clients.wait(self.streams, self.has_all)
+        return len(numbers) / (max(self.streams[n].received_at for n in numbers) - released)
+
+
+@contextmanager
+def _start(postgres: DatabaseServer, setup: str, channels: int) -> Iterator[Application]:
+    url, name, bus = postgres.create_database(), setup.split(maxsplit=1)[0], None
+    settings: Any
+    with psycopg.connect(url, options="-c statement_timeout=60s") as tx:
+        tx.execute(f"CREATE TABLE orders (id bigserial PRIMARY KEY, item text); {_TABLE}")
+        tx.execute("CHECKPOINT")
+        tx.commit()
+        if name == "tidegate":
+            asyncio.run(upgrade(url))
+            settings = _CONFIG.format(url=url, tuning="" if "defaults" in setup else _TUNING)
+            bus = EventBus.from_config(tomllib.loads(settings))
+        else:
+            consumer = {
+                "dsn": f"{url}?pool_max_conns={_PARTITIONS + 2}",
+                "outbox_table_name": "outbox",
+                "num_partitions": _PARTITIONS,
+                "partition_select_limit": 1000,
+                "partition_notification_channel": "outbox",
+            }
+            kind = {"name": "outbox", "enabled": True, "type": "postgresql"}
+            settings = {"consumers": [kind | {"postgresql": consumer}]}
+        with serve(name, "redis", settings, history=20_000) as server, Clients(server) as clients:
+            application = Application(tx, bus, clients, channels)
+            application.drain(range(channels))  # warms up every channel
+            yield application
+            clients.settle(0.6)
+
+
+def measure_outbox(postgres: DatabaseServer, options: Options, setup: str) -> Figures:
+    """Measure ``tidegate``, ``tidegate with defaults`` or ``centrifugo``."""
+    channels, backlog = options.size(1000, 20), options.size(6000, 100)
+    with _start(postgres, setup, channels) as app:
+        pairs = [(app.transact(None), app.transact(n)) for n in range(options.size(200, 10))]
+        bare, loaded = (statistics.median(pair[side][0] for pair in pairs) for side in (0, 1))
+        cuts = statistics.quantiles([pair[1][1] for pair in pairs], n=100, method="inclusive")
+        return {
+            "1,000 channels, events/s": app.drain([n % channels for n in range(backlog)]),
+            "one channel, events/s": app.drain([0] * backlog),
+            "ms added to the transaction": loaded - bare,
+            "commit to client, p50 ms": cuts[49],
+            "commit to client, p99 ms": cuts[98],
+        }
+
+
+def measure_other_keys(postgres: DatabaseServer, options: Options, setup: str, hot: int) -> Figures:
+    """Measure the other channels while channel 0 has a backlog of `hot` events."""
+    channels = options.size(1000, 20)
+    with _start(postgres, setup, channels) as app:
+        rate = app.drain([*range(1, channels)] * 2, behind=hot)
+        app.commit_backlog([0] * hot)
+        delays: list[float] = []
+        for number in range(1, channels // 10):
+            delays.append(app.transact(number)[1])
+            if hot and app.has_all(app.streams[0]):
+                break
+        app.clients.wait(app.streams, app.has_all)
+    return {
+        f"{setup}: other channels, events/s": rate,
+        f"{setup}: other channels, commit to client, p50 ms": statistics.median(delays),
+    }
