@@ -23,7 +23,7 @@ def _command(factory: str, port: int, _: Path) -> list[str]:
 
 def _run(options: Options) -> Report:
     sides = {
-        name: replace(find_tidegate(), command=partial(_command, f"create_{name}"))
+        name: replace(find_tidegate(), command=partial(_command, f"create_{name}"), ping="/ping")
         for name in ("mounted", "bare")
     }
     sizes = {"streams": options.size(5000, 500), "rate": options.size(15_000, 1500)}

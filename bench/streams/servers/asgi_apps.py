@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from starlette.applications import Starlette
 from starlette.responses import Response
-from starlette.routing import Mount
+from starlette.routing import Mount, Route
 
 from bench.streams.servers.queues import Queues
 from tidegate import Gateway
@@ -34,7 +34,8 @@ def create_mounted() -> ASGIApp:
         async with gateway:
             yield
 
-    return Starlette(routes=[Mount("/", gateway)], lifespan=lifespan)
+    routes = [Route("/ping", Response(status_code=204)), Mount("/", gateway)]
+    return Starlette(routes=routes, lifespan=lifespan)
 
 
 def create_bare() -> ASGIApp:
