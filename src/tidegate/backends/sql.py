@@ -173,7 +173,7 @@ class Database:
                 "A plain function that takes tx needs a synchronous database driver. "
                 f"Install {next(iter(drivers))}, or make the handler an async def."
             )
-        options: dict[str, Any] = {"max_overflow": -1, "hide_parameters": True}
+        options: dict[str, Any] = {"pool_size": 16, "max_overflow": -1, "hide_parameters": True}
         if self.dialect == "sqlite":
             return sa.create_engine(self.url.set(drivername="sqlite"), **options)
         url, arguments = self._connector.describe_sync(drivers[module])

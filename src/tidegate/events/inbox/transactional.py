@@ -7,7 +7,7 @@ import inspect
 import math
 from collections import deque
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
@@ -54,6 +54,7 @@ SELECT claimed, set_config('lock_timeout', previous, true)
 FROM saved, (SELECT count(*) AS claimed FROM inserted) AS result
 """
 _EXCUSED_LOSSES: Final = 3
+_IN_HANDLER: Final[set[Session]] = set()
 _OWNED_BY_INBOX: Final = (
     "A handler must not commit or roll back tx. Return to commit, raise to roll back, "
     "or use tx.begin_nested() for a savepoint."
@@ -155,7 +156,7 @@ class TransactionalInbox:
         if dialect == "postgresql" and not translated:  # the map does not apply to textual SQL
             table = connection.dialect.identifier_preparer.format_table(self._store.table)
             row = {"event_id": event_id, "group": group, "lock": lock, "timeout": str(timeout)}
-            if connection.scalar(sa.text(_CLAIM_NEW.format(table=table)), row):
+            if connection.scalar(_build_claim(table), row):
                 return True
         previous = connection.exec_driver_sql(read).scalar()
         connection.exec_driver_sql(write.format(timeout))
@@ -246,20 +247,28 @@ class TransactionalInbox:
             )
 
 
+@lru_cache(maxsize=16)
+def _build_claim(table: str) -> sa.TextClause:
+    return sa.text(_CLAIM_NEW.format(table=table))
+
+
 @contextmanager
 def _forbid_commit_and_rollback(session: Session) -> Iterator[None]:
-    def before_commit(_: Session) -> None:
-        if not session.in_nested_transaction():
-            raise EventBusError(_OWNED_BY_INBOX)
-
-    def after_rollback(_: Session, transaction: SessionTransaction) -> None:
-        if transaction.parent is None:
-            raise EventBusError(_OWNED_BY_INBOX)
-
-    sa.event.listen(session, "before_commit", before_commit)
-    sa.event.listen(session, "after_soft_rollback", after_rollback)
+    _IN_HANDLER.add(session)
     try:
         yield
     finally:
-        sa.event.remove(session, "before_commit", before_commit)
-        sa.event.remove(session, "after_soft_rollback", after_rollback)
+        _IN_HANDLER.discard(session)
+
+
+# These listen to all sessions, because listening to each attempt's session is slow.
+@sa.event.listens_for(Session, "before_commit")
+def _reject_commit(session: Session) -> None:
+    if session in _IN_HANDLER and not session.in_nested_transaction():
+        raise EventBusError(_OWNED_BY_INBOX)
+
+
+@sa.event.listens_for(Session, "after_soft_rollback")
+def _reject_rollback(session: Session, transaction: SessionTransaction) -> None:
+    if session in _IN_HANDLER and transaction.parent is None:
+        raise EventBusError(_OWNED_BY_INBOX)
