@@ -26,8 +26,8 @@ def _run(options: Options) -> Report:
         name: replace(find_tidegate(), command=partial(_command, f"create_{name}"), ping="/ping")
         for name in ("mounted", "bare")
     }
-    sizes = {"streams": options.size(5000, 500), "rate": options.size(15_000, 1500)}
-    scenario = partial(measure_streams, **sizes, shape="shared", warm_up=True)
+    count = options.size(5000, 500)
+    scenario = partial(measure_streams, streams=count, rate=3 * count, shape="shared", warm_up=True)
     targets = {"KiB per idle stream": 1.2, "µs CPU per delivery": 1.2}
     return compare(options, sides, [scenario], targets)
 

@@ -238,7 +238,9 @@ def _measure_alone(postgres: DatabaseServer, *arguments: object) -> list[float]:
 def _run(cases: list[tuple[str, int]], options: Options) -> Report:
     cases = [(name, options.size(total, min(total // 10, 2000))) for name, total in cases]
     with postgres_server(durable=True) as postgres:
-        rows = [(*case, *_measure_alone(postgres, *case)) for case in cases]
+        rows: list[tuple[Any, ...]] = [
+            (name, n, *_measure_alone(postgres, name, n)) for name, n in cases
+        ]
     columns = ["", "events", "events/s", "µs CPU per event", "peak MiB"]
     return Report([Table("One run each", columns, rows)])
 

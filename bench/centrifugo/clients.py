@@ -89,7 +89,7 @@ class Clients:
         while len(waiting) > leave:
             if time.monotonic() > deadline:
                 raise MeasureFailed(f"{len(waiting)} streams still wait after {_TIMEOUT} s")
-            waiting.difference_update(list(filter(ready, self._read(1))))
+            waiting.difference_update(one for one in self._read(1) if ready(one))
         return list(waiting)
 
     def settle(self, seconds: float) -> None:

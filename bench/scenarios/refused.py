@@ -135,7 +135,7 @@ def judge(clients: list[Client], report: Report) -> None:
         for earlier, later, pause in zip(client.came, client.came[1:], client.told, strict=False)
     )
     report.check(f"came more than once in the time they were told: {hasty}", good=not hasty)
-    returns = show(clients)
+    returns = show(clients, report)
     spread = sum(returns.values()) / (high - low)
     report.limit("busiest second, beside a flat rate", max(returns.values()) / spread, 2.0, "times")
     outside = sum(len(client.came) == len(client.told) for client in clients)
