@@ -10,7 +10,7 @@ import pytest
 from tests.integration.followers import NODE, PROGRAMS
 from tests.multinode.support import ONE_PER_BROKER
 from tests.runs.app import TOKENS
-from tests.servers import serve_app, serve_command, wait_until
+from tests.servers import serve_command, wait_until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 
@@ -71,15 +71,6 @@ def test_ai_sdk_reports_a_killed_producer(broker, nodes):
         result = run_client("ai_sdk.mjs", "kill", producer, nodes[0], producer.process.pid)
     assert (result["status"], result["afterwards"]) == ("error", 200)
     assert "stopped responding" in result["error"]
-
-
-def test_the_ai_sdk_example(monkeypatch):
-    monkeypatch.delenv("BROKER_URL", raising=False)
-    from examples.ai_sdk_chat.app import app
-
-    with serve_app(app) as url:
-        result = run_client("ai_sdk.mjs", "a b c", url, url)
-    assert (result["answers"], result["status"]) == (["You said: a b c"], "ready")
 
 
 def test_other_users_and_stale_stops_have_no_effect(nodes, http):

@@ -29,7 +29,7 @@ from tidegate.runs import RunProtocol
 from tidegate.runs.reader import INTERRUPTED
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Iterator, Mapping
 
     from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
     from tidegate.runs import Run, Runs, Source, User
@@ -86,9 +86,11 @@ async def start(
     earlier = _find_continued(body)
     message_id = earlier["id"] if earlier else message_id or secrets.token_hex(12)
     message = {"id": message_id, "role": "assistant", "parts": []}
+    # For `resume`. Clients do not receive it.
+    meta = {"continues": earlier, "saves": on_end is not None}
     return await runs.start(
         chat_id,
-        Chunks(partial(_convert, message_id, earlier), source),
+        Chunks(partial(_convert, message_id, meta), source),
         user=user,
         metadata=message_id,
         merge=_merge,
@@ -134,13 +136,18 @@ async def resume(
 ) -> Response:
     """Answer ``GET /api/chat/{id}/stream``: replay a running, failed or unsaved answer, or 204.
 
-    With `replay_finished`, finished and stopped answers are also replayed while retained. The
-    replay of an answer that has ended does not call ``onToolCall``.
+    With `replay_finished`, finished and stopped answers are also replayed while retained, unless
+    they were saved with a tool call that has no result. The replay of an answer that has ended
+    does not call ``onToolCall``.
     """
     run = await runs.get(chat_id, user=user)
     if run is None or not (replay_finished or run.unsaved or run.status in {"running", "failed"}):
         return Response(status_code=204)
-    replay = _Replay(await _read_continued(run), ended=run.status != "running")
+    earlier, has_open_call = await _inspect(run)
+    if has_open_call:
+        # No chunk restores such a call without executing it, so the saved message must stay.
+        return Response(status_code=204)
+    replay = _Replay(earlier, ended=run.status != "running")
     return RewrittenStream(run.stream(request, protocol=PROTOCOL, **options), replay.rewrite)
 
 
@@ -181,21 +188,29 @@ def _find_continued(body: Any) -> Chunk | None:
     return None
 
 
-async def _read_continued(run: Run) -> Chunk | None:
+async def _inspect(run: Run) -> tuple[Chunk | None, bool]:
+    """Return the message that a run continues, and whether it was saved with an open tool call."""
+    meta: Mapping[str, Any] = {}
+    awaiting: dict[str, bool] = {}
     try:
         async with aclosing(run.events()) as events:
             async for event in events:
-                return event.meta.get("continues")
+                meta = meta or event.meta
+                if not meta.get("saves") or run.unsaved or run.status in {"running", "failed"}:
+                    break
+                awaiting[str(event.data.get("toolCallId"))] = _is_executable(event.data)
     except RunFailed as failure:
         if failure.code == INTERRUPTED:
             raise BrokerUnavailable(failure.error) from None
-    return None
+    return meta.get("continues"), any(awaiting.values())
 
 
-async def _convert(message_id: str, earlier: Chunk | None, source: AsyncIterator[Any]) -> Items:
-    first = {"type": "start", "messageId": message_id}
-    # The client that posted has the earlier parts. Only `resume` reads the metadata.
-    yield {"type": "message", "data": first, "meta": earlier and {"continues": earlier}}
+def _is_executable(chunk: Chunk) -> bool:
+    return chunk.get("type") == "tool-input-available" and not chunk.get("providerExecuted")
+
+
+async def _convert(message_id: str, meta: Chunk, source: AsyncIterator[Any]) -> Items:
+    yield {"type": "message", "data": {"type": "start", "messageId": message_id}, "meta": meta}
     text_id = None
     finish: Chunk = {"type": "finish"}
     async for item in source:
@@ -250,7 +265,7 @@ class _Replay:
     def _disarm(self, chunk: Chunk) -> Iterator[Chunk]:
         """Yield chunks with the same effect on the message that do not call ``onToolCall``."""
         kind, call_id = chunk.get("type"), str(chunk.get("toolCallId"))
-        if kind == "tool-input-available" and not chunk.get("providerExecuted"):
+        if _is_executable(chunk):
             self._calls[call_id] = chunk
             fields = {name: value for name, value in chunk.items() if name != "input"}
             text = json.dumps(chunk.get("input"))
