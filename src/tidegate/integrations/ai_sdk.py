@@ -85,7 +85,7 @@ async def start(
     """
     earlier = _find_continued(body)
     message_id = earlier["id"] if earlier else message_id or secrets.token_hex(12)
-    message = {"id": message_id, "role": "assistant", "parts": []}
+    message: Chunk = {"id": message_id, "role": "assistant", "parts": []}
     # For `resume`. Clients do not receive it.
     meta = {"continues": earlier, "saves": on_end is not None}
     return await runs.start(
@@ -182,7 +182,7 @@ def _find_continued(body: Any) -> Chunk | None:
     named = [one for one in messages if "id" in one and one["id"] == body.get("messageId")]
     match (named or messages)[-1:]:
         case [{"role": "assistant", "id": str()} as message]:
-            parts = message.get("parts") if isinstance(message.get("parts"), list) else []
+            parts = message["parts"] if isinstance(message.get("parts"), list) else []
             valid = [x for x in parts if isinstance(x, dict) and isinstance(x.get("type"), str)]
             return to_chunk(message | {"parts": valid})
     return None

@@ -187,7 +187,7 @@ def _build_completion(base: Chunk, chunks: list[Chunk]) -> Chunk:
         completion |= {name: value for name, value in chunk.items() if value}
         _accumulate(choices, [{"index": 0} | choice for choice in chunk.get("choices") or ()])
     for choice in choices:
-        message = {"role": "assistant", "content": None} | (choice.pop("delta", None) or {})
+        message: Chunk = {"role": "assistant", "content": None, **(choice.pop("delta", None) or {})}
         for call in message.get("tool_calls") or ():
             call.pop("index", None)
         choice.update(message=message, finish_reason=choice.get("finish_reason"))
