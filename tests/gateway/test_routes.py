@@ -133,6 +133,7 @@ def test_a_stream_has_the_head_that_the_wire_asks_for(served):
             "content-type": "text/event-stream",
             "cache-control": "no-cache, no-transform",
             "x-accel-buffering": "no",
+            "connection": "close",
             "tidegate-stream-id": data["streamId"],
             "last-event-id": opened.id.lower(),
         }

@@ -46,6 +46,7 @@ _log = logging.getLogger("tidegate.server")
 
 _MAX_HEAD: Final = 16 * 1024
 _CHUNKED: Final = (b"transfer-encoding", b"chunked")
+_CLOSE: Final = (b"connection", b"close")
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *([0-9]+)\r\n", re.IGNORECASE)
 
 _ASGI: Final = {"version": "3.0", "spec_version": "2.3"}
@@ -199,8 +200,8 @@ class FastPath:
         if opened is None:
             return None
         # Nothing below may fail, or the subscription would leak.
-        head = _encode_response(200, [*default_headers, *response.raw_headers, *allowed, _CHUNKED])
-        return PendingStream(response, opened, scope, head)
+        headers = [*default_headers, *response.raw_headers, _CLOSE, *allowed, _CHUNKED]
+        return PendingStream(response, opened, scope, _encode_response(200, headers))
 
     def is_call(self, data: bytes) -> bool:
         """Cheaply check whether the bytes look like a request to a known endpoint."""

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from starlette.datastructures import QueryParams
+
 __all__ = [
     "MAX_QUEUED_RANGE",
     "Cursor",
@@ -16,6 +18,7 @@ __all__ = [
     "is_epoch",
     "parse_cursor",
     "parse_max_queued",
+    "read_query_cursor",
 ]
 
 MAX_QUEUED_RANGE: Final = (16, 2048)
@@ -26,6 +29,9 @@ _EPOCH = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
 # Not \d, which matches non-ASCII digits that int() would accept.
 _DIGITS = re.compile(r"[0-9]+", re.ASCII)
 _SHOWN: Final = 82
+_QUERY_NAMES: Final = frozenset(
+    {"lasteventid", "last-event-id", "last_event_id", "evs_last_event_id"}
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +49,18 @@ class Cursor:
 def is_epoch(text: str) -> bool:
     """Return whether `text` is a valid epoch: 1 to 128 of ``A-Z a-z 0-9 . _ ~ -``."""
     return _EPOCH.fullmatch(text) is not None
+
+
+def read_query_cursor(query: QueryParams) -> str | None:
+    """Return ``?lastEventId=``, in any spelling that EventSource polyfills send.
+
+    The last value wins, because a polyfill appends its cursor to a URL that may have one.
+    """
+    cursor = None
+    for name, value in query.multi_items():
+        if value and name.lower() in _QUERY_NAMES:
+            cursor = value
+    return cursor
 
 
 def given_cursor(header: bytes | None, query: str | None) -> str | None:

@@ -17,7 +17,7 @@ from starlette.responses import Response
 from tidegate.channel import Channel
 from tidegate.sse.raw import Format, parse_format
 from tidegate.stream.asgi_writer import AsgiWriter
-from tidegate.stream.cursor import Cursor, given_cursor, parse_cursor
+from tidegate.stream.cursor import Cursor, given_cursor, parse_cursor, read_query_cursor
 from tidegate.stream.descriptors import FdBudget
 from tidegate.stream.detach import detach_of
 from tidegate.stream.drain import Drain, drain_of
@@ -321,7 +321,9 @@ class EventStream(Response):
         self.raw_headers.append((b"tidegate-stream-id", self.stream_id.encode("ascii")))
 
     async def _take_socket(self, detach: DetachExtension, send: Send) -> DetachedSocket | None:
-        await send(self._start())
+        # A detached socket closes with its stream, so the client must not reuse it.
+        kept = [one for one in self.raw_headers if one[0] not in (b"connection", b"keep-alive")]
+        await send({**self._start(), "headers": [*kept, (b"connection", b"close")]})
         # Middleware may delay the head until the first body message.
         await send({"type": "http.response.body", "body": b"", "more_body": True})
         return await detach["take"]()
@@ -465,7 +467,7 @@ class EventStream(Response):
 def raw_cursor_of(request: Request) -> str | None:
     """Return the request's unvalidated cursor, or ``None``."""
     header = raw_header(request.scope, b"last-event-id")
-    return given_cursor(header, query_of(request).get("lastEventId"))
+    return given_cursor(header, read_query_cursor(query_of(request)))
 
 
 def query_of(request: Request) -> QueryParams:
@@ -483,7 +485,7 @@ def cursor_of(request: Request) -> Cursor:
     """Parse the request's cursor, logging a warning if it is invalid."""
     cursor = parse_cursor(
         raw_header(request.scope, b"last-event-id"),
-        query_of(request).get("lastEventId"),
+        read_query_cursor(query_of(request)),
         epoch_header=(
             request.headers.get("tidegate-epoch") or request.headers.get("x-qwen-event-epoch")
         ),

@@ -20,7 +20,7 @@ from tidegate.gateway.node import STANDING_BY
 from tidegate.gateway.registry import OpenStream
 from tidegate.gateway.streams import denial
 from tidegate.stream import EventStream
-from tidegate.stream.cursor import given_cursor
+from tidegate.stream.cursor import given_cursor, read_query_cursor
 from tidegate.stream.event_stream import SHORT_QUERY
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
 from tidegate.stream.requests import BadInput, raw_header
@@ -119,8 +119,7 @@ class StreamAdmission:
 
     def _parse_query(self, raw: bytes) -> StreamRequest:
         query = QueryParams(raw)
-        cursor = given_cursor(None, query.get("lastEventId"))
-        return parse_stream_query(query, cursor, max_channels=self.max_channels)
+        return parse_stream_query(query, read_query_cursor(query), max_channels=self.max_channels)
 
     def create_slot(self, request: Request, grant: Grant, channels: tuple[str, ...]) -> OpenStream:
         """Create the registry entry that counts a stream against its client's limits."""
