@@ -1,21 +1,30 @@
 import { RESYNC } from "./chain.js";
 import { Decoder, type ServerSentEvent } from "./decoder.js";
 import { TidegateError, wrapError } from "./errors.js";
-import type { Address, Options, Status, StreamEvent } from "./types.js";
+import type { Address, Options, Outcome, Status, StreamEvent } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
 const MAX_RETRY_MS = 3_600_000;
+/** Runs use the raw format, and are recognized by their ids: a record number and a cursor. */
+const RUN_ID = /^\d+_1.{5}\..{24}$/;
+const RUN_END = "end";
+/** Matches what error pages have and tokens rarely do. */
+const ERROR_PAGE = /[^!-~]|[<{"]/;
 
 /** Reads frames over successive HTTP requests, each resuming at the cursor. */
 export class Connection {
   status: Status = "connecting";
   cursor: string;
   channels: string[] | undefined;
+  outcome: Outcome | undefined;
   #address: Address;
   #url: URL;
   #options: Options;
   #token: string | undefined;
-  #refreshed = false;
+  /** Whether the current request's token was not fetched for it, so a newer one may exist. */
+  #cached = false;
+  /** Whether the previous request was refused despite a new token. */
+  #rejected = false;
   #started = false;
   #attempt = 0;
   #retryMs = 3000;
@@ -64,7 +73,7 @@ export class Connection {
         const error = wrapError(cause, "network");
         if (error.fatal) throw error;
         // Other errors reset this, because a refreshed token can expire during a long outage.
-        this.#refreshed = error.status === 401;
+        this.#rejected = (error.status === 401 || error.status === 403) && !this.#cached;
         this.#options.onError?.(error);
       }
       if (signal.aborted) continue;
@@ -95,8 +104,12 @@ export class Connection {
         this.#retryMs = decoder.retry ?? this.#retryMs;
         for (const message of messages) {
           if (signal.aborted) return;
-          const frame = parseFrame(message);
+          const frame = parseFrame(message, this.#options);
           const { type, data } = frame;
+          if (type === "stream_open" && this.#cached) {
+            const denied = Object.values(data.denied ?? {}).includes("access_denied");
+            if (denied && this.#discardToken()) return;
+          }
           if (type === "stream_error") {
             if (data.errorKind === "token_expired" && this.#discardToken()) return;
             throw new TidegateError(data.errorKind, data.error, data.errorKind === "revoked");
@@ -106,10 +119,11 @@ export class Connection {
             this.#retryOnceMs = 0;
             return;
           }
+          if (frame.id === RUN_END) this.outcome = { status: type.slice("run_".length), ...data };
           this.#opened();
           yield frame;
           this.cursor = frame.cursor;
-          if (type === "session_closed" && !frame.channel) return this.close();
+          if (this.outcome || (type === "session_closed" && !frame.channel)) return this.close();
         }
       }
     } finally {
@@ -119,12 +133,17 @@ export class Connection {
 
   async #request(signal: AbortSignal): Promise<Response> {
     const { getToken, cacheToken, credentials } = this.#options;
-    this.#token ??= await getToken?.();
+    this.#cached = this.#token != null;
+    const token = `${this.#token ?? (await getToken?.()) ?? ""}`.trim();
+    signal.throwIfAborted();
+    // It is still sent if possible, because an application's own tokens can have any form.
+    const suspect = getToken && ERROR_PAGE.test(token);
+    this.#token = !token || suspect || (getToken && cacheToken === false) ? undefined : token;
+    if (/[^\t -\xff]/.test(token)) throw createTokenError(!getToken);
     const headers = new Headers(this.#options.headers);
     headers.set("Accept", "text/event-stream");
-    if (this.#token) headers.set("Authorization", `Bearer ${this.#token}`);
+    if (token) headers.set("Authorization", `Bearer ${token}`);
     if (this.cursor) headers.set("Last-Event-ID", this.cursor);
-    if (getToken && cacheToken === false) this.#token = undefined;
     if (typeof this.#address === "function") this.#url = buildUrl(this.#address, this.#options);
     const query = this.#url.searchParams;
     query.delete("channel");
@@ -143,7 +162,12 @@ export class Connection {
     signal.throwIfAborted();
     this.#retryOnceMs = parseRetryAfter(response.headers.get("Retry-After") ?? "");
     let retry = status >= 500 || status === 408 || status === 429;
-    if (status === 401 && !this.#refreshed) retry = this.#discardToken();
+    if (suspect && !retry) throw createTokenError(false);
+    if (status === 403 && this.#cached && body?.code !== "revoked" && this.#discardToken()) {
+      return this.#request(signal);
+    }
+    const unauthorized = status === 401 || (status === 403 && !token);
+    if (unauthorized && !this.#rejected) retry = this.#discardToken();
     const message = body?.error ?? `${this.#url.pathname} returned HTTP ${status}.`;
     throw new TidegateError(body?.code ?? "http_error", message, !retry, status);
   }
@@ -159,7 +183,7 @@ export class Connection {
   #opened(): void {
     this.#started = true;
     this.#attempt = 0;
-    this.#refreshed = false;
+    this.#rejected = false;
     this.#setStatus("open");
   }
 
@@ -191,17 +215,26 @@ function buildUrl(base: Address, { channels, tail, from, tags = {} }: Options): 
   return url;
 }
 
-function parseFrame(message: ServerSentEvent): StreamEvent {
+function createTokenError(fatal: boolean): TidegateError {
+  const message = "The token is malformed. Check that it is not an error page or a JSON response.";
+  return new TidegateError("token_failed", message, fatal);
+}
+
+function parseFrame(message: ServerSentEvent, { reviver }: Options): StreamEvent {
+  const { id, type } = message;
+  // A control frame has no id of its own, so it carries that of the previous event.
+  if (RUN_ID.test(id) && type !== "stream_error") return { ...message, cursor: id };
   try {
-    const frame = JSON.parse(message.data);
+    const frame = JSON.parse(message.data, reviver);
+    if (id === RUN_END && type.startsWith("run_")) return { id, type, data: frame, cursor: id };
     if (frame.v && frame.type) {
       if (frame.id === undefined) frame.channel = frame.data.channel;
-      return { ...frame, cursor: message.id };
+      return { ...frame, cursor: id };
     }
   } catch {
     // Reported below.
   }
-  const text = `Event "${message.type}" is not a Tidegate envelope. Use Decoder for raw streams.`;
+  const text = `Event "${type}" is not a Tidegate envelope. Use Decoder for raw streams.`;
   throw new TidegateError("invalid_stream", text, true);
 }
 

@@ -2,4 +2,4 @@ export { Decoder, type ServerSentEvent } from "./decoder.js";
 export { TidegateError } from "./errors.js";
 export { type Follower, type FollowOptions, follow } from "./follow.js";
 export { connect, type Stream } from "./stream.js";
-export type { Address, Options, Snapshot, Status, StreamEvent } from "./types.js";
+export type { Address, Options, Outcome, Snapshot, Status, StreamEvent } from "./types.js";

@@ -1,7 +1,8 @@
 import { useCallback, useEffect, useRef, useState } from "react";
 import type { TidegateError } from "./errors.js";
 import { type Follower, type FollowOptions, follow } from "./follow.js";
-import type { Status } from "./types.js";
+import { connect } from "./stream.js";
+import type { Options, Outcome, Status } from "./types.js";
 
 export interface Followed<T> {
   /** The result of the latest load; undefined until the first one finishes. */
@@ -68,4 +69,57 @@ export function useFollow<T>(
 
   const { data, error, status } = state.key === key ? state : ({} as typeof state);
   return { data, error, status: status ?? (url === null ? "idle" : "connecting"), refresh };
+}
+
+export interface RunState {
+  /** The data of all `message` events so far. */
+  text: string;
+  /** Undefined until the run ends. */
+  outcome: Outcome | undefined;
+  /** The latest error of the connection. Reconnecting clears it. */
+  error: TidegateError | undefined;
+  status: Status;
+}
+
+/**
+ * Reads a run from its start while the component is mounted. Callbacks need not be memoized.
+ *
+ * A new `url`, `token` or `headers` discards the state and reads again. A null `url` reads nothing.
+ */
+export function useRun(url: string | URL | null, options: Options = {}): RunState {
+  const key = JSON.stringify([url, options.token, options.headers]);
+  const [state, setState] = useState<Partial<RunState> & { key: string }>({ key });
+  const latest = useRef({ url, options });
+
+  useEffect(() => {
+    latest.current = { url, options };
+  });
+  useEffect(() => {
+    const { url, options } = latest.current;
+    setState({ key });
+    if (url === null) return;
+    const current = () => latest.current.options;
+    let text = "";
+    const stream = connect(url, {
+      ...options,
+      getToken: options.getToken && (() => current().getToken?.() ?? ""),
+      onEvent(event) {
+        if (event.type === "message") text += event.data;
+        setState((old) => ({ ...old, text, outcome: stream.outcome }));
+        return current().onEvent?.(event);
+      },
+      onStatus(status) {
+        setState((old) => ({ ...old, status, error: status === "open" ? undefined : old.error }));
+        current().onStatus?.(status);
+      },
+      onError(error) {
+        setState((old) => ({ ...old, error }));
+        current().onError?.(error);
+      },
+    });
+    return stream.close;
+  }, [key]);
+
+  const { text = "", outcome, error, status } = state.key === key ? state : ({} as typeof state);
+  return { text, outcome, error, status: status ?? (url === null ? "idle" : "connecting") };
 }

@@ -2,13 +2,14 @@
 // and broadcasts each frame. Every tab tracks the cursor, so any of them can take over.
 import { Chain } from "./chain.js";
 import { Connection, checkChannels } from "./connection.js";
-import { wrapError } from "./errors.js";
+import { type TidegateError, wrapError } from "./errors.js";
 import { connect, type Stream } from "./stream.js";
 import type { Options, Status, StreamEvent } from "./types.js";
+import { withTimeout } from "./waits.js";
 
 export interface SharedOptions
-  extends Omit<Options, "lastEventId" | "tail" | "from" | "tags" | "load" | "signal"> {
-  /** Tabs with the same URL and name share a connection and its credentials. Use the user's id. */
+  extends Omit<Options, "lastEventId" | "tail" | "from" | "tags" | "load" | "signal" | "reviver"> {
+  /** The user's id. Tabs with the same URL, name and JWT subject share a connection. */
   name: string;
   channels: string | readonly string[];
   /** Not awaited: one tab must not delay the others. */
@@ -17,9 +18,28 @@ export interface SharedOptions
 
 export type SharedStream = Pick<Stream, "status" | "channels" | "setChannels" | "close">;
 
-type Message = StreamEvent | "joined" | "reconnecting";
+/** An array names the registrations that the leader excludes. */
+type Message = StreamEvent | string[] | "joined" | "reconnecting" | "ping" | "pong";
 
-const PRUNE_INTERVAL_MS = 10_000;
+/** Tabs with different versions use separate connections. */
+const PROTOCOL_VERSION = 2;
+const MAX_STALL_MS = 9000;
+const TICKS_PER_STALL = 3;
+const LOCK_CHECK_MS = 100;
+/** What an id that has not been loaded looks like as a string. */
+const MISSING_NAME = /^(|undefined|null|NaN|false|\[object .*)$/;
+
+const listChannels = (entry: string) => entry.split("\n").slice(2);
+
+/** Returns the unverified `sub` claim if the token is a JWT. */
+function readSubject(token: string | null): unknown {
+  try {
+    const claims = token?.split(".")[1] ?? "";
+    return JSON.parse(atob(claims.replaceAll("-", "+").replaceAll("_", "/"))).sub ?? undefined;
+  } catch {
+    return undefined;
+  }
+}
 
 /** Like `connect`, which it falls back to where Web Locks are unavailable. */
 export function connectShared(url: string | URL, options: SharedOptions): SharedStream {
@@ -27,13 +47,25 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
   if (!locks || !globalThis.document) return connect(url, options);
 
   let channels = checkChannels(options.channels);
-  const key = JSON.stringify(["tidegate", 1, new URL(url, location.href), options.name]);
-  const tabs = new BroadcastChannel(key);
+  const address = new URL(url, location.href);
   const chain = new Chain(options);
+  const closing = new AbortController();
+  /** Names the leader's lock and the broadcast channel. Empty until the user is known. */
+  let key = "";
+  let tabs: BroadcastChannel | undefined;
+  let subject: unknown;
+  let alone = false;
+  let silentTicks = 0;
   let status: Status = "connecting";
   let cursor = "";
   /** This tab's channels that a stream_open frame has confirmed. */
   let joined: string[] = [];
+  /** The channels of all tabs that the server last accepted. */
+  let accepted: string[] = [];
+  /** Registrations: this tab's, those that it reads as the leader, and those that it does not. */
+  let ownEntry = "";
+  let entries: string[] = [];
+  let excluded: string[] = [];
   /** Set while this tab is the leader. */
   let connection: Connection | undefined;
   let candidacy: AbortController | undefined;
@@ -47,16 +79,19 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
 
   function broadcast(message: Message): void {
     if (status === "closed") return;
-    tabs.postMessage(message);
+    tabs?.postMessage(message);
     receive(message);
   }
 
   function receive(message: Message): void {
+    if (message !== "joined" && message !== "ping") silentTicks = 0;
     try {
       // Reconnecting produces the stream_open frame that the new tab starts from.
       if (message === "joined") updateUnion(true).catch(fail);
       else if (message === "reconnecting") setStatus(message);
-      else deliver(message);
+      else if (message === "ping") connection && broadcast("pong");
+      else if (Array.isArray(message)) message.includes(ownEntry) && leave();
+      else if (message !== "pong") deliver(message);
     } catch (cause) {
       fail(wrapError(cause, "handler_failed", true));
     }
@@ -68,6 +103,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
       const { data } = frame;
       const pickOwn = (all: object) =>
         Object.fromEntries(Object.entries(all).filter(([name]) => channels.includes(name)));
+      accepted = Object.keys(data.channels);
       data.channels = pickOwn(data.channels);
       data.denied = pickOwn(data.denied);
       joined = Object.keys({ ...data.channels, ...data.denied });
@@ -91,43 +127,115 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
       broadcast("joined");
       return released;
     };
-    locks.request([key, ...channels, ""].join("\n"), { mode: "shared" }, hold).catch(fail);
+    ownEntry = [key, crypto.randomUUID(), ...channels].join("\n");
+    locks.request(ownEntry, { mode: "shared" }, hold).catch(fail);
   }
 
   async function updateUnion(reconnect: boolean): Promise<void> {
     if (!connection) return;
     const { held = [] } = await locks.query();
-    const names = held.flatMap(({ name }) =>
-      name?.startsWith(key) ? name.split("\n").slice(1, -1) : [],
-    );
-    const union = checkChannels(names);
+    const names = held.map(({ name = "" }) => name).filter((name) => name.startsWith(`${key}\n`));
+    excluded = excluded.filter((name) => names.includes(name));
+    entries = names.filter((name) => !excluded.includes(name));
+    const union = checkChannels(entries.flatMap(listChannels));
     if (reconnect || `${union}` !== `${connection?.channels}`) connection?.setChannels(union);
   }
 
-  async function lead(): Promise<void> {
-    const own = new Connection(url, {
-      ...options,
-      lastEventId: cursor,
-      onStatus: (next) => next === "reconnecting" && broadcast(next),
-    });
-    connection = own;
-    const pruning = setInterval(() => updateUnion(false).catch(fail), PRUNE_INTERVAL_MS);
-    try {
-      await updateUnion(true);
-      for await (const frame of own.frames()) broadcast(frame);
-      if (connection === own) close(); // The server ended the stream with a 204.
-    } finally {
-      clearInterval(pruning);
+  /** If new channels may have caused the error, excludes their tabs and returns true. */
+  function excludeNewTabs({ status, code }: TidegateError): boolean {
+    if (alone || !status || status < 400 || status === 401 || code === "revoked") return false;
+    const added = entries.filter((entry) => listChannels(entry).some((c) => !accepted.includes(c)));
+    excluded.push(...added);
+    broadcast(added);
+    return added.length > 0;
+  }
+
+  async function fetchToken(): Promise<string> {
+    const token = (await options.getToken?.()) ?? "";
+    // After a new login, this tab must not read for the previous user's tabs.
+    if ((readSubject(token) ?? subject) !== subject) leave();
+    return token;
+  }
+
+  async function lead(signal: AbortSignal): Promise<void> {
+    while (!signal.aborted) {
+      const own = new Connection(url, {
+        ...options,
+        getToken: options.getToken && fetchToken,
+        lastEventId: cursor,
+        onStatus: (next) => next === "reconnecting" && broadcast(next),
+      });
+      connection = own;
+      broadcast("pong");
+      try {
+        await updateUnion(true);
+        let checkedAt = 0;
+        for await (const frame of own.frames()) {
+          if (performance.now() - checkedAt > LOCK_CHECK_MS) {
+            // If this tab was blocked and lost the lock, it learns that before the query returns.
+            await locks.query();
+            checkedAt = performance.now();
+          }
+          if (!signal.aborted) broadcast(frame);
+        }
+        if (!signal.aborted) close(); // The server ended the stream with a 204.
+      } catch (cause) {
+        if (!excludeNewTabs(wrapError(cause, "sharing_failed"))) throw cause;
+      }
     }
   }
 
-  function requestLeadership(): void {
+  function requestLeadership(steal = false): void {
     resign();
+    silentTicks = 0;
     candidacy = new AbortController();
     const { signal } = candidacy;
     locks
-      .request(key, { signal }, () => signal.aborted || lead())
-      .catch((cause) => signal.aborted || fail(cause));
+      .request(key, steal ? { steal } : { signal }, () => lead(signal))
+      .catch((cause) => {
+        if (signal.aborted) return;
+        // Another tab stole the lock.
+        if (cause?.name === "AbortError") requestLeadership();
+        else fail(cause);
+      });
+  }
+
+  /** Followers ask instead of expecting heartbeats, since a hidden leader's timers are throttled. */
+  function tick(): void {
+    if (candidacy?.signal.aborted !== false) return;
+    if (connection) updateUnion(false).catch(fail);
+    else if (++silentTicks === TICKS_PER_STALL) requestLeadership(true);
+    else if (silentTicks === TICKS_PER_STALL - 1) tabs?.postMessage("ping");
+  }
+
+  function join(...group: unknown[]): void {
+    if (status === "closed") return;
+    key = JSON.stringify(["tidegate", PROTOCOL_VERSION, address, ...group]);
+    tabs?.close();
+    tabs = new BroadcastChannel(key);
+    tabs.onmessage = ({ data }) => receive(data);
+    register();
+    requestLeadership();
+  }
+
+  /** Continues at the cursor on a connection of its own. */
+  function leave(): void {
+    if (alone) return;
+    alone = true;
+    join(crypto.randomUUID());
+  }
+
+  async function start(): Promise<void> {
+    const { token, getToken, headers, stallTimeoutMs, name } = options;
+    try {
+      const given = await withTimeout(token ?? getToken?.(), closing.signal, stallTimeoutMs);
+      subject = readSubject(given || new Headers(headers).get("Authorization"));
+    } catch {
+      // The user is unknown. The connection calls getToken again and reports its errors.
+      return leave();
+    }
+    if (subject === undefined && MISSING_NAME.test(String(name))) leave();
+    else join(name, subject);
   }
 
   function resign(): void {
@@ -139,9 +247,9 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
   function close(): void {
     resign();
     registration?.abort();
-    tabs.close();
-    document.removeEventListener("freeze", resign);
-    document.removeEventListener("resume", requestLeadership);
+    tabs?.close();
+    closing.abort();
+    clearInterval(ticker);
     setStatus("closed");
   }
 
@@ -150,12 +258,13 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
     (options.onError ?? reportError)(wrapError(cause, "sharing_failed", true));
   }
 
-  tabs.onmessage = ({ data }) => receive(data);
+  const stallMs = Math.min(options.stallTimeoutMs ?? MAX_STALL_MS, MAX_STALL_MS);
+  const ticker = setInterval(tick, stallMs / TICKS_PER_STALL);
+  const { signal } = closing;
   // A frozen background tab cannot read for the others.
-  document.addEventListener("freeze", resign);
-  document.addEventListener("resume", requestLeadership);
-  register();
-  requestLeadership();
+  document.addEventListener("freeze", resign, { signal });
+  document.addEventListener("resume", () => key && requestLeadership(), { signal });
+  start().catch(fail);
 
   return {
     get status() {
@@ -169,7 +278,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
       channels = checkChannels(next);
       joined = joined.filter((name) => channels.includes(name));
       chain.retain(channels);
-      register();
+      if (key) register();
       setStatus(channels.length ? "connecting" : "idle");
     },
     close,

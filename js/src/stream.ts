@@ -1,7 +1,7 @@
 import { Chain, RESYNC, SNAPSHOT } from "./chain.js";
 import { Connection } from "./connection.js";
 import { wrapError } from "./errors.js";
-import type { Address, Options, Snapshot, Status, StreamEvent } from "./types.js";
+import type { Address, Options, Outcome, Snapshot, Status, StreamEvent } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
 export interface Stream extends AsyncIterable<StreamEvent> {
@@ -9,6 +9,8 @@ export interface Stream extends AsyncIterable<StreamEvent> {
   /** The position after the last event that the consumer finished handling. */
   readonly cursor: string;
   readonly channels: readonly string[];
+  /** Set when a run's final event arrives. */
+  readonly outcome: Outcome | undefined;
   /** Reconnects at the cursor, so the channels that remain lose no event. */
   setChannels(channels: string | readonly string[]): void;
   close(): void;
@@ -90,6 +92,9 @@ export function connect(url: Address, options: Options = {}): Stream {
     },
     get channels() {
       return connection.channels ?? [];
+    },
+    get outcome() {
+      return connection.outcome;
     },
     setChannels(channels) {
       connection.setChannels(channels);

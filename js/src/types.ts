@@ -7,7 +7,7 @@ export interface StreamEvent {
   data: any;
   /** Pass it as `lastEventId` to resume after this event. */
   cursor: string;
-  /** The position in the channel, or the event number in a session. */
+  /** The position in the channel, the event number in a session, or the cursor in a run. */
   id?: string | number;
   channel?: string;
   epoch?: string;
@@ -22,6 +22,13 @@ export type Address = string | URL | (() => string | URL);
 
 export type Status = "connecting" | "open" | "reconnecting" | "idle" | "closed";
 
+/** How a run ended. Unless it finished, `code` and `error` give the reason. */
+export interface Outcome {
+  status: "finished" | "stopped" | "failed";
+  code?: string;
+  error?: string;
+}
+
 export interface Snapshot {
   state: unknown;
   /** The `id` of the last event that `state` includes. Events up to it are skipped. */
@@ -29,10 +36,10 @@ export interface Snapshot {
 }
 
 export interface Options {
-  /** Omit it for a session, or for a route that chooses the channels itself. */
+  /** Omit it for a session, a run, or a route that chooses the channels itself. */
   channels?: string | readonly string[];
   token?: string;
-  /** Called when there is no token, when it expires, and once after a 401. */
+  /** Called when there is no token, and when it is expired, rejected or denied a channel. */
   getToken?: () => string | Promise<string>;
   /** False also calls `getToken` for each reconnect. Default: true, but false in `follow`. */
   cacheToken?: boolean;
@@ -43,6 +50,8 @@ export interface Options {
   tags?: Record<string, string>;
   headers?: Record<string, string>;
   credentials?: "omit" | "same-origin" | "include";
+  /** Passed to `JSON.parse` for each envelope, for example to keep large integers. */
+  reviver?: Parameters<typeof JSON.parse>[1];
   /** Reconnect after this long without data or a heartbeat. Default: 45,000. */
   stallTimeoutMs?: number;
   /** Closes the stream when aborted. */

@@ -86,6 +86,50 @@ test("refreshes the token only after a 401 or expiry", async (t) => {
   );
 });
 
+for (const bad of ["<html>\r\n502\r\n</html>", "Ошибка", "Bad Gateway", '{"error":1}', {}]) {
+  test(`outlasts the token response ${JSON.stringify(bad)}`, async (t) => {
+    const tokens = [bad, bad, bad, "good"];
+    const respond = (response) => {
+      if (response.req.headers.authorization !== "Bearer good") response.writeHead(401).end();
+      else response.writeHead(204).end();
+    };
+    const timer = setTimeout;
+    t.mock.method(globalThis, "setTimeout", (run, ms) => timer(run, ms === 3000 ? 0 : ms));
+    const { errors } = await consume(t, Array(4).fill(respond), { getToken: () => tokens.shift() });
+    assert.deepEqual(errors, Array(3).fill("token_failed"));
+  });
+}
+
+for (const [bad, status] of [
+  ["", 401],
+  ["", 403],
+  ["Unauthorized", 401],
+]) {
+  test(`outlasts a ${status} for "${bad}" after a cached token has expired`, async (t) => {
+    const tokens = [bad, "good\n"];
+    const options = { token: "old", getToken: () => tokens.shift() };
+    const { sent } = await consume(t, [401, status], options);
+    assert.equal(sent("authorization").at(-1), "Bearer good");
+  });
+}
+
+test("a malformed token is fatal without getToken", (t) =>
+  assert.rejects(consume(t, [], { token: "a\nb" }), { code: "token_failed" }));
+
+test("a denial is reported once a new token gets it too", async (t) => {
+  const options = { token: "old", getToken: () => "new" };
+  const denial = open("0", true, { b: "access_denied" });
+  const { errors, sent } = await consume(t, [denial, denial], options);
+  assert.deepEqual([errors, sent("authorization")[1]], [["access_denied"], "Bearer new"]);
+  await assert.rejects(consume(t, [403, 403], options), { status: 403 });
+});
+
+test("a control frame in a run is not one of its events", async (t) => {
+  const token = `id: 1_1abcde.${"x".repeat(24)}\ndata: a\n\n`;
+  const body = `${token}event: stream_error\n${failure("revoked")}`;
+  await assert.rejects(consume(t, [body]), { code: "revoked" });
+});
+
 test("reconnects when the body or the headers stall", async (t) => {
   const responses = [(response) => startStream(response).write("retry: 1\n\n"), () => {}];
   const { errors } = await consume(t, responses, { stallTimeoutMs: 200 });

@@ -13,7 +13,8 @@ pytestmark = [pytest.mark.browser, pytest.mark.timeout(180)]
 
 RESYNC = ["state_resync_required", "channel_snapshot"]
 SUBSCRIBE = """async ({ path = "/v1/stream", ...options }) => {
-  const client = await import(options.name ? "/v1/client-shared.js" : "/v1/client.js");
+  const shared = options.name || options.shared;
+  const client = await import(shared ? "/v1/client-shared.js" : "/v1/client.js");
   Object.assign(window, { seen: [], errors: [] });
   window.stream = (client.connectShared ?? client.connect)(path, {
     ...options,
@@ -199,3 +200,87 @@ async def test_a_string_is_one_shared_channel(page, node):
     await subscribe(page, node, channels="news", name="shared")
     assert await page.evaluate("stream.channels") == ["news"]
     assert await page.evaluate("stream.setChannels('sport'), stream.channels") == ["sport"]
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("channels", [["new"], ["new", "old"]])
+async def test_a_denied_channel_is_retried_with_a_new_token(page, node, api, channels, shared):
+    allowed = ["old"]
+    await page.expose_function("getToken", lambda: make_token(subscribe=allowed))
+    await subscribe(page, node, channels=["old"], token=None, shared=shared)
+    allowed.append("new")
+    await page.evaluate("(channels) => stream.setChannels(channels)", channels)
+    await wait_for(page, "stream.status === 'open'")
+    await publish(api, "new", "welcome")
+    await assert_seen(page, ["welcome"])
+    assert await page.evaluate("errors") == []
+
+
+@pytest.mark.parametrize(
+    ("name", "users"), [(None, "ab"), ("constant", "ab"), (None, "cookies"), ("", "cookies")]
+)
+async def test_a_tab_never_reads_with_another_users_credentials(page, node, name, users):
+    for tab, user in (page, "a"), (await page.context.new_page(), "b"):
+        token = make_token(user, subscribe=[f"user-{user}"])
+        if users == "cookies":
+            await tab.context.add_cookies([{"name": "tidegate_token", "value": token, "url": node}])
+            token = None
+        channels = ["user-a", f"user-{user}"]
+        await subscribe(tab, node, shared=True, name=name, token=token, channels=channels)
+    assert await tab.evaluate("errors") == ["access_denied"]
+    assert await page.evaluate("errors") == []
+
+
+async def test_a_leader_with_a_new_login_stops_reading_for_the_others(page, node, api):
+    user, follower = "before", await page.context.new_page()
+    await page.expose_function("getToken", lambda: make_token(user))
+    await subscribe(page, node, name="login", channels="login1", token=None, cacheToken=False)
+    await subscribe(follower, node, name="login", channels="login2", token=make_token(user))
+    user = "after"
+    await page.evaluate("stream.setChannels('login3')")
+    await wait_for(page, "stream.status === 'open'")
+    await publish(api, "login2", "kept")
+    await assert_seen(follower, ["kept"])
+    streams = (await api.get("/v1/streams")).json()["streams"]
+    assert [one["channels"] for one in streams if one["user"] == "after"] == [["login3"]]
+
+
+async def test_a_blocked_leader_is_replaced_and_catches_up(page, node, api):
+    follower = await page.context.new_page()
+    for tab in page, follower:
+        await subscribe(tab, node, name="blocked", channels="blocked", stallTimeoutMs=1500)
+    async with page.expect_event("dialog") as opened:
+        page.on("dialog", lambda _: None)  # Without a listener, Playwright dismisses it.
+        await page.evaluate("setTimeout(confirm, 50)")
+    await publish(api, "blocked", 1, 2)
+    await assert_seen(follower, [1, 2])
+    await (await opened.value).dismiss()
+    await publish(api, "blocked", 3)
+    await assert_seen(follower, [1, 2, 3])
+    await follower.close()
+    await publish(api, "blocked", 4)
+    await assert_seen(page, [1, 2, 3, 4])
+
+
+@pytest.mark.parametrize("growing", [0, 1])
+async def test_a_tab_above_the_channel_limit_continues_alone(page, node, api, growing):
+    tabs = [page, await page.context.new_page()]
+    for tab in tabs:
+        await subscribe(tab, node, name="limit", channels=[f"limit{n}" for n in range(60)])
+    async with publishing(api, "limit0") as sent:
+        channels = ["limit0", *(f"more{n}" for n in range(60))]
+        await tabs[growing].evaluate("(channels) => stream.setChannels(channels)", channels)
+        await wait_for(tabs[growing], "stream.status === 'open'")
+    for tab in tabs:
+        await assert_seen(tab, sent)
+        assert await tab.evaluate("errors") == []
+
+
+async def test_a_tab_that_is_refused_alone_closes_only_itself(page, node, api):
+    await subscribe(page, node, name="refused", channels="working")
+    other = await page.context.new_page()
+    await subscribe(other, node, name="refused", channels="working")
+    await other.evaluate("stream.setChannels(Array.from({ length: 101 }, (_, n) => `c${n}`))")
+    await wait_for(other, "stream.status === 'closed' && errors.includes(400)")
+    await publish(api, "working", "still")
+    await assert_seen(page, ["still"])

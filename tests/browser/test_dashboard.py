@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.browser, pytest.mark.timeout(180)]
 
 AXE = Path(__file__).parents[2] / "js/node_modules/axe-core/axe.min.js"
 HTML = "<b id=markup>bold</b>"
+LARGE = 2**53 + 1
 STREAM = "/v1/dashboard/stream"
 RECORD_LATENCY = """() => {
   const card = document.querySelector("#latency");
@@ -143,6 +144,19 @@ async def test_views_match_a_known_load(dashboard, nodes):
         await wait_for_text(page, "#client-list", "dashboards: 5")
 
 
+async def test_the_inspector_shows_numbers_as_published(dashboard):
+    page, data = dashboard, f'{{"id":{LARGE},"more":[{-LARGE},1.0]}}'
+    await activate(page, "link", "Channels")
+    await page.get_by_placeholder("room:1").fill("numbers")
+    await page.get_by_label("Data").fill(data)
+    await activate(page, "button", "Publish")
+    await wait_for_text(page, "#notice", "Published")
+    for view in "History", "Tail":
+        await activate(page, "button", view)
+        await wait_for_text(page, "#inspector", f"{view} of numbers")
+        await wait_for_text(page, "#inspector tbody", data)
+
+
 async def test_a_dead_letter_can_be_inspected_and_requeued(dashboard, config):
     page, bus, calls = dashboard, EventBus.from_config(config), []
 
@@ -153,7 +167,7 @@ async def test_a_dead_letter_can_be_inspected_and_requeued(dashboard, config):
             raise Permanent(HTML)
 
     async with bus:
-        await bus.publish(RawEvent("invoice", "payload"))
+        await bus.publish(RawEvent("invoice", LARGE))
         await eventually(lambda: calls)
         await activate(page, "link", "Event bus")
         await wait_for_text(page, "#letters", HTML)
@@ -161,11 +175,11 @@ async def test_a_dead_letter_can_be_inspected_and_requeued(dashboard, config):
         await wait_for_text(page, "#outbox", "Backlog")
         await audit(page)
         await activate(page, "button", "Show")
-        await wait_for_text(page, "#letter", "payload")
+        await wait_for_text(page, "#letter", str(LARGE))
         await page.keyboard.press("Escape")
         await activate(page, "button", "Requeue")
         await wait_for_text(page, "#letters", "No dead letters")
-        await eventually(lambda: calls == ["payload"] * 2)
+        await eventually(lambda: calls == [LARGE] * 2)
 
 
 async def test_login_needs_an_admin_and_ends_on_revocation(page, nodes):

@@ -1,5 +1,5 @@
 // The event bus view: outbox backlog, consumer lag and dead letters.
-import { pageQuery, request } from "./api.js";
+import { keepDigits, pageQuery, request } from "./api.js";
 import { button, byId, formatDuration, Table } from "./dom.js";
 
 const outbox = new Table(
@@ -82,13 +82,14 @@ const letters = new Table(
 export const eventTables = [outbox, consumers, letters];
 
 async function showLetter(id) {
-  const letter = await request(`events/dlq/${encodeURIComponent(id)}`);
+  const letter = await request(`events/dlq/${encodeURIComponent(id)}`, { reviver: keepDigits });
   byId("letter-body").textContent = JSON.stringify(letter, null, 2);
   byId("letter").showModal();
 }
 
 async function requeue(id) {
-  const { requeued } = await request("events/dlq/requeue", JSON.stringify({ ids: [id] }));
+  const body = JSON.stringify({ ids: [id] });
+  const { requeued } = await request("events/dlq/requeue", { body });
   await Promise.all(eventTables.map((table) => table.reload()));
   return requeued ? "Requeued the event." : "The dead letter no longer exists.";
 }

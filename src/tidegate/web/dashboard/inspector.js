@@ -1,6 +1,6 @@
 // The channel inspector: tail, history and test events.
 import { connect } from "../v1/client.js";
-import { getToken, pageQuery, request } from "./api.js";
+import { getToken, keepDigits, pageQuery, request } from "./api.js";
 import { byId, formatTime, runAction, Table } from "./dom.js";
 
 const MAX_EVENTS = 100;
@@ -21,7 +21,7 @@ function toRow(key, { id, type, data, _meta }) {
 
 async function loadHistory(after) {
   const path = `channels/${encodeURIComponent(historyChannel)}/history?${pageQuery(after)}`;
-  const { events, position } = await request(path);
+  const { events, position } = await request(path, { reviver: keepDigits });
   const last = events.at(-1)?.id;
   return {
     rows: events.map((event) => toRow(event.id, event)),
@@ -66,6 +66,7 @@ export function tail(channel) {
     channels: [channel],
     token: getToken(),
     tail: MAX_EVENTS,
+    reviver: keepDigits,
     onEvent(event) {
       received++;
       if (events.unshift(event) > MAX_EVENTS) events.pop();
@@ -87,7 +88,7 @@ async function publish({ type, data }) {
   JSON.parse(data.value); // Only validates: encoding it again would round large integers.
   const channel = form.channel.value.trim();
   const fields = JSON.stringify({ channel, type: type.value }).slice(1, -1);
-  const { results } = await request("publish", `{${fields},"data":${data.value}}`);
+  const { results } = await request("publish", { body: `{${fields},"data":${data.value}}` });
   if (results[0].error) throw new Error(results[0].error);
   return `Published to ${channel}.`;
 }

@@ -58,7 +58,7 @@ async function loadClients(after) {
 }
 
 async function disconnect(id) {
-  await request(`streams/${encodeURIComponent(id)}/disconnect`, "{}");
+  await request(`streams/${encodeURIComponent(id)}/disconnect`, { body: "{}" });
   await clients.reload();
   return "Disconnected. The client can reconnect and resume.";
 }
