@@ -6,6 +6,7 @@ import runpy
 import secrets
 import subprocess
 import sys
+import threading
 from contextlib import contextmanager
 
 import httpx
@@ -15,8 +16,9 @@ from playwright.async_api import expect
 from tests.browser.test_order_examples import TIMEOUT_MS, copy_example, run_python
 from tests.integration.proxy import proxy_to
 from tests.redis_servers import free_port
-from tests.servers import serve_app, serve_command, serve_process
+from tests.servers import eventually, serve_app, serve_command, serve_process
 from tests.test_readme import ROOT
+from tidegate.runs import RunFailed
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]
 
@@ -75,6 +77,37 @@ async def test_htmx_escapes_resumes_and_reloads_after_a_gap(page):
             proxy.cut()
             await expect_texts(page, "li", "new history")
             await page.close()
+
+
+@pytest.mark.parametrize("end", ["finished", "stopped", "failed", "expired"])
+async def test_htmx_keeps_whitespace_resumes_and_stops_at_the_end(page, end):
+    example = runpy.run_path(str(ROOT / "examples/htmx_chat/answers.py"))
+    generate, release = example["generate"], threading.Event()
+
+    async def generate_and_end(question):
+        async for token in generate(question):
+            yield token
+        await eventually(release.is_set)
+        yield " "
+        if end != "finished":
+            raise RunFailed(end, "on purpose")
+
+    example["start_answer"].__globals__["generate"] = generate_and_end
+    with serve_app(example["app"]) as url, proxy_to(url.address) as proxy:
+        await page.goto(proxy.url)
+        await page.evaluate("addEventListener('htmx:sse:close', () => (window.ended = true))")
+        await page.get_by_label("Question").fill(MARKUP)
+        await page.get_by_role("button").click()
+        await page.wait_for_function(
+            "(text) => document.querySelector('p')?.textContent === text", arg=MARKUP
+        )
+        if end == "expired":
+            await page.route("**/answers/*", lambda route: route.fulfill(status=404))
+        proxy.cut()
+        release.set()
+        await page.wait_for_function("window.ended")
+        rest = {"failed": "  [The answer is incomplete.]", "expired": ""}.get(end, " ")
+        assert await page.locator("p").text_content() == MARKUP + rest
 
 
 async def test_datastar_escapes_and_recovers_from_outages_and_drain(page):
