@@ -89,6 +89,13 @@ async def test_clients_resume_after_a_dropped_connection_and_a_kill(page, demo):
     assert await page.locator(".pane").last.get_by_text("replayed").count() == 2
 
 
+@pytest.mark.parametrize("connection", ["keep-alive", "close"])
+def test_a_killed_node_responds_first(connection):
+    with serve_demo() as url:
+        response = httpx.post(f"{url}/kill/node-1", headers={"Connection": connection}, timeout=60)
+        assert response.json()["pid"]
+
+
 async def test_a_second_tab_works_at_phone_width(page, demo):
     await open_demo(page, demo)
     second = await page.context.new_page()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -23,6 +24,7 @@ from tidegate.events import EventBus
 from tidegate.events.transports import LiveTransport, OutboxTransport
 from tidegate.gateway import Gateway, Grant, Namespace
 from tidegate.server.hosts import host_of, is_loopback, same_host
+from tidegate.stream.transport import transport_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -36,6 +38,7 @@ __all__ = ["create_app"]
 
 _HISTORY_TTL: Final = 30 * 86_400
 _SAMPLE_ORDERS: Final = 3
+_FLUSH_SECONDS: Final = 1.0
 
 
 def create_app(settings: Settings, node: str) -> Starlette:
@@ -78,10 +81,11 @@ def create_app(settings: Settings, node: str) -> Starlette:
     async def rollback(_: Request) -> Response:
         return JSONResponse(msgspec.to_builtins(await orders.place(commit=False)))
 
-    async def kill(_: Request) -> Response:
+    async def kill(request: Request) -> Response:
         # Commit first, so that the process dies with an event in flight.
         order = msgspec.to_builtins(await orders.place())
-        return JSONResponse({**order, "pid": os.getpid()}, background=BackgroundTask(_kill_self))
+        background = BackgroundTask(_kill_self, request.scope)
+        return JSONResponse({**order, "pid": os.getpid()}, background=background)
 
     return Starlette(
         routes=[
@@ -102,7 +106,12 @@ async def _allow_reading(_request: Request, _channels: object) -> Grant:
     return Grant(subscribe=(CHANNEL,))
 
 
-async def _kill_self() -> None:
+async def _kill_self(scope: Scope) -> None:
+    # Some event loops buffer the response until their next iteration.
+    if (transport := transport_of(scope)) is not None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_FLUSH_SECONDS):
+                await transport["flush"]()
     os.kill(os.getpid(), signal.SIGKILL)
 
 
