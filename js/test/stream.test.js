@@ -93,9 +93,8 @@ for (const bad of ["<html>\r\n502\r\n</html>", "Ошибка", "Bad Gateway", '{
       if (response.req.headers.authorization !== "Bearer good") response.writeHead(401).end();
       else response.writeHead(204).end();
     };
-    const timer = setTimeout;
-    t.mock.method(globalThis, "setTimeout", (run, ms) => timer(run, ms === 3000 ? 0 : ms));
-    const { errors } = await consume(t, Array(4).fill(respond), { getToken: () => tokens.shift() });
+    const responses = [failure("token_expired"), ...Array(4).fill(respond)];
+    const { errors } = await consume(t, responses, { token: "a", getToken: () => tokens.shift() });
     assert.deepEqual(errors, Array(3).fill("token_failed"));
   });
 }
