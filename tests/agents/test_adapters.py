@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,6 +18,7 @@ BODY = {"threadId": "t", "runId": "r", "messages": []}
 CALL = {"type": "tool-input-available", "toolCallId": "c", "toolName": "locate", "input": {}}
 QUESTION = {"id": "question", "role": "user", "parts": []}
 ANSWER = {"id": "answer", "role": "assistant", "parts": [{"type": "text", "text": "Before."}]}
+SCOPE = {"type": "http", "method": "GET", "headers": [], "query_string": b"", "path": "/"}
 each_adapter = pytest.mark.parametrize("adapter", [ai_sdk, ag_ui, openai])
 
 
@@ -43,18 +45,19 @@ async def start(runs, adapter, source, **options):
 
 async def resume(runs, adapter):
     """Return the replayed chunks, or the status of another response."""
-    scope = {"type": "http", "method": "GET", "headers": [], "query_string": b"", "path": "/"}
     key = ("t", "r") if adapter is ag_ui else ("k",)
     options = {"replay_finished": True} if adapter is ai_sdk else {}
-    response = await adapter.resume(runs, Request(scope), *key, user=1, **options)
-    if response.status_code != 200:
-        return response.status_code
+    response = await adapter.resume(runs, Request(SCOPE), *key, user=1, **options)
+    return await read_chunks(response) if response.status_code == 200 else response.status_code
+
+
+async def read_chunks(response):
     body = bytearray()
 
     async def send(message):
         body.extend(message.get("body", b""))
 
-    await response(scope, asyncio.Event().wait, send)
+    await response(SCOPE, asyncio.Event().wait, send)
     return [json.loads(line[6:]) for line in body.splitlines() if line.startswith(b"data: {")]
 
 
@@ -263,3 +266,38 @@ async def test_an_ended_ag_ui_run_has_no_pending_tool_calls(runs):
     assert output[0]["toolCalls"][0]["function"] == {"name": "locate", "arguments": "{}"}
     assert chunks[2] == {"type": "MESSAGES_SNAPSHOT", "messages": output}
     assert chunks[3]["outcome"] == {"type": "success"}
+
+
+async def test_the_nulls_of_a_continued_message_are_not_replayed(runs):
+    absent = dict.fromkeys(["providerExecuted", "callProviderMetadata", "output", "errorText"])
+    tool = {"type": "tool-remove", "toolCallId": "c", "state": "approval-requested", "input": {}}
+    parts = [
+        {"type": "text", "text": "Before.", "providerMetadata": None, "approval": None},
+        {"type": "source-url", "sourceId": "s", "url": "/", "title": None},
+        tool | absent | {"approval": {"id": "a", "approved": None, "reason": None}},
+    ]
+    response = {"type": "tool-approval-response", "approvalId": "a", "approved": True}
+    body = {"messages": [ANSWER | {"parts": parts}]}
+    _, output, chunks = await play(runs, ai_sdk, response, body=body)
+    assert "null" not in json.dumps(chunks)
+    assert output["parts"][2]["state"] == "approval-responded"
+
+
+@pytest.mark.parametrize("has_previous", [False, True])
+async def test_the_documented_route_streams_the_answer_of_a_worker(runs, has_previous):
+    page = (Path(__file__).parents[2] / "docs/adapters.md").read_text()
+    snippet = page[page.index("    previous = await runs.get(") :].split("\n\n")[0]
+    tasks = []
+
+    def delay(chat_id, user_id, body):
+        starting = ai_sdk.start(runs, chat_id, script("New."), user=user_id, body=body)
+        tasks.append(asyncio.create_task(starting))
+
+    names = {"asyncio": asyncio, "ai_sdk": ai_sdk, "generate": SimpleNamespace(delay=delay)}
+    exec(f"async def route(runs, request, chat_id, user_id, body):\n{snippet}", names)
+    if has_previous:
+        await (await start(runs, ai_sdk, script("Old."))).wait()
+    response = await names["route"](runs, Request(SCOPE), "k", 1, {"messages": [ANSWER]})
+    chunks = await read_chunks(response)
+    assert (chunks[0]["messageId"], chunks[-1]["type"]) == ("answer", "finish")
+    assert [chunk["delta"] for chunk in chunks if "delta" in chunk] == ["New."]

@@ -75,6 +75,7 @@ async def test_a_celery_task_produces_a_run_that_another_process_reads_and_stops
                     else:
                         assert await read(run) == (["one"], None)
                     assert await run.wait() == result.get(60) == status
+                    result.backend = None  # Its finalizer would connect after Redis has stopped.
         finally:
             worker.terminate()
             try:

@@ -11,7 +11,7 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.urls import broker_from_url
-from tidegate.runs import Runs
+from tidegate.runs import RunFailed, Runs
 
 # ruff: noqa: F811 - fixtures
 
@@ -190,3 +190,26 @@ async def test_an_interrupted_start_can_be_retried_with_the_same_key(error):
             await runs.start("k", script(1), user=1, replace=False)
         await eventually(lambda: store.calls == 3)
         assert await read(await runs.start("k", script(2), user=1, replace=False)) == ([2], None)
+
+
+@pytest.mark.parametrize("stored", [True, False])
+async def test_on_end_receives_the_stored_outcome_if_the_last_write_is_never_confirmed(stored):
+    class Unconfirmed(MemoryBroker):
+        async def publish(self, batch):
+            if batch[-1].type != "run_finished":
+                return await super().publish(batch)
+            if stored:
+                await super().publish(batch)
+            return [PublishError(channel="", code="broker_unavailable", error="")] * len(batch)
+
+    save, status = Save(), "finished" if stored else "failed"
+    async with node(Unconfirmed(), producer_timeout=0.3) as runs:
+        run = await runs.start("k", script("a"), user=1, on_end=save)
+        assert await run.wait() == (await runs.get("k", user=1)).status == status
+    assert save.saved == [(status, ["a"])]
+
+
+async def test_a_failure_that_cannot_be_encoded_still_ends_the_run():
+    async with node() as runs:
+        run = await runs.start("k", script("a", RunFailed("model", ValueError())), user=1)
+        assert await asyncio.wait_for(read(run), 30) == (["a"], "internal")

@@ -136,3 +136,32 @@ async def test_a_merge_cannot_bypass_validation(merge, code):
     async with node(max_bytes=1000) as runs:
         run = await runs.start("k", script("a", "b", "c" * 1000, 600.0), user=1, merge=merge)
         assert await read(run) == (["a"], code)
+
+
+@pytest.mark.parametrize("step", [OSError(), 600.0])
+async def test_a_close_that_fails_or_hangs_does_not_change_the_outcome(step, caplog):
+    class Stream(AsyncStream):
+        async def close(self):
+            await anext(script(step))
+
+    async with node() as runs:
+        run = await runs.start("k", Stream(), user=1)
+        assert await asyncio.wait_for(read(run), 30) == (["a"], None)
+    assert "cannot close" in caplog.text
+
+
+async def test_a_blocked_generator_does_not_hold_back_on_end_or_the_stream(caplog):
+    released, save = threading.Event(), Save()
+
+    def answer():
+        yield "a"
+        released.wait(60)
+
+    async with node() as runs:
+        run = await runs.start("k", answer(), user=1, on_end=save)
+        await first_event(run)
+        await run.stop()
+        assert await read(run) == (["a"], "stopped")
+        released.set()
+    assert save.saved == [("stopped", ["a"])]
+    assert "did not stop" not in caplog.text

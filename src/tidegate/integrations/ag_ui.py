@@ -23,7 +23,7 @@ from tidegate.integrations.common import (
     to_chunk,
 )
 from tidegate.runs import RunProtocol
-from tidegate.runs.sources import to_async
+from tidegate.runs.sources import close_source, to_async
 from tidegate.stream.responses import error_response
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ async def _start(
                 merge=_merge,
                 on_end=build_on_end(on_end, partial(_build_messages, given["messages"])),
             )
-    await to_async(source).aclose()
+    await close_source(to_async(source))
     raise _InvalidBody("send threadId and runId as strings, and messages as an array")
 
 

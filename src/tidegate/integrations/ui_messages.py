@@ -91,7 +91,7 @@ def _find_step(parts: list[Chunk]) -> int:
 
 def _find_tool(parts: list[Chunk], chunk: Chunk) -> Chunk:
     if chunk["type"] == "tool-approval-response":
-        return [one for one in parts if one.get("approval", {}).get("id") == chunk["approvalId"]][0]  # noqa: RUF015
+        return {(one.get("approval") or {}).get("id"): one for one in parts}[chunk["approvalId"]]
     # A call's id can repeat in a later step.
     candidates = parts[_find_step(parts) :] if "toolName" in chunk else parts
     for part in reversed(candidates):
@@ -133,7 +133,7 @@ def split_message(message: Chunk) -> Iterator[Chunk]:
     """Yield the chunks from which the client rebuilds a message."""
     if message.get("metadata") is not None:
         yield {"type": "message-metadata", "messageMetadata": message["metadata"]}
-    for number, part in enumerate(message["parts"]):
+    for number, part in enumerate(map(_omit_nulls, message["parts"])):
         kind = part["type"]
         if kind == "step-start":
             yield {"type": "start-step"}
@@ -149,6 +149,11 @@ def split_message(message: Chunk) -> Iterator[Chunk]:
             yield part
 
 
+def _omit_nulls(part: Chunk) -> Chunk:
+    # A message saved through pydantic has nulls for absent fields, which chunks must not have.
+    return {name: value for name, value in part.items() if value is not None or name == "data"}
+
+
 def _split_tool(part: Chunk) -> Iterator[Chunk]:
     state, call_id = part.get("state"), pick(part, "toolCallId")
     call = pick(part, *_CALL_FIELDS) | {"toolName": part["type"].removeprefix("tool-")}
@@ -161,7 +166,8 @@ def _split_tool(part: Chunk) -> Iterator[Chunk]:
         yield {"type": "tool-input-delta", "inputTextDelta": part.get("rawInput", "")} | call_id
         return
     yield {"type": "tool-input-available", "input": part.get("input")} | call
-    if isinstance(approval := part.get("approval"), dict):
+    if isinstance(part.get("approval"), dict):
+        approval = _omit_nulls(part["approval"])
         request = {new: approval[old] for new, old in _APPROVAL_FIELDS.items() if old in approval}
         yield {"type": "tool-approval-request"} | call_id | request
         if "approved" in approval:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.channel.event import encode_json
 from tidegate.errors import BrokerUnavailable, InvalidEvent, RunFailed
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.runs.log import END, FINAL_TYPES, HEARTBEAT, broker_timeout, final_event
-from tidegate.runs.reader import INTERRUPTED, history_lost
-from tidegate.runs.sources import close_source, leave_request
+from tidegate.runs.reader import INTERRUPTED, history_lost, producer_lost
+from tidegate.runs.sources import CLEANUP_SECONDS, close_source, leave_request
 from tidegate.sessions.run import event_of
 
 if TYPE_CHECKING:
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
     from tidegate.runs.log import RunLog
     from tidegate.runs.sources import ClosableIterator
 
-__all__ = ["CLEANUP_SECONDS", "Merge", "MergeTimer", "OnEnd", "Producer", "close_source"]
+__all__ = ["Merge", "MergeTimer", "OnEnd", "Producer"]
 
 OnEnd = Callable[[str, list[Any]], Awaitable[object]]
 """Receives a run's status and its stored items."""
@@ -27,15 +29,15 @@ OnEnd = Callable[[str, list[Any]], Awaitable[object]]
 Merge = Callable[[Any, Any], Any]
 """Returns one item that replaces two consecutive ones, or ``None``."""
 
-CLEANUP_SECONDS: Final = 5.0
-
 _log = logging.getLogger("tidegate.runs")
 
 _MAX_PENDING: Final = 64
 _MAX_MERGED: Final = 64
 _EVENT_OVERHEAD: Final = 200
 _RETRY_SECONDS: Final = 0.2
-_MARK_SECONDS: Final = 1.0
+_LAST_CALL_SECONDS: Final = 1.0
+_GRACE_SECONDS: Final = 0.5
+"""How long ``on_end``, and therefore every stream, waits for a cancelled generator."""
 
 _MAX_DELAY: Final = 0.1
 _FULL_LOAD: Final = 5000
@@ -164,8 +166,10 @@ class Producer:
     async def _run(self, source: ClosableIterator) -> None:
         async with leave_request():
             generator = self._loop.create_task(self._generate(source))
+            confirmed = False
             try:
                 await self._write_all()
+                confirmed = True
             except Exception:  # noqa: BLE001 - readers detect the missing heartbeats
                 _log.exception("cannot write to %s", self._channel)
             except asyncio.CancelledError:
@@ -176,11 +180,33 @@ class Producer:
                 self._writing = False
                 self._pending.clear()
                 self._cancel_generator()
-                await asyncio.wait([generator], timeout=CLEANUP_SECONDS)
-                if generator.cancel():
-                    _log.warning("the generator of %s did not stop when cancelled", self._channel)
+                deadline = self._loop.call_later(CLEANUP_SECONDS, self._interrupt, generator)
+                generator.add_done_callback(lambda _: deadline.cancel())
+            if not confirmed:
+                await self._recover_outcome()
             if self._on_end is not None:
+                await asyncio.wait([generator], timeout=_GRACE_SECONDS)
                 await self._save(self._on_end)
+            await asyncio.wait([generator], timeout=deadline.when() - self._loop.time())
+
+    def _interrupt(self, generator: asyncio.Task[None]) -> None:
+        if generator.cancel():
+            _log.warning("the generator of %s did not stop when cancelled", self._channel)
+
+    async def _recover_outcome(self) -> None:
+        """Fence off unconfirmed writes, and learn whether one of them stored the outcome."""
+        for step in lambda: self._log.end(self._channel, producer_lost()), self._read_outcome:
+            with suppress(Exception):  # The writer has logged the broker's failure.
+                async with broker_timeout(_LAST_CALL_SECONDS):
+                    await step()
+
+    async def _read_outcome(self) -> None:
+        if (state := await self._log.read_state(self._channel)) is None:
+            return
+        if state.status != "running":
+            self.status = state.status
+        if state.code != "history_lost":
+            self._stored_version = max(self._stored_version, state.version)
 
     async def _write_all(self) -> None:
         failure = None
@@ -193,10 +219,7 @@ class Producer:
                     # If another node ended the run first, its outcome stays.
                     self._cancel_generator()
                     await self._log.end(self._channel, failure)
-                    if (state := await self._log.read_state(self._channel)) is not None:
-                        self.status = state.status
-                        if state.code != "history_lost":
-                            self._stored_version = max(self._stored_version, state.version)
+                    await self._read_outcome()
                     return
                 if self._ended and not self._pending:
                     return
@@ -250,7 +273,7 @@ class Producer:
             problem = "exceeded on_end_timeout" if deadline.expired() else "failed"
             _log.exception("on_end of %s %s", self._channel, problem)
         try:
-            async with broker_timeout(_MARK_SECONDS):
+            async with broker_timeout(_LAST_CALL_SECONDS):
                 await self._log.mark_saved(self._channel, saved=not self.unsaved)
         except BrokerUnavailable as error:
             _log.warning("cannot record that on_end of %s returned: %s", self._channel, error)
@@ -267,7 +290,7 @@ class Producer:
                     await self._queue_all(source)
             finally:
                 self._generator = None  # A stop must not interrupt the close.
-                await source.aclose()
+                await close_source(source)
             failure = None
         except Exception as error:  # noqa: BLE001 - the generator is application code
             failure = self._to_failure(error)
@@ -277,7 +300,9 @@ class Producer:
     def _to_failure(self, error: Exception) -> RunFailed:
         # Clients reconnect on INTERRUPTED, so it cannot be an outcome.
         if isinstance(error, RunFailed) and error.code != INTERRUPTED:
-            return error
+            with suppress(ValueError):
+                encode_json(final_event(error))  # Otherwise the run could not end.
+                return error
         _log.error("the generator of %s failed", self._channel, exc_info=error)
         return _internal_failure()
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from tidegate.runs.log import RunLog
 
-__all__ = ["INTERRUPTED", "Reader", "history_lost", "interruption"]
+__all__ = ["INTERRUPTED", "Reader", "history_lost", "interruption", "producer_lost"]
 
 INTERRUPTED: Final = "interrupted"
 
@@ -33,6 +33,12 @@ def interruption() -> RunFailed:
 def history_lost() -> RunFailed:
     """Build the error for a run with missing records."""
     return RunFailed("history_lost", "part of the run is no longer stored; start a new run")
+
+
+def producer_lost() -> RunFailed:
+    """Build the error for a run whose producer no longer writes."""
+    error = "the process that produced this run stopped responding; start a new run"
+    return RunFailed("producer_lost", error)
 
 
 class Reader:
@@ -147,7 +153,6 @@ class Reader:
                 if state is None or (state.status == "running" and state.version < version):
                     self.end(history_lost())
                 elif state.status == "running" and state.version == version:
-                    error = "the process that produced this run stopped responding; start a new run"
-                    await self._log.end(self._channel, RunFailed("producer_lost", error))
+                    await self._log.end(self._channel, producer_lost())
         except BrokerUnavailable:
             self.end(interruption())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import secrets
 from contextlib import AsyncExitStack, aclosing, suppress
@@ -24,9 +23,9 @@ from tidegate.runs.log import (
     broker_timeout,
     pointer_channel,
 )
-from tidegate.runs.producer import CLEANUP_SECONDS, MergeTimer, Producer
+from tidegate.runs.producer import MergeTimer, Producer
 from tidegate.runs.reader import INTERRUPTED, Reader, interruption
-from tidegate.runs.sources import to_async
+from tidegate.runs.sources import CLEANUP_SECONDS, close_source, to_async
 from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource
 from tidegate.sessions.periodic import PeriodicTask
 from tidegate.stream import Drain, EventStream
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
 
     from tidegate.gateway import Gateway
     from tidegate.runs.producer import Merge, OnEnd
-    from tidegate.runs.sources import ClosableIterator, Source
+    from tidegate.runs.sources import Source
 
 __all__ = ["Run", "Runs", "User"]
 
@@ -48,8 +47,6 @@ __all__ = ["Run", "Runs", "User"]
 
 User = str | int | UUID | None
 """The owner of a run. All callers that pass ``None`` share one set of keys."""
-
-_log = logging.getLogger("tidegate.runs")
 
 _FLUSH_SECONDS: Final = 1.0
 
@@ -168,7 +165,7 @@ class Runs:
         """
         items = to_async(source)
         async with AsyncExitStack() as unused:
-            unused.push_async_callback(_close_unused, items)
+            unused.push_async_callback(close_source, items)
             async with broker_timeout():
                 pointer = Pointer(secrets.token_hex(12), metadata, saves=on_end is not None)
                 run = await self._claim(self._locate(key, user), pointer, replace=replace)
@@ -309,14 +306,6 @@ class Runs:
             producer.end(
                 RunFailed("shutdown", "the server shut down during the run; start a new run")
             )
-
-
-async def _close_unused(source: ClosableIterator) -> None:
-    try:
-        async with asyncio.timeout(CLEANUP_SECONDS):
-            await source.aclose()
-    except Exception:  # noqa: BLE001 - must not replace the result of start
-        _log.exception("cannot close an unused source")
 
 
 class Run:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
+import logging
 import sys
 import threading
 import weakref
@@ -18,10 +19,21 @@ from tidegate.errors import RunFailed
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable
 
-__all__ = ["ClosableIterator", "Source", "close_source", "leave_request", "to_async"]
+__all__ = [
+    "CLEANUP_SECONDS",
+    "ClosableIterator",
+    "Source",
+    "close_source",
+    "leave_request",
+    "to_async",
+]
 
 Source = AsyncIterable[Any] | Iterable[Any]
 """What a run publishes: a generator or an SDK's stream, async or not."""
+
+CLEANUP_SECONDS: Final = 5.0
+
+_log = logging.getLogger("tidegate.runs")
 
 _MAX_THREADS: Final = 1000
 _thread_slots: Final = threading.BoundedSemaphore(_MAX_THREADS)
@@ -58,8 +70,16 @@ def to_async(source: Source) -> ClosableIterator:
     )
 
 
-async def close_source(source: object) -> None:
-    """Call ``aclose`` or ``close``, if the source has one."""
+async def close_source(source: ClosableIterator) -> None:
+    """Close a source within `CLEANUP_SECONDS`, and only log a failure."""
+    try:
+        async with asyncio.timeout(CLEANUP_SECONDS):
+            await source.aclose()
+    except Exception:  # noqa: BLE001 - must not replace the outcome of a run or of its start
+        _log.exception("cannot close the source of a run")
+
+
+async def _call_close(source: object) -> None:
     close = getattr(source, "aclose", None) or getattr(source, "close", None)
     if close is not None and inspect.isawaitable(result := close()):
         await result
@@ -82,9 +102,9 @@ class _AsyncSource:
         source, self._source = self._source, None
         try:
             if source is not None and self._iterator is not source:
-                await close_source(self._iterator)
+                await _call_close(self._iterator)
         finally:
-            await close_source(source)
+            await _call_close(source)
 
 
 class _ThreadSource:
