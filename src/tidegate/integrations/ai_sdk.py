@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
     from tidegate.runs import Run, Runs, Source, User
 
-__all__ = ["PROTOCOL", "resume", "start", "stop", "stream"]
+__all__ = ["PROTOCOL", "choose_protocol", "resume", "start", "stop", "stream"]
 
 _BODY_SECONDS: Final = 10.0
 _HEADERS: Final = {"x-vercel-ai-ui-message-stream": "v1"}
@@ -120,8 +120,12 @@ async def stream(
     run = await start(
         runs, chat_id, source, user=user, body=body, message_id=message_id, on_end=on_end
     )
-    protocol = _CONTINUATION if _find_continued(body) else PROTOCOL
-    return run.stream(request, protocol=protocol, **options)
+    return run.stream(request, protocol=choose_protocol(body), **options)
+
+
+def choose_protocol(body: Any) -> RunProtocol:
+    """Return the protocol for the response to what ``useChat`` posted."""
+    return _CONTINUATION if _find_continued(body) else PROTOCOL
 
 
 @handle_unavailable
