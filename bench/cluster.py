@@ -56,9 +56,13 @@ async def _bare_rate(url: str, channels: int, events: int) -> float:
     calls = []
     for first in range(0, channels, per_batch):
         names = [f"bare:{n}" for n in range(first, first + per_batch)]
-        runs = [(name, policy, [(2**31, False, False)] * (BATCH // per_batch)) for name in names]
-        keys = [f"{kind}:{name}" for name in names for kind in ("meta", "history")]
-        calls.append((keys, ["seed", json.dumps(runs), *['["tick",null,null]', PAYLOAD] * BATCH]))
+        count = BATCH // per_batch
+        steps = [one for name in names for one in (name, 1, count, *["-7", False, False] * count)]
+        plan = json.dumps([[json.loads(policy)], steps])
+        keys = ["changes", *(f"{kind}:{name}" for name in names for kind in ("meta", "history"))]
+        calls.append(
+            (keys, ["seed", plan, " ".join(names), *['["tick",null,null]', PAYLOAD] * BATCH])
+        )
     async with create_client(RedisUrl.parse(url)) as client:
         script = client.register_script(load_script("publish"))
         assert (await script(*calls[0]))[-1].startswith(b"stored")

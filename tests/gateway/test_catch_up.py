@@ -10,6 +10,7 @@ import pytest
 from tests.gateway.support import Hub, Namespace, Reader, hub, settled
 from tests.servers import serve_app
 from tidegate import Gateway
+from tidegate.gateway.http.payloads import channel_cursor
 from tidegate.stream import DetachProtocol
 
 LONG_HISTORY = Namespace(history_size=100_000)
@@ -42,6 +43,18 @@ async def test_clients_read_at_their_own_pace_and_share_pages():
         for reader in readers:
             await reader.events(*range(4000))
         assert h.broker.count("history") == 4
+
+
+async def test_later_resumes_use_the_cached_page():
+    async with frozen_hub() as h:
+        position, *_ = await h.publish("a", *range(11))
+        cursor = channel_cursor("a", (await h.broker.heads(["a"]))["a"].epoch, position)
+        first = [Reader(h.stream("a", cursor=cursor)) for _ in range(2)]
+        for reader in first:
+            await reader.events(*range(1, 11))
+        await h.publish("a", 11)
+        await Reader(h.stream("a", cursor=cursor)).events(*range(1, 12))
+        assert h.broker.count("history") == 1
 
 
 async def test_cached_pages_are_not_served_after_the_history_is_deleted():

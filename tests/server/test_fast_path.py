@@ -9,6 +9,7 @@ from tests.gateway.access.support import SECRET, rights, token
 from tests.server.two_ways import answer_of, request, serving
 from tests.servers import eventually
 from tidegate.config import AccessConfig
+from tidegate.gateway.http.payloads import channel_cursor
 from tidegate.gateway.namespaces import Namespace
 
 STREAM = "/v1/stream?channel=room"
@@ -113,6 +114,17 @@ async def test_who_comes_back_with_a_cursor_goes_on_at_once_where_he_was(served)
     assert '"recovered":true' in ours
     assert began == 1
     holding.close()
+
+
+async def test_a_resume_that_waits_for_the_broker_bypasses_uvicorn(served):
+    first = await served.gateway.publish("room", "m", 0)
+    for number in range(1, 11):
+        await served.gateway.publish("room", "m", number)
+    reader, writer = await served.connect()
+    served.server.config.loaded_app = None  # uvicorn could not respond
+    writer.write(request(STREAM, f"Last-Event-ID: {channel_cursor('room', first.epoch, first.id)}"))
+    response = await reader.readuntil(b"replay_complete")
+    assert re.findall(rb'"data":(\d+)', response) == [b"%d" % n for n in range(1, 11)]
 
 
 @pytest.mark.parametrize(

@@ -231,11 +231,22 @@ class ChannelConsumer:
                 self._request_read(PendingRead.TAIL)
         elif chain.holds(ours) and chain.count_after(ours) <= channel.options.history_size:
             self._start_in_ring(self._seen)
+        elif ours < chain.base and (cached := self._find_cached_replay(ours)):
+            self._start_in_ring(self._seen)
+            self._set_page(*cached)
         elif chain.holds(ours) or ours < chain.base:
             self._request_read(PendingRead.PAGE)
         else:
             # This node may be behind, so catch up before rejecting the position.
             self._request_read(PendingRead.FRESH)
+
+    def _find_cached_replay(self, position: str) -> tuple[Sequence[EventFrame], int] | None:
+        """Return a cached page that leads from `position` to the ring, within `history_size`."""
+        chain, cached = self.channel.chain, self.channel.cached_page(position)
+        if cached is None or not chain.holds(last := cached[0][-1].position):
+            return None
+        missed = len(cached[0]) - cached[1] + chain.count_after(last)
+        return cached if missed <= self.channel.options.history_size else None
 
     def _start_at(self, place: ChannelPosition, *, recovered: bool) -> None:
         self._seen = place

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BrokerUnavailable
@@ -57,6 +58,10 @@ class Hub:
     def __iter__(self) -> Iterator[LocalChannel]:
         return iter(self._channels.values())
 
+    def names(self) -> list[str]:
+        """Return the names of the active channels."""
+        return list(self._channels)
+
     def get(self, name: str) -> LocalChannel | None:
         """Return a channel if it is active on this node."""
         return self._channels.get(name)
@@ -104,7 +109,7 @@ class Hub:
         # One task per batch, so a stalled batch does not block the others.
         self._flushing = False
         while self._wanted and not self._closed:
-            batch = dict(list(self._wanted.items())[:BATCH])
+            batch = dict(islice(self._wanted.items(), BATCH))
             for name in batch:
                 del self._wanted[name]
             self._host.start_task(partial(self._subscribe, batch), "subscribe")

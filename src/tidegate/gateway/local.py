@@ -80,6 +80,9 @@ class ChannelHost(Protocol):
     def vacated(self, channel: LocalChannel) -> None:
         """Note that a channel's last stream has left."""
 
+    def track_pages(self, channel: LocalChannel) -> None:
+        """Call the channel's `LocalChannel.expire_pages` regularly, until it returns true."""
+
 
 class LocalChannel:
     """One channel on this node.
@@ -404,13 +407,15 @@ class LocalChannel:
         if self._pages is None:
             self._pages = PageCache()
             history_budget.track(self)
+            self._host.track_pages(self)
         self._pages.add(frames)
         history_budget.charge(self.retained_bytes - before)
 
-    def expire_pages(self, now: float) -> None:
-        """Drop the cached pages if no client has needed a read recently."""
-        if self._pages is not None and now - self._last_read > _CACHE_SECONDS:
+    def expire_pages(self, now: float) -> bool:
+        """Drop the cached pages unless a read was needed recently. Return whether none remain."""
+        if now - self._last_read > _CACHE_SECONDS:
             self._pages = None
+        return self._pages is None
 
     def stop_waiting(self, consumer: ChannelConsumer) -> None:
         """Remove a consumer from the read queues."""
@@ -430,12 +435,13 @@ class LocalChannel:
         """Read history, one page at a time, for as long as it is needed."""
         failures = 0
         try:
-            while self._next_job() is not None:
+            while (job := self._next_job()) is not None:
                 if failures:
                     await self._pause(min(_MAX_PAUSE, READ_PAUSE * 2 ** min(failures, 10)))
-                else:
+                    job = self._next_job()
+                elif self._monotonic() < self._last_read + READ_PAUSE:
                     await self._gather_requests()
-                job = self._next_job()
+                    job = self._next_job()
                 if job is None:
                     break
                 self._turn += 1

@@ -19,6 +19,7 @@ from tidegate.gateway.consumer import ChannelConsumer, StartMode
 from tidegate.gateway.counts import NodeCounts
 from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
 from tidegate.gateway.hub import BATCH, Hub
+from tidegate.gateway.idle import IdleChannels
 from tidegate.gateway.local import BURST, CALL_SECONDS, UNKNOWN_EPOCH, Phase
 from tidegate.gateway.losses import LossMonitor
 from tidegate.gateway.names import is_channel_name
@@ -52,7 +53,6 @@ _TICK: Final = 1.0
 _MOVED_TICK: Final = 0.25
 """Ticks are infrequent because waking an idle process costs 0.5 ms of CPU."""
 
-_CHECK_AFTER: Final = (6.0, 9.0)
 _PROBE_SECONDS: Final = 5.0
 
 
@@ -97,6 +97,7 @@ class Node:
             options_of=namespaces.of,
         )
         self._hub = self._create_hub()
+        self._caching: list[LocalChannel] = []
         self._streams: dict[Subscription, None] = {}
         self._sharing = 0
         self._moved: dict[Subscription, None] = {}
@@ -131,6 +132,7 @@ class Node:
             self._hub = self._create_hub()
             self._has_moved = asyncio.Event()
             self._stopped = self._checking = self._available = False
+        self._idle = IdleChannels(self.broker, self._hub, self._rng)
         await self.broker.start(self)
         self._available = True
         self.interrupted_at = float("-inf")
@@ -205,7 +207,7 @@ class Node:
         except UnknownNamespace:
             return None
 
-    def start_task(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
+    def start_task(self, work: Callable[[], Awaitable[object]], name: str) -> asyncio.Task[None]:
         """Run work in a task that `stop` cancels. Failures are logged."""
 
         async def run() -> None:
@@ -488,33 +490,32 @@ class Node:
                 stream.fail_join(BrokerUnavailable("the broker did not respond in time"))
 
     def _check_idle(self) -> None:
+        now = self._monotonic()
+        self._caching = [one for one in self._caching if not one.expire_pages(now)]
         if self._checking:
             return
-        now = self._monotonic()
-        due: list[LocalChannel] = []
-        for channel in self._hub:
-            channel.expire_pages(now)
-            low, high = _CHECK_AFTER
-            if (
-                channel.phase is Phase.READY
-                and now - channel.verified >= low + (high - low) * self._rng()
-            ):
-                due.append(channel)
+        due = self._idle.select(now)
         # Probe an unavailable broker at most once per second.
         elapsed = now - self._probed
-        if (due and (self._available or elapsed >= 1)) or elapsed >= _PROBE_SECONDS:
+        wanted = due or self._idle.needs_changes(now)
+        if (wanted and (self._available or elapsed >= 1)) or elapsed >= _PROBE_SECONDS:
             self._probed = now
             self._checking = True
             self.start_task(partial(self._check_in_batches, due), "check")
 
     async def _check_in_batches(self, due: list[LocalChannel]) -> None:
         try:
-            await self._check(due)
+            if await self._check(due):
+                self._idle.mark_checked(due)
+            await self._idle.read_changes(self._monotonic())
         finally:
             self._checking = False
 
-    async def _check(self, due: list[LocalChannel]) -> None:
-        """Compare channels with the broker's heads. An empty list is a health check."""
+    async def _check(self, due: list[LocalChannel]) -> bool:
+        """Compare channels with the broker's heads, and return whether it responded.
+
+        An empty list is a health check.
+        """
         for start in range(0, max(len(due), 1), BATCH):
             batch = due[start : start + BATCH]
             sent = {one.name: (one.chain.epoch, one.chain.head) for one in batch}
@@ -525,9 +526,10 @@ class Node:
                 if self._available:
                     _log.warning("node %s: the broker is unavailable: %r", self.name, error)
                 self._available, self._outage = False, describe_problem(error)
-                return
+                return False
             self._mark_available()
             self._compare(batch, sent, heads)
+        return True
 
     def _mark_available(self) -> None:
         if not self._available:
@@ -551,6 +553,10 @@ class Node:
     def vacated(self, channel: LocalChannel) -> None:
         """Note that a channel's last stream has left."""
         self._hub.vacated(channel)
+
+    def track_pages(self, channel: LocalChannel) -> None:
+        """Note that a channel has started to cache pages."""
+        self._caching.append(channel)
 
     async def snapshot_of(self, channel: str) -> Snapshot | None:
         """Fetch a channel's snapshot from its configured source."""

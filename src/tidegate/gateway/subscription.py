@@ -155,7 +155,7 @@ class Subscription:
         "_delivered",
         "_error",
         "_is_decided",
-        "_join_waiter",
+        "_join_waiters",
         "_moved",
         "_node",
         "_opened",
@@ -211,7 +211,7 @@ class Subscription:
         self._text: str | None = None
         self._opening: tuple[str, StreamOpening] | None = None
         self._moved = False
-        self._join_waiter: asyncio.Future[None] | None = None
+        self._join_waiters: tuple[asyncio.Future[None], ...] = ()
         self._is_decided = False
         self._error: Exception | None = None
         self._aborted = False
@@ -277,22 +277,25 @@ class Subscription:
             TimeoutError: ``seconds`` elapsed.
         """
         if not self._is_decided:
-            async with asyncio.timeout(seconds):
-                await asyncio.shield(self._decision())
+            # A timeout scope around a shielded future would cost three times as much.
+            loop = asyncio.get_running_loop()
+            waiter: asyncio.Future[None] = loop.create_future()
+            self._join_waiters += (waiter,)
+            timer = loop.call_later(seconds, _release, waiter)
+            try:
+                await waiter
+            finally:
+                timer.cancel()
+                self._join_waiters = tuple(one for one in self._join_waiters if one is not waiter)
+        if self.undecided:
+            raise TimeoutError
         if self._error is not None:
             raise self._error
 
     def _decide(self) -> None:
         self._is_decided = True
-        if self._join_waiter is not None:
-            self._join_waiter.set_result(None)
-            self._join_waiter = None
-
-    def _decision(self) -> asyncio.Future[None]:
-        # Created on demand, because most streams start immediately.
-        if self._join_waiter is None:
-            self._join_waiter = asyncio.get_running_loop().create_future()
-        return self._join_waiter
+        for waiter in self._join_waiters:
+            _release(waiter)
 
     @property
     def undecided(self) -> bool:
@@ -866,6 +869,11 @@ class Subscription:
         for consumer in consumers:
             consumer.end()
         self._node.forget(self)
+
+
+def _release(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 def _first_dropped(frame: EventFrame) -> dict[str, str]:

@@ -1,12 +1,11 @@
 """Handles stream and publish requests without going through uvicorn and the router.
 
-Opening is most of a stream's cost, and all clients reconnect together after a restart. A request
-for channels already active on this node needs no I/O. It is parsed, checked and served in one call,
-with the same guard, query parsing and `EventStream` as any other. A publish is parsed and checked
-the same way, and a connection that repeats its request headers reuses the result.
+Opening is most of a stream's cost, and all clients reconnect together after a restart. A stream
+request is parsed, checked and served with the same guard, query parsing and `EventStream` as any
+other, and needs a task only to wait for the broker. A publish is parsed and checked the same way,
+and a connection that repeats its request headers reuses the result.
 
-Other methods, incomplete or refused requests and streams that must wait fall back to uvicorn
-without side effects.
+Other methods and incomplete or refused requests fall back to uvicorn without side effects.
 """
 
 from __future__ import annotations
@@ -55,16 +54,30 @@ _UNSUPPORTED_HEADERS: Final = frozenset({b"expect", b"transfer-encoding", b"upgr
 
 @dataclass(slots=True)
 class PendingStream:
-    """A subscribed stream that must be given its socket, or aborted, immediately."""
+    """An authorized stream. Once `opened`, it must be given its socket immediately.
+
+    Attributes:
+        headers: the server's default headers and the CORS headers.
+    """
 
     response: EventStream
-    opened: Opened
     scope: Scope
-    head: bytes
+    headers: list[tuple[bytes, bytes]]
+    opened: Opened | None
+
+    async def open(self) -> bool:
+        """Wait for the subscription. Return false, without side effects, if it is refused."""
+        try:
+            self.opened = await self.response.open_later(self.scope)
+        except Exception:  # noqa: BLE001 - the fallback path raises and logs it
+            _log.debug("the fast path failed to open a stream", exc_info=True)
+        return self.opened is not None
 
     def write_to(self, taken: DetachedSocket) -> None:
         """Hand the socket to the stream."""
-        self.response.write_to(taken, self.opened, self.scope, self.head)
+        assert self.opened is not None  # noqa: S101 - checked by the acceptor
+        head = _encode_response(200, [*self.headers, *self.response.raw_headers, _CHUNKED])
+        self.response.write_to(taken, self.opened, self.scope, head)
 
 
 class Call:
@@ -165,24 +178,31 @@ class FastPath:
         state: dict[str, Any],
         default_headers: Sequence[tuple[bytes, bytes]],
         carried: dict[str, Any],
+        waiting: list[PendingStream] | None = None,
     ) -> PendingStream | None:
         """Open a stream, or return ``None`` without side effects.
 
         `data` is everything the client has sent, and `state` is the lifespan state. `carried`
         receives the scope entries that save the fallback path from authorizing the request again.
+        `waiting` receives a stream that is authorized but needs `PendingStream.open`.
         """
         scope = read_request(data, b"GET")
         if scope is None or b"content-length" in scope[FIRST]:
             return None
         scope["client"], scope["server"], scope["state"] = client, server, dict(state)
         try:
-            return self._begin(scope, default_headers)
+            stream = self._begin(scope, default_headers)
         except Exception:  # noqa: BLE001 - the fallback path raises and logs it
             _log.debug("the fast path failed to open a stream", exc_info=True)
             return None
         finally:
             if AUTHORIZATION in scope:
                 carried[AUTHORIZATION] = scope.pop(AUTHORIZATION)
+        if stream is None or stream.opened is not None:
+            return stream
+        if waiting is not None:
+            waiting.append(stream)
+        return None
 
     def _begin(
         self, scope: Scope, default_headers: Sequence[tuple[bytes, bytes]]
@@ -194,13 +214,8 @@ class FastPath:
         if response is None or response.background is not None:
             return None
         # This can fail, so compute it before subscribing.
-        allowed = self._allowed(scope)
-        opened = response.open_now(scope)
-        if opened is None:
-            return None
-        # Nothing below may fail, or the subscription would leak.
-        head = _encode_response(200, [*default_headers, *response.raw_headers, *allowed, _CHUNKED])
-        return PendingStream(response, opened, scope, head)
+        headers = [*default_headers, *self._allowed(scope)]
+        return PendingStream(response, scope, headers, response.open_now(scope))
 
     def is_call(self, data: bytes) -> bool:
         """Cheaply check whether the bytes look like a request to a known endpoint."""

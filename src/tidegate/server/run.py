@@ -43,6 +43,7 @@ __all__ = ["serve", "uvicorn_config"]
 _log = logging.getLogger("tidegate.server")
 
 _BACKLOG: Final = 2048
+_GC_THRESHOLD: Final = 10_000
 _STOP_SECONDS: Final = 5
 _SPARE_SECONDS: Final = 5
 _NOT_STARTED: Final = 3
@@ -133,6 +134,9 @@ def _run(
         stack.enter_context(_stopped_by_signals(server))
         stack.enter_context(app.hide_startup_noise())
         stack.callback(gc.unfreeze)
+        # By default, a burst of connections would trigger a collection every few streams.
+        stack.callback(gc.set_threshold, *gc.get_threshold())
+        gc.set_threshold(_GC_THRESHOLD)
         try:
             server.run([listener])
         except SystemExit:

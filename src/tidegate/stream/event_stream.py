@@ -281,24 +281,42 @@ class EventStream(Response):
             ``None`` if opening would wait or be refused. Nothing is held in that case, and the
             caller should send the response through ASGI.
         """
-        drain = drain_of(scope) if self._drain is None else self._drain
-        if (
-            (drain is not None and drain.draining)
-            or scope["method"] != "GET"
-            or not _fd_budget.take()
-        ):
-            return None
-        if self._acquire_slot(scope) is not None:
+        if not self._admit(scope):
             return None
         opened = None
         try:
             opened = self._opener.open_now()
         finally:
-            if opened is None and self._slot is not None:
-                self._slot.ended()
+            self._settle(opened)
+        return opened
+
+    async def open_later(self, scope: Scope) -> Opened | None:
+        """Like `open_now`, but wait for the source. Return ``None`` if the client is refused."""
+        if not self._admit(scope):
+            return None
+        opened = None
+        try:
+            opened = await self._opener.open()
+        except (OpeningRefused, OpeningDenied):
+            pass
+        finally:
+            self._settle(opened)
+        return opened
+
+    def _admit(self, scope: Scope) -> bool:
+        drain = drain_of(scope) if self._drain is None else self._drain
+        return (
+            (drain is None or not drain.draining)
+            and scope["method"] == "GET"
+            and _fd_budget.take()
+            and self._acquire_slot(scope) is None
+        )
+
+    def _settle(self, opened: Opened | None) -> None:
         if opened is not None:
             self._begins(opened)
-        return opened
+        elif self._slot is not None:
+            self._slot.ended()
 
     def write_to(self, taken: DetachedSocket, opened: Opened, scope: Scope, head: bytes) -> None:
         """Hand the socket to the engine, which writes `head` and then the stream.

@@ -1,7 +1,11 @@
 """Behavior of the Redis broker beyond the common contract."""
 
 import asyncio
-from collections import Counter
+import math
+import random
+import re
+import time
+from collections import Counter, defaultdict
 from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
@@ -12,7 +16,10 @@ from tests.servers import eventually
 from tidegate import Gateway
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.redis import RedisBroker
+from tidegate.gateway.namespaces import Namespaces
+from tidegate.gateway.node import Node
 from tidegate.gateway.position import number_of
+from tidegate.gateway.subscription import StreamRequest
 from tidegate.testing.broker_harness import assert_linked, requests_for, stored
 from tidegate.testing.sinks import RecordingSink
 
@@ -258,3 +265,93 @@ async def test_silent_pubsub_connection_is_replaced(redis):
             await publish(broker)
             await asyncio.sleep(0.1)
     assert silenced
+
+
+async def test_overlapping_batches_keep_each_channel_in_order(redis, broker):
+    rng = random.Random(1)
+    sent, calls = defaultdict(list), []
+    for call in range(40):
+        names = [f"c{rng.randrange(300 if call % 4 else 2)}" for _ in range(100)]
+        batch = [requests_for(name, [f"{call} {n}"])[0] for n, name in enumerate(names)]
+        for request in batch:
+            sent[request.channel].append(request.payload)
+        calls.append(asyncio.create_task(broker.publish(batch)))
+        await asyncio.sleep(0)
+        if call % 3 == 0:
+            redis.command("SCRIPT", "FLUSH")  # The next batch has to be sent again.
+    for results in await asyncio.gather(*calls):
+        stored(results)
+    for name, page in zip(sent, await asyncio.gather(*map(broker.history, sent)), strict=True):
+        assert [event.payload for event in page.publications] == sent[name]
+
+
+async def test_concurrent_reads_share_calls_but_not_failures(redis, broker):
+    names = [f"c{n}" for n in range(100)]
+    for n, name in enumerate(names):
+        stored(await broker.publish(requests_for(name, ["x" * (900_000 if n < 12 else 1)])))
+    await broker.history("a")
+    redis.command("SET", HISTORY, "not a stream")
+    redis.command("CONFIG", "RESETSTAT")
+    cancelled = asyncio.create_task(broker.history("c0"))
+    reads = asyncio.gather(*map(broker.history, ["a", *names]), return_exceptions=True)
+    await asyncio.sleep(0)
+    cancelled.cancel()
+    damaged, *pages = await reads
+    assert isinstance(damaged, BrokerUnavailable)
+    assert [(len(page.publications), page.complete) for page in pages] == [(1, True)] * 100
+    calls = re.search(rb"cmdstat_evalsha:calls=(\d+)", redis.command("INFO", "commandstats"))
+    assert 3 <= int(calls[1]) <= 6
+
+
+async def test_the_change_log_names_changed_channels_or_else_all(redis, broker):
+    names = {"a", "b", "c", "d"}
+    await broker.subscribe(names)
+    assert set(await broker.read_changes()) == names
+    await broker.publish([*requests_for("a", [1]), *requests_for("elsewhere", [1])])
+    await broker.remove_history("b")
+    assert set(await broker.read_changes()) == {"a", "b"}
+    assert await broker.read_changes() == []
+    for _ in range(10):  # more writes than subscribed channels
+        await publish(broker)
+    assert set(await broker.read_changes()) == names
+    assert await broker.read_changes() == []
+    redis.command("FLUSHALL")
+    assert set(await broker.read_changes()) == names
+    redis.drop_connections()
+    assert set(await broker.read_changes()) == names
+
+
+async def test_a_lost_last_notification_is_found_without_polling_every_channel(redis):
+    polled = []
+
+    class Counting(RedisBroker):
+        async def heads(self, channels):
+            polled.extend(channels)
+            return await super().heads(channels)
+
+    class Deaf(Node):
+        def on_publication(self, channel, publication):
+            pass
+
+    broker, start = Counting(redis.url), math.inf
+    node = Deaf(broker, Namespaces(), monotonic=lambda: max(0, time.monotonic() - start) * 10)
+    await node.start()
+    try:
+        names = ["a", *(f"c{n}" for n in range(4999))]
+        streams = [
+            node.subscribe(StreamRequest(channels=tuple(names[at : at + 100])))
+            for at in range(0, len(names), 100)
+        ]
+        await eventually(lambda: not any(stream.undecided for stream in streams))
+        start = time.monotonic()
+        # The subscription reads each head, and so does the first check.
+        await eventually(lambda: len(polled) >= 2 * len(names))
+        assert [event.type for event in streams[0].take()] == ["stream_open"]
+        polled.clear()
+        await publish(broker)
+        await eventually(lambda: len(streams[0].backlog))
+        assert [event.channel for event in streams[0].take()] == ["a"]
+        assert len(polled) < len(names) / 2
+    finally:
+        await node.stop()
+        await broker.stop()

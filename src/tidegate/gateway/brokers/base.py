@@ -5,6 +5,7 @@ Any ordered store can implement it. `tidegate.testing.check_broker` tests the co
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
@@ -12,7 +13,7 @@ import msgspec
 from tidegate.namespace import SNAPSHOT_TTL, HistoryPolicy
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
 __all__ = [
     "HISTORY_LIMIT",
@@ -21,6 +22,7 @@ __all__ = [
     "Broker",
     "BrokerCapabilities",
     "BrokerSink",
+    "ChangeLog",
     "Head",
     "HistoryPage",
     "HistoryPolicy",
@@ -203,6 +205,20 @@ def lookup_policy(sink: BrokerSink | None, channel: str) -> HistoryPolicy | None
     """
     lookup = getattr(sink, "history_policy", None)
     return None if lookup is None else lookup(channel)
+
+
+class ChangeLog(ABC):
+    """An optional base of a broker that can list changed channels.
+
+    A node then polls the heads of those channels, instead of those of all idle channels.
+    """
+
+    @abstractmethod
+    async def read_changes(self) -> Collection[str]:
+        """Return every subscribed channel whose head may have moved since the last successful call.
+
+        The result must not depend on notifications, because it serves to detect their loss.
+        """
 
 
 class Broker(Protocol):

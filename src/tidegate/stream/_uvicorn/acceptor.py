@@ -16,11 +16,11 @@ from tidegate.stream.descriptors import FdBudget
 from tidegate.stream.detach import DetachedSocket
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Coroutine, Iterable
 
     import uvicorn
 
-    from tidegate.stream._uvicorn.fast_protocol import FastHandler
+    from tidegate.stream._uvicorn.fast_protocol import FastHandler, FastStream
 
 __all__ = ["HAS_EPOLL", "Acceptor"]
 
@@ -175,6 +175,7 @@ class Acceptor:
     def _take(self, fd: int, client: tuple[str, int], data: bytes) -> None:
         begun = None
         carried: dict[str, Any] = {}
+        waiting: list[FastStream] = []
         if self._fast_path.is_stream(data):
             begun = self._fast_path.begin(
                 data,
@@ -183,10 +184,34 @@ class Acceptor:
                 state=self._server.lifespan.state,
                 default_headers=self._server.server_state.default_headers,
                 carried=carried,
+                waiting=waiting,
             )
-        if begun is None:
-            self._hand_over(fd, data, carried)
-            return
+        if begun is not None:
+            self._detach(begun, fd, client)
+        elif waiting:
+            self._start_task(self._open(waiting[0], fd, client, data, carried))
+        else:
+            self._start_task(self._connect(socket.socket(fileno=fd), data, carried))
+
+    async def _open(
+        self,
+        begun: FastStream,
+        fd: int,
+        client: tuple[str, int],
+        data: bytes,
+        carried: dict[str, Any],
+    ) -> None:
+        try:
+            opened = await begun.open()
+        except BaseException:
+            os.close(fd)
+            raise
+        if opened:
+            self._detach(begun, fd, client)
+        else:
+            await self._connect(socket.socket(fileno=fd), data, carried)
+
+    def _detach(self, begun: FastStream, fd: int, client: tuple[str, int]) -> None:
         self._server.server_state.total_requests += 1
         host, port = client
         peer = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -236,8 +261,8 @@ class Acceptor:
 
     # -- handover to uvicorn -------------------------------------------------------------
 
-    def _hand_over(self, fd: int, data: bytes, carried: dict[str, Any]) -> None:
-        task = self._loop.create_task(self._connect(socket.socket(fileno=fd), data, carried))
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from tidegate.stream.detach import DetachedSocket
 
-__all__ = ["FastHandler", "FastProtocol"]
+__all__ = ["FastHandler", "FastProtocol", "FastStream"]
 
 _log = logging.getLogger("tidegate.server")
 
@@ -27,8 +27,14 @@ _UNREAD_SECONDS: Final = 30.0
 """Seconds that a client may leave responses unread before it is disconnected."""
 
 
-class _Stream(Protocol):
-    def write_to(self, taken: DetachedSocket) -> None: ...
+class FastStream(Protocol):
+    """See `tidegate.server.fast_path.PendingStream`."""
+
+    async def open(self) -> bool:
+        """Wait for the subscription, or return false to leave the request to uvicorn."""
+
+    def write_to(self, taken: DetachedSocket) -> None:
+        """Hand the socket to the opened stream."""
 
 
 class _Call(Protocol):
@@ -52,7 +58,7 @@ class FastHandler(Protocol):
         """Return whether the bytes look like a request to a known endpoint."""
 
     @property
-    def begin(self) -> Callable[..., _Stream | None]:
+    def begin(self) -> Callable[..., FastStream | None]:
         """Opens a stream, or returns ``None`` to leave the request to uvicorn."""
 
     @property
@@ -142,7 +148,15 @@ class FastProtocol(DetachProtocol):
         self._write(call, response)
         if self.flow.write_paused:
             self._start_task(self._finish())
-        elif self.timeout_keep_alive_task is None or self.transport.get_write_buffer_size():
+        else:
+            self._await_next_request()
+
+    def _await_next_request(self) -> None:
+        if (
+            self.timeout_keep_alive_task is None
+            or self.flow.read_paused
+            or self.transport.get_write_buffer_size()
+        ):
             self.on_response_complete()
         else:
             # Cheaper than replacing the keep-alive timer for each request.
@@ -152,7 +166,9 @@ class FastProtocol(DetachProtocol):
     def timeout_keep_alive_handler(self) -> None:
         """Close the connection, unless it was used after the timer started."""
         remaining = self._responded_at + self.timeout_keep_alive - self.loop.time()
-        if remaining > 0:
+        if self._answering:
+            self.timeout_keep_alive_task = None
+        elif remaining > 0:
             self.timeout_keep_alive_task = self.loop.call_later(
                 remaining, self.timeout_keep_alive_handler
             )
@@ -175,7 +191,6 @@ class FastProtocol(DetachProtocol):
         )
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
-        self._unset_keepalive_if_required()
         self._answering = True
         task = self.loop.create_task(work)
         self.tasks.add(task)
@@ -209,7 +224,7 @@ class FastProtocol(DetachProtocol):
         self._answering = False
         if self.transport.is_closing():
             return
-        self.on_response_complete()
+        self._await_next_request()
         waiting, self._waiting = self._waiting, b""
         if waiting:
             self.data_received(waiting)

@@ -12,8 +12,8 @@ from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError, SnapshotAhead
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
-    PAGE_BYTES,
     BrokerCapabilities,
+    ChangeLog,
     Head,
     HistoryPage,
     HistoryPolicy,
@@ -23,8 +23,8 @@ from tidegate.gateway.brokers.base import (
     Snapshot,
     lookup_policy,
 )
+from tidegate.gateway.brokers.redis.history import HistoryReader
 from tidegate.gateway.brokers.redis.layout import (
-    decode_entry,
     encode_policy,
     to_position,
     to_stream_id,
@@ -33,7 +33,7 @@ from tidegate.gateway.brokers.redis.publisher import BatchPublisher, unavailable
 from tidegate.gateway.brokers.redis.router import Router, gather_all
 from tidegate.gateway.brokers.redis.subscriber import Subscriber
 from tidegate.gateway.cluster.redis import open_redis_stores
-from tidegate.gateway.position import NONE, ZERO, is_position
+from tidegate.gateway.position import NONE, is_position
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -49,8 +49,8 @@ _log = logging.getLogger("tidegate.gateway")
 
 _NOT_RUNNING: Final = "the broker is not running"
 _CHECKPOINT_TIMEOUT: Final = 1.8
-_CONCURRENT_PAGES: Final = 64
-"""Bounds the replies that Redis buffers for one node when many clients resume at once."""
+_CONCURRENT_SNAPSHOTS: Final = 64
+"""Bounds the replies that Redis buffers for one node when many clients resync at once."""
 
 
 class _Running(NamedTuple):
@@ -58,10 +58,11 @@ class _Running(NamedTuple):
     router: Router
     publisher: BatchPublisher
     subscriber: Subscriber
-    pages: asyncio.Semaphore
+    reader: HistoryReader
+    snapshots: asyncio.Semaphore
 
 
-class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
+class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError], ChangeLog):
     """A broker that any number of nodes share. Needs Redis 7.0 or later, or Valkey.
 
     Args:
@@ -72,7 +73,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
         ConfigError: the URL or the timeout is invalid.
     """
 
-    capabilities: Final = BrokerCapabilities(durable=True, shared=True)
+    capabilities: Final = BrokerCapabilities(durable=True, shared=True, paced=True)
 
     def __init__(self, url: str, *, timeout: float = 5.0) -> None:
         if not timeout > 0:
@@ -99,8 +100,9 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
             raise RuntimeError("the broker is already running")
         router = Router(self.url, self._timeout)
         subscriber = Subscriber(router, sink)
-        pages = asyncio.Semaphore(_CONCURRENT_PAGES)
-        self._state = _Running(sink, router, BatchPublisher(router), subscriber, pages)
+        publisher, reader = BatchPublisher(router), HistoryReader(router)
+        snapshots = asyncio.Semaphore(_CONCURRENT_SNAPSHOTS)
+        self._state = _Running(sink, router, publisher, subscriber, reader, snapshots)
         try:
             info = await check_server(self.url, connect_timeout=self._timeout)
             await router.start()
@@ -142,6 +144,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
         state, self._state = self._state, None
         if state is not None:
             state.publisher.close()
+            state.reader.close()
             await state.router.close()
 
     def open_cluster_stores(self) -> AbstractAsyncContextManager[ClusterStores]:
@@ -152,11 +155,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
         """Append and deliver events; see `Broker.publish`."""
         if self._state is None:
             return [unavailable(request, _NOT_RUNNING) for request in batch]
-        submit = self._state.publisher.submit
-        if len(batch) == 1:
-            return [await submit(batch[0])]
-        results = [submit(request) for request in batch]
-        return [await result for result in results]
+        return await self._state.publisher.publish(batch)
 
     async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
         """Read each partition's checkpoint; see `CheckpointStore.read_checkpoints`."""
@@ -226,29 +225,19 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
         newest_first: bool = False,
     ) -> HistoryPage:
         """Read a page and the head atomically; see `Broker.history`."""
-        router = self._running.router
-        partition = router.layout.locate(channel)
-        command, start, end = ("XREVRANGE", b"+", b"-") if newest_first else ("XRANGE", b"-", b"+")
-        if after is not None:
-            start = b"(" + to_stream_id(after) if after > ZERO else b"-"
-        keys = partition.channel_keys(channel)
-        async with self._running.pages:
-            raw_epoch, head, complete, entries = await router.run_script(
-                "history", keys, command, start, end, max(limit, 0), PAGE_BYTES
-            )
-        epoch = raw_epoch.decode()
-        return HistoryPage(
-            publications=[decode_entry(epoch, *entry) for entry in entries],
-            head=Head(epoch, to_position(head)),
-            complete=bool(complete),
-        )
+        return await self._running.reader.read(channel, after, limit, newest_first=newest_first)
+
+    async def read_changes(self) -> list[str]:
+        """See `ChangeLog.read_changes`."""
+        return await self._running.subscriber.read_changes()
 
     async def remove_history(self, channel: str) -> Head:
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
         router = self._running.router
         partition = router.layout.locate(channel)
-        keys, topic = partition.channel_keys(channel), partition.topic_prefix + channel
-        epoch = await router.run_script("remove_history", keys, topic, write=True)
+        keys = [*partition.channel_keys(channel), partition.changes]
+        topic = partition.topic_prefix + channel
+        epoch = await router.run_script("remove_history", keys, topic, channel, write=True)
         return Head(epoch.decode(), NONE)
 
     async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
@@ -271,7 +260,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError])
         router = self._running.router
         partition = router.layout.locate(channel)
         meta_key, _ = partition.channel_keys(channel)
-        async with self._running.pages:
+        async with self._running.snapshots:
             state, stream_id, epoch = await router.run_script("get_snapshot", [meta_key])
         if state is None:
             return None

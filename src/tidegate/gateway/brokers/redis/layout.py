@@ -8,6 +8,8 @@ Every name starts with ``<prefix>{<tag>}:``, where the hash tag identifies the p
   whose ``data`` member holds the event's data byte for byte.
 - ``idempotency:<channel>/<key>``: the result of the first publish with that key.
 - ``checkpoints``: a hash with the store id in ``:store``, and each source's value.
+- ``changes``: a stream that names the channels of each write of the last 10 seconds. Nodes read it
+  to find lost notifications. Older releases do not write it.
 - ``events:<db>:<channel>``: the pub/sub channel, called topic here. A message has one value per
   line: format, epoch and prev, then ID, attributes and payload of each event. A message without
   events announces a new epoch.
@@ -65,6 +67,11 @@ class Partition(NamedTuple):
         """The key of the store id and all checkpoints, which an eviction removes together."""
         return f"{self.prefix}checkpoints"
 
+    @property
+    def changes(self) -> str:
+        """The key of the change log."""
+        return f"{self.prefix}changes"
+
     def channel_keys(self, channel: str) -> tuple[str, str]:
         """Return the keys of a channel's metadata and stream."""
         return f"{self.prefix}meta:{channel}", f"{self.prefix}history:{channel}"
@@ -88,7 +95,8 @@ class Layout:
 
     def locate(self, channel: str) -> Partition:
         """Return a channel's partition."""
-        return self.partitions[crc32(channel.encode()) % len(self.partitions)]
+        partitions = self.partitions
+        return partitions[crc32(channel.encode()) % len(partitions) if len(partitions) > 1 else 0]
 
     def group(self, channels: Iterable[str]) -> dict[Partition, list[str]]:
         """Group channels by partition."""
@@ -121,7 +129,7 @@ def to_stream_id(position: str) -> bytes:
 
 
 @lru_cache(maxsize=256)
-def encode_policy(policy: HistoryPolicy) -> str:
+def encode_policy(policy: HistoryPolicy) -> bytes:
     """Encode a policy as JSON for the scripts, with durations in milliseconds."""
     keep = keep_seconds(policy)
     durations = {
@@ -132,7 +140,7 @@ def encode_policy(policy: HistoryPolicy) -> str:
     }
     values = {name: max(1, math.ceil(min(s, _MAX_TTL) * 1000)) for name, s in durations.items()}
     values["size"] = max(0, min(policy.size, 2**53))
-    return msgspec.json.encode({name: str(value) for name, value in values.items()}).decode()
+    return msgspec.json.encode({name: str(value) for name, value in values.items()})
 
 
 def decode_entry(

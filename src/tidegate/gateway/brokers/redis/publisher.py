@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections import defaultdict, deque
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -16,7 +16,7 @@ from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.redis.layout import encode_policy, to_position
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Container, Iterable, Sequence
 
     from tidegate.checkpoints import Append
     from tidegate.gateway.brokers.base import PublishRequest
@@ -27,68 +27,110 @@ __all__ = ["BatchPublisher", "unavailable"]
 
 _BATCH_EVENTS: Final = 128
 _BATCH_BYTES: Final = 512 * 1024
+_OVERLAP_EVENTS: Final = 64
+"""The queue length at which a second batch is sent. Smaller batches cost more than they gain."""
+
 _MAX_QUEUED_BYTES: Final = 128 * 1024 * 1024
 _EVENT_OVERHEAD: Final = 512
 _MAX_VERSION: Final = 2**53  # Lua compares versions as doubles.
 _MISMATCH: Final = "the checkpoint has changed"
+_FULL: Final = "too many events are waiting for Redis"
+_LF: Final = ord("\n")
 _HELD_BACK: Final = "an earlier event of the channel failed"
 
 _encode: Final = msgspec.json.Encoder().encode
 
 
-class _Event(msgspec.Struct):
+class _Call:
+    """Collects the results of one caller's events."""
+
+    __slots__ = ("done", "missing", "results")
+
+    def __init__(self, count: int, done: asyncio.Future[None]) -> None:
+        self.results: list[Any] = [None] * count
+        self.missing = count
+        self.done = done
+
+    def set_result(self, index: int, result: PublishResult | PublishError) -> None:
+        if self.results[index] is None:
+            self.results[index] = result
+            self.missing -= 1
+            if not self.missing and not self.done.done():
+                self.done.set_result(None)
+
+
+class _Event(msgspec.Struct, gc=False):
     request: PublishRequest
     attributes: bytes
     idempotency_key: bytes | None
     size: int
-    result: asyncio.Future[PublishResult | PublishError]
+    call: _Call
+    index: int
+
+
+class _Queue:
+    """A partition's unsent events, and the channels that have a batch in flight."""
+
+    def __init__(self) -> None:
+        self.events: deque[_Event] = deque()
+        self.in_flight: set[str] = set()
+        self.senders = 0
 
 
 class BatchPublisher:
-    """Keeps one batch per partition in flight, so a retry cannot reorder a channel's events."""
+    """Keeps at most one batch per channel in flight, so a retry cannot reorder its events.
+
+    Under load a partition has two batches in flight, so that Redis works while the node does.
+    """
 
     def __init__(self, router: Router) -> None:
         self._router = router
         self._loop = asyncio.get_running_loop()
-        self._queues: dict[Partition, deque[_Event]] = {}
+        self._queues: defaultdict[Partition, _Queue] = defaultdict(_Queue)
         self._queued_bytes = 0
 
-    def submit(self, request: PublishRequest) -> asyncio.Future[PublishResult | PublishError]:
-        """Queue an event and return its future result."""
-        result: asyncio.Future[PublishResult | PublishError] = self._loop.create_future()
-        if self._queued_bytes >= _MAX_QUEUED_BYTES:
-            result.set_result(unavailable(request, "too many events are waiting for Redis"))
-            return result
-        try:
-            partition = self._router.layout.locate(request.channel)
-            event = _prepare(partition, request, result)
-        except ValueError as error:
-            result.set_result(_rejected(request, error, certain=True))
-            return result
-        queue = self._queues.get(partition)
-        if queue is None:
-            queue = self._queues[partition] = deque()
-            self._router.spawn(self._drain(partition, queue))
-        queue.append(event)
-        self._queued_bytes += event.size
-        return result
+    async def publish(
+        self, requests: Sequence[PublishRequest]
+    ) -> list[PublishResult | PublishError]:
+        """Queue events and wait for their results."""
+        call = _Call(len(requests), self._loop.create_future())
+        locate = self._router.layout.locate
+        for index, request in enumerate(requests):
+            if self._queued_bytes >= _MAX_QUEUED_BYTES:
+                call.set_result(index, unavailable(request, _FULL))
+                continue
+            try:
+                partition = locate(request.channel)
+                event = _prepare(partition, request, call, index)
+            except ValueError as error:
+                call.set_result(index, _rejected(request, error, certain=True))
+                continue
+            queue = self._queues[partition]
+            queue.events.append(event)
+            self._queued_bytes += event.size
+            if not queue.senders or (queue.senders == 1 and len(queue.events) >= _OVERLAP_EVENTS):
+                queue.senders += 1
+                self._router.spawn(self._drain(partition, queue))
+        if call.missing:
+            await call.done
+        return call.results
 
     async def append(
         self, source: str, append: Append[PublishRequest]
     ) -> list[PublishResult | PublishError]:
         """Store events and their checkpoint in consecutive batches, without queueing."""
         partition = self._router.layout.partitions[append.partition]
-        results = [self._loop.create_future() for _ in append.items]
+        call = _Call(len(append.items), self._loop.create_future())
         queue: deque[_Event] = deque()
         failed: set[str] = set()
-        for request, result in zip(append.items, results, strict=True):
+        for index, request in enumerate(append.items):
             try:
                 if request.channel in failed:
-                    result.set_result(unavailable(request, _HELD_BACK))
+                    call.set_result(index, unavailable(request, _HELD_BACK))
                 else:
-                    queue.append(_prepare(partition, request, result))
+                    queue.append(_prepare(partition, request, call, index))
             except ValueError as error:
-                result.set_result(_rejected(request, error, certain=True))
+                call.set_result(index, _rejected(request, error, certain=True))
                 failed.add(request.channel)
         expected = append.expected
         while True:  # An append without items still sets the checkpoint.
@@ -101,7 +143,7 @@ class BatchPublisher:
             if problem := await self._append_batch(partition, batch, fence):
                 _fail(queue, problem, certain=True)
                 break
-            outcomes = (event.result.result() for event in batch)
+            outcomes = (call.results[event.index] for event in batch)
             if broken := {one.channel for one in outcomes if isinstance(one, PublishError)}:
                 failed |= broken
                 _fail(
@@ -109,12 +151,12 @@ class BatchPublisher:
                     _HELD_BACK,
                     certain=True,
                 )
-                queue = deque(event for event in queue if not event.result.done())
+                queue = deque(event for event in queue if call.results[event.index] is None)
             else:
                 expected = following
             if not queue:
                 break
-        return [result.result() for result in results]
+        return call.results
 
     async def _append_batch(
         self, partition: Partition, events: list[_Event], fence: list[str]
@@ -140,39 +182,43 @@ class BatchPublisher:
         for queue in self._queues.values():
             self._fail_queued(queue, "the broker has stopped")
 
-    async def _drain(self, partition: Partition, queue: deque[_Event]) -> None:
+    async def _drain(self, partition: Partition, queue: _Queue) -> None:
         batch: list[_Event] = []
+        channels: set[str] = set()
         try:
-            await asyncio.sleep(0)  # An eager task starts before the first event is queued.
-            while queue:
-                runs = _group_runs(_take_batch(queue))
+            await asyncio.sleep(0)  # An eager task starts before the caller has queued its events.
+            # If the other sender's channels block the queue, that sender continues alone.
+            while runs := _group_runs(_take_batch(queue.events, queue.in_flight)):
                 batch = [event for run in runs for event in run]
-                self._queued_bytes -= sum(event.size for event in batch)
+                self._queued_bytes -= sum([event.size for event in batch])
+                channels = {run[0].request.channel for run in runs}
+                queue.in_flight |= channels
                 keys, args = _build_arguments(partition, runs)
                 replies = await self._router.run_script("publish", keys, *args, write=True)
                 # Deferred, so that Redis works on the next batch while these callers run.
                 self._loop.call_soon(_resolve, batch, replies)
-                batch = []
+                queue.in_flight -= channels
+                batch, channels = [], set()
         except BrokerUnavailable as error:
             _fail(batch, str(error), certain=was_not_executed(error))
             # Otherwise each queued batch would wait for a timeout of its own.
             self._fail_queued(queue, str(error))
-        finally:
+        except BaseException:
             _fail(batch, "the publish was interrupted", certain=False)
-            self._fail_queued(self._queues.pop(partition), "the publish was interrupted")
+            self._fail_queued(queue, "the publish was interrupted")
+            raise
+        finally:
+            queue.in_flight -= channels
+            queue.senders -= 1
 
-    def _fail_queued(self, queue: deque[_Event], problem: str) -> None:
-        _fail(queue, problem, certain=True)
-        self._queued_bytes -= sum(event.size for event in queue)
-        queue.clear()
+    def _fail_queued(self, queue: _Queue, problem: str) -> None:
+        _fail(queue.events, problem, certain=True)
+        self._queued_bytes -= sum(event.size for event in queue.events)
+        queue.events.clear()
 
 
-def _prepare(
-    partition: Partition,
-    request: PublishRequest,
-    result: asyncio.Future[PublishResult | PublishError],
-) -> _Event:
-    if b"\n" in request.payload:
+def _prepare(partition: Partition, request: PublishRequest, call: _Call, index: int) -> _Event:
+    if _LF in request.payload:
         raise ValueError("the payload contains a line break")
     if request.version is not None and abs(request.version) > _MAX_VERSION:
         raise ValueError(f"version {request.version} is above {_MAX_VERSION}")
@@ -181,15 +227,22 @@ def _prepare(
     key = None
     if request.idempotency_key is not None:
         key = f"{partition.prefix}idempotency:{request.channel}/{request.idempotency_key}".encode()
-    return _Event(request, attributes, key, len(request.payload) + _EVENT_OVERHEAD, result)
+    return _Event(request, attributes, key, len(request.payload) + _EVENT_OVERHEAD, call, index)
 
 
-def _take_batch(queue: deque[_Event]) -> list[_Event]:
+def _take_batch(queue: deque[_Event], blocked: Container[str] = ()) -> list[_Event]:
+    """Remove the next events from the queue. Those of `blocked` channels stay, in order."""
     batch: list[_Event] = []
+    skipped: list[_Event] = []
     size = 0
-    while queue and len(batch) < _BATCH_EVENTS and size < _BATCH_BYTES:
-        batch.append(queue.popleft())
-        size += batch[-1].size
+    while queue and len(batch) < _BATCH_EVENTS > len(skipped) and size < _BATCH_BYTES:
+        event = queue.popleft()
+        if event.request.channel in blocked:
+            skipped.append(event)
+        else:
+            batch.append(event)
+            size += event.size
+    queue.extendleft(reversed(skipped))
     return batch
 
 
@@ -211,30 +264,35 @@ def _build_arguments(
 ) -> tuple[list[str | bytes], list[bytes]]:
     """Build the keys and arguments of ``publish.lua``."""
     random_parts = iter(memoryview(os.urandom(4 * sum(map(len, runs)))).cast("I"))
-    keys: list[str | bytes] = []
+    keys: list[str | bytes] = [partition.changes]
     bodies: list[bytes] = []
-    plan = []
+    policies: list[msgspec.Raw] = []
+    steps: list[object] = []
+    policy = None
     for run in runs:
         first = run[0].request
         keys += partition.channel_keys(first.channel)
-        events = []
+        if first.policy is not policy:
+            policy = first.policy
+            policies.append(msgspec.Raw(encode_policy(policy)))
+        steps += (partition.topic_prefix + first.channel, len(policies), len(run))
         for event in run:
             version, key = event.request.version, event.idempotency_key
-            events.append((next(random_parts), version is not None and str(version), bool(key)))
+            steps += (f"-{next(random_parts)}", version is not None and str(version), bool(key))
             bodies += (event.attributes, event.request.payload)
             if key:
                 keys.append(key)
-        plan.append((partition.topic_prefix + first.channel, encode_policy(first.policy), events))
-    return keys, [_encode(plan), *bodies]
+    channels = " ".join([run[0].request.channel for run in runs]).encode()
+    return keys, [_encode((policies, steps)), channels, *bodies]
 
 
 def _resolve(batch: Sequence[_Event], replies: Sequence[bytes | Exception | None]) -> None:
     for event, reply in zip(batch, replies, strict=True):
-        if not event.result.done():
-            try:
-                event.result.set_result(_parse_result(event.request, reply))
-            except ValueError as error:  # Another program overwrote a key.
-                event.result.set_result(_rejected(event.request, error, certain=False))
+        try:
+            result = _parse_result(event.request, reply)
+        except ValueError as error:  # Another program overwrote a key.
+            result = _rejected(event.request, error, certain=False)
+        event.call.set_result(event.index, result)
 
 
 def _parse_result(
@@ -271,5 +329,4 @@ def _rejected(request: PublishRequest, error: Exception, *, certain: bool) -> Pu
 
 def _fail(events: Iterable[_Event], problem: str, *, certain: bool) -> None:
     for event in events:
-        if not event.result.done():
-            event.result.set_result(unavailable(event.request, problem, certain=certain))
+        event.call.set_result(event.index, unavailable(event.request, problem, certain=certain))

@@ -30,6 +30,7 @@ _log = logging.getLogger("tidegate.gateway")
 _PROBE_INTERVAL: Final = 2.0
 _RETRY_PAUSE: Final = 0.25
 _TOPICS_PER_COMMAND: Final = 512
+_MAX_CHANGES: Final = 20_000
 
 
 class Subscriber:
@@ -47,6 +48,8 @@ class Subscriber:
         self._by_tag = {p.prefix.removesuffix("}:"): p for p in router.layout.partitions}
         self._channels: dict[Partition, set[str]] = {}
         self._connections: dict[Partition, PipelinedConnection] = {}
+        self._change_cursors: dict[Partition, list[Any]] = {}
+        self._generation = 0
         self._interrupted = asyncio.Event()
         self._turn_events = self._turn_bytes = 0
 
@@ -63,6 +66,28 @@ class Subscriber:
             self._channels.get(partition, set()).difference_update(names)
             if connection := self._get_connection(partition):
                 _send_batched(connection, "SUNSUBSCRIBE", partition, names)
+
+    async def read_changes(self) -> list[str]:
+        """Return the subscribed channels that may have changed since the last successful call."""
+        changed: list[str] = []
+        cursors: dict[Partition, list[Any]] = {}
+
+        async def read(partition: Partition, names: set[str]) -> None:
+            keys = [partition.changes, partition.checkpoints]
+            cursor = self._change_cursors.get(partition, ["", 0, ""])
+            # With more entries than channels, it is cheaper to check them all.
+            limit = min(len(names) + 1, _MAX_CHANGES)
+            reply = await self._router.run_script("changes", keys, *cursor, limit)
+            cursors[partition], logged = reply[:3], reply[3:]
+            changed.extend(names.intersection(logged[0].decode().split(" ")) if logged else names)
+
+        await gather_all(read(*item) for item in self._channels.items() if item[1])
+        self._change_cursors = cursors
+        if self._generation != self._router.generation:
+            # A new connection may lead to a server that has lost its latest writes.
+            self._generation = self._router.generation
+            return [name for names in self._channels.values() for name in names]
+        return changed
 
     async def supervise(self) -> None:
         """Probe the connections and restore lost subscriptions, until cancelled."""

@@ -4,25 +4,37 @@
 local FORMAT = '1'
 local DEFAULT_KEEP_MS = 86400000
 local RENEWAL_MS = 3600000
+local CHANGE_LOG_MS = 10000
 
-local function parse_id(id)
-  local number, random = string.match(id, '(%d+)-(%d+)')
-  return tonumber(number) or 0, tonumber(random) or 0
+local function read_clock()
+  local time = redis.call('TIME')
+  return time[1] * 1000 + math.floor(time[2] / 1000)
 end
 
-local function is_before(a, b)
-  local a_number, a_random = parse_id(a)
-  local b_number, b_random = parse_id(b)
-  return a_number < b_number or (a_number == b_number and a_random < b_random)
+local function as_error(problem)
+  return type(problem) == 'table' and problem or {err = 'ERR ' .. problem}
 end
 
--- ARGV[1] is always a random seed. `since` is the last ID of the previous epoch.
+-- `channels` is a list of names with spaces between them.
+local function log_changes(key, channels, now)
+  redis.call('XADD', key, 'MINID', '~', string.format('%d', now - CHANGE_LOG_MS), '*', 'c', channels)
+  redis.call('PEXPIRE', key, tostring(CHANGE_LOG_MS))
+end
+
+-- ARGV[1] is always a random seed.
+local function start_store(checkpoints_key)
+  local id = string.sub(redis.sha1hex(ARGV[1]), 1, 16)
+  redis.call('HSET', checkpoints_key, ':store', id)
+  return id
+end
+
+-- `since` is the last ID of the previous epoch.
 local function start_epoch(meta_key, stream_key, since)
   local epoch = string.sub(redis.sha1hex(ARGV[1] .. meta_key), 1, 16)
   redis.call('UNLINK', meta_key, stream_key)
   redis.call('HSET', meta_key, 'format', FORMAT, 'epoch', epoch, 'head', '', 'since', since)
   redis.call('PEXPIRE', meta_key, DEFAULT_KEEP_MS + RENEWAL_MS)
-  return {epoch = epoch, head = '', prev = '', since = since, keep = DEFAULT_KEEP_MS}
+  return {epoch = epoch, head = '', prev = '', since = since}
 end
 
 -- A channel without metadata starts a new epoch, even if its stream survived an eviction.
@@ -36,7 +48,7 @@ local function load_meta(meta_key, stream_key)
   end
   return {
     epoch = row[2], head = row[3], prev = row[4] or '', since = row[5],
-    keep = tonumber(row[6]) or DEFAULT_KEEP_MS, version = row[7], snapshot_id = row[8],
+    keep = row[6], version = row[7], snapshot_id = row[8],
   }
 end
 
@@ -52,7 +64,8 @@ end
 
 -- Writes once per RENEWAL_MS, so that reads cause almost no replication traffic.
 local function keep_alive(meta, meta_key)
-  if redis.call('PTTL', meta_key) < meta.keep then
-    redis.call('PEXPIRE', meta_key, meta.keep + RENEWAL_MS)
+  local keep = tonumber(meta.keep) or DEFAULT_KEEP_MS
+  if redis.call('PTTL', meta_key) < keep then
+    redis.call('PEXPIRE', meta_key, keep + RENEWAL_MS)
   end
 end
