@@ -7,6 +7,7 @@ violation and keeps its logs.
 # ruff: noqa: T201
 
 import argparse
+import os
 import random
 import shutil
 import signal
@@ -16,6 +17,7 @@ import time
 from collections import Counter
 from contextlib import ExitStack
 from multiprocessing import get_context
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import NamedTuple
 
@@ -109,6 +111,7 @@ def main():
     parser.add_argument("--only", choices=LEGS, action="append", help="run these legs")
     parser.add_argument("--fault", action="append", help="inject only these faults")
     parser.add_argument("--without", choices=DEFECTS, help="disable a feature; the run must fail")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="legs that run at once")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     legs = [
@@ -116,6 +119,8 @@ def main():
         for leg in options.only or FULL_SIZE
     ]
     for leg in legs:
+        if len(running := [one.sentinel for one in legs if one.is_alive()]) >= options.jobs:
+            wait(running)
         leg.start()
     for leg in legs:
         leg.join()

@@ -4,7 +4,7 @@ import pytest
 
 from tests.chaos.faults import LEGS
 from tests.chaos.oracle import Violation
-from tests.chaos.run import Round, plan_rounds, run_rounds
+from tests.chaos.run import FULL_SIZE, Round, plan_rounds, run_rounds
 
 pytestmark = [pytest.mark.backends, pytest.mark.timeout(900)]
 
@@ -28,8 +28,9 @@ def test_committed_events_reach_clients_and_workers(leg, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("leg", LEGS)
+@pytest.mark.parametrize("leg", [leg for leg in LEGS if leg not in FULL_SIZE])
 def test_every_kind_of_fault(leg, tmp_path):
+    """`make chaos` runs the other legs."""
     run_rounds(leg, plan_rounds(leg, 25, seed=0), tmp_path)
 
 

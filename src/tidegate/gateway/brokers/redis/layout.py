@@ -114,7 +114,7 @@ def load_script(name: str) -> str:
     return "\n".join([shebang, (folder / "common.lua").read_text("utf-8"), body])
 
 
-@lru_cache(maxsize=1024)  # Each ID appears again as the next event's prev.
+@lru_cache(maxsize=4096)  # Each ID appears again as the next event's prev.
 def to_position(stream_id: bytes) -> str:
     """Convert a stream ID to a position."""
     if not stream_id:
