@@ -119,7 +119,7 @@ def main():
         for leg in options.only or FULL_SIZE
     ]
     for leg in legs:
-        if len(running := [one.sentinel for one in legs if one.is_alive()]) >= options.jobs:
+        while len(running := [one.sentinel for one in legs if one.is_alive()]) >= options.jobs:
             wait(running)
         leg.start()
     for leg in legs:
