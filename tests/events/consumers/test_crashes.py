@@ -4,7 +4,9 @@ import asyncio
 import contextlib
 import itertools
 import random
+import time
 from collections import Counter
+from functools import partial
 
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -17,6 +19,7 @@ from tidegate.events import DatabaseUnavailable, TransportUnavailable
 from tidegate.events.sql import upgrade
 
 KEYS = 11
+STALL_SECONDS = 60
 DISCONNECT = """
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
     WHERE datname = current_database() AND pid != pg_backend_pid() AND application_name != 'app'
@@ -63,22 +66,36 @@ async def run_chaos(backend, url, *, kills, mode, partitions, seed):
         await asyncio.sleep(0.05)
         return (await sql(url, "SELECT count(*) FROM effect"))[0][0]
 
+    async def read_progress():
+        """Return the outbox's backlog and the groups, or None while a connection is down."""
+        with contextlib.suppress(DatabaseUnavailable, TransportUnavailable):
+            return (await bus.transports["outbox"].admin.status()).backlog, await groups(bus)
+        return None
+
+    async def wait_for(condition):
+        """Fail only on a stall: a deleted group may have to skip every earlier event first."""
+        last, deadline = None, time.monotonic() + STALL_SECONDS
+        while not await condition():
+            if state := await read_progress():
+                delivered = [one["last_delivered_id"] for one in state[1]]
+                if delivered != last:
+                    last, deadline = delivered, time.monotonic() + STALL_SECONDS
+            assert time.monotonic() < deadline, f"stalled: {state}"
+
+    async def has_effects(goal):
+        return await count_effects() >= goal
+
     async def is_finished():
         await count_effects()
-        with contextlib.suppress(DatabaseUnavailable, TransportUnavailable):
-            if not (await bus.transports["outbox"].admin.status()).backlog:
-                states = [(one["pending"], one["lag"]) for one in await groups(bus)]
-                return states == [(0, 0)] * len(GROUPS) * streams
-        return False
+        backlog, found = await read_progress() or (None, [])
+        states = [(one["pending"], one["lag"]) for one in found]
+        return backlog == 0 and states == [(0, 0)] * len(GROUPS) * streams
 
     try:
         async with EventBus.from_config(config, relay=False) as bus, asyncio.TaskGroup() as tasks:
             producer = tasks.create_task(produce(bus, url, random.Random(seed), stop))
             for number in range(kills):
-                goal = await count_effects() + rng.randint(1, 20)
-                async with asyncio.timeout(60):
-                    while await count_effects() < goal:
-                        pass
+                await wait_for(partial(has_effects, await count_effects() + rng.randint(1, 20)))
                 restart(rng.randrange(2) + (2 if number % 3 else 0))
                 if number % 10 == 1:
                     backend.server.drop_connections()
@@ -88,7 +105,7 @@ async def run_chaos(backend, url, *, kills, mode, partitions, seed):
                     backend.delete_group(rng.choice(GROUPS))
             stop.set()
             committed = await producer
-            await until(is_finished, 120)
+            await wait_for(is_finished)
     finally:
         for process in processes:
             kill(process)
