@@ -246,6 +246,13 @@ class PipelinedConnection:
 
 def _encode_command(command: Sequence[Argument]) -> bytes:
     """Encode a command as RESP, in a third of the time that redis-py takes."""
-    values = [one if isinstance(one, bytes) else str(one).encode() for one in command]
+    values = [one if isinstance(one, bytes) else _encode_argument(one) for one in command]
     parts = [b"$%d\r\n%b\r\n" % (len(value), value) for value in values]
     return b"*%d\r\n%b" % (len(values), b"".join(parts))
+
+
+def _encode_argument(value: str | float | memoryview) -> bytes:
+    # str() would turn a string enum into its name, and a buffer into its repr.
+    if isinstance(value, str):
+        return value.encode()
+    return str(value).encode() if isinstance(value, (int, float)) else bytes(value)

@@ -1,6 +1,7 @@
 """Reclaiming, trimming, sweeping and topologies of the Redis Streams transport."""
 
 import asyncio
+import enum
 
 import pytest
 
@@ -219,3 +220,17 @@ async def test_consumers_follow_a_sentinel_failover():
             async with make_bus(RedisBackend(server)) as publisher:
                 await publisher.publish(item(2))
             await until(lambda: 2 in seen)
+
+
+async def test_a_string_enum_names_a_group_by_its_value(redis):
+    group = enum.Enum("Group", {"BILLING": "billing"}, type=str).BILLING
+    seen = []
+
+    async def handler(data):
+        seen.append(data)
+
+    async with make_bus(redis) as bus:
+        await bus.publish(item(1))
+        bus.subscribe("item", handler, group=group)
+        await until(lambda: seen)
+    assert [row[1] for row in redis.server.command("XINFO", "GROUPS", STREAM)] == [b"billing"]
