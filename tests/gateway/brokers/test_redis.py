@@ -19,6 +19,7 @@ from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.node import Node
 from tidegate.gateway.position import number_of
+from tidegate.gateway.publishing import Publishable
 from tidegate.gateway.subscription import StreamRequest
 from tidegate.testing.broker_harness import assert_linked, requests_for, stored
 from tidegate.testing.sinks import RecordingSink
@@ -355,3 +356,20 @@ async def test_a_lost_last_notification_is_found_without_polling_every_channel(r
     finally:
         await node.stop()
         await broker.stop()
+
+
+async def test_a_batch_over_several_channels_does_not_evict_an_in_process_reader(redis):
+    names, received = [f"c{n}" for n in range(8)], []
+    batch = [Publishable(channel=names[n % 8], type="m", data=n) for n in range(2000)]
+
+    async def read(stream):
+        async for event in stream:
+            if event.type == "m":
+                received.append(event.data)
+            if len(received) == len(batch):
+                return
+            await asyncio.sleep(0)
+
+    async with Gateway(redis.url) as gateway, gateway.subscribe(*names) as stream:
+        await asyncio.gather(read(stream), gateway.publish_many(batch))
+    assert sorted(received) == list(range(len(batch)))

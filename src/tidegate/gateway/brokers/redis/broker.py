@@ -73,7 +73,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         ConfigError: the URL or the timeout is invalid.
     """
 
-    capabilities: Final = BrokerCapabilities(durable=True, shared=True, paced=True)
+    capabilities: Final = BrokerCapabilities(durable=True, shared=True)
 
     def __init__(self, url: str, *, timeout: float = 5.0) -> None:
         if not timeout > 0:
