@@ -6,6 +6,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
+from tidegate.gateway.appending import overrides
 from tidegate.gateway.brokers.base import ChangeLog
 from tidegate.gateway.local import CALL_SECONDS, Phase
 
@@ -36,7 +37,7 @@ class IdleChannels:
     """
 
     def __init__(self, broker: Broker, hub: Hub, rng: Callable[[], float]) -> None:
-        self._changes = broker if isinstance(broker, ChangeLog) else None
+        self._changes = _find_change_log(broker)
         self._hub = hub
         self._rng = rng
         self._candidates: set[LocalChannel] = set()
@@ -82,3 +83,11 @@ class IdleChannels:
 
     def _add(self, names: Iterable[str]) -> None:
         self._candidates.update(filter(None, map(self._hub.get, names)))
+
+
+def _find_change_log(broker: Broker) -> ChangeLog | None:
+    """Ignore an inherited log if the subclass overrides `subscribe`, as it may rename channels."""
+    if not isinstance(broker, ChangeLog):
+        return None
+    owner = next(one for one in type(broker).__mro__ if "read_changes" in vars(one))
+    return None if overrides(broker, owner, "subscribe") else broker
