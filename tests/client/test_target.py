@@ -43,11 +43,6 @@ def test_any_other_url_is_taken_as_it_is(url):
     assert Target.read(url) == Target(url)
 
 
-def test_the_session_of_a_base_url_is_escaped():
-    assert Target.of_session(f"{BASE}/", "a~1") == SESSION
-    assert Target.of_session("http://h", "a/b c").events == "http://h/session/a%2Fb%20c/events"
-
-
 @pytest.mark.parametrize(
     "url", ["", "h/session/a", "ftp://h/x", "http:///x", "http://h:0/", "http://h:x/", "http://[/"]
 )

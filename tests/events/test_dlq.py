@@ -1,9 +1,7 @@
 from datetime import UTC, datetime
 
-import pytest
-
 from tidegate.errors import HandlerCrashed
-from tidegate.events.dlq import dead_letter, is_dead_letter, revived
+from tidegate.events.dlq import dead_letter, is_dead_letter
 from tidegate.events.envelope import Envelope, check_envelope
 
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
@@ -58,11 +56,3 @@ def test_a_dead_letter_is_never_given_up_again():
     assert is_dead_letter(dead)
     assert not is_dead_letter(EVENT)
     assert given_up(dead) is None
-
-
-def test_the_event_itself_can_be_had_again():
-    again = revived(given_up())
-    assert again.published_at > EVENT.published_at
-    assert (again.id, again.type, again.headers) == (EVENT.id, EVENT.type, EVENT.headers)
-    with pytest.raises(ValueError, match="e1 is not a dead letter"):
-        revived(EVENT)

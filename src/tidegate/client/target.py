@@ -229,11 +229,6 @@ class Target:
             return replace(target, events=events, channels=channels, selection=selection)
         return replace(target, channels=channels, selection=selection)
 
-    @classmethod
-    def of_session(cls, base_url: str, session_id: str) -> Self:
-        """Return the target of a session at a server's base URL."""
-        return cls.read(f"{base_url.rstrip('/')}/{_MOUNT}/{quote(session_id, safe='')}")
-
     def live_only(self) -> Target:
         """Return a copy that starts with live events."""
         return replace(self, selection=self.selection.resumed())

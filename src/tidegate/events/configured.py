@@ -11,7 +11,7 @@ from tidegate.config import Config
 from tidegate.config.events import EventsConfig, Route
 from tidegate.config.load import load_config
 from tidegate.config.section import Section
-from tidegate.errors import ConfigError, InvalidConfig, TransportNotFound
+from tidegate.errors import ConfigError, InvalidConfig
 from tidegate.events import transports as builtin
 from tidegate.events.middleware import Logging, Metrics, Recover, Tracing
 from tidegate.events.middleware.base import check_hooks, in_order
@@ -180,12 +180,6 @@ def build_transports(
     for name, create in _BUILT_IN.items():
         if getattr(config.transports, name).enabled and name not in found:
             found[name] = create(config)
-    for name in TransportNotFound.PLANNED:
-        if getattr(config.transports, name).enabled and name not in found:
-            raise InvalidConfig(
-                f"[events.transports.{name}] is enabled, and this version has no such transport; "
-                "disable it, or give one of that name as transports=[...]"
-            )
     named = [config.default_transport, *(name for one in routes for name in one.transports)]
     for name in dict.fromkeys(named):
         if name not in found:

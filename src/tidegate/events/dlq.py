@@ -1,4 +1,4 @@
-"""Dead letters: creating them, redacting their errors and restoring their events. No I/O."""
+"""Dead letters: creating them and redacting their errors. No I/O."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ __all__ = [
     "describe_error",
     "format_error",
     "is_dead_letter",
-    "revived",
     "scrub",
 ]
 
@@ -115,23 +114,6 @@ def dead_letter(
         type=DLQ_PREFIX + envelope.type,
         published_at=now,
         headers=headers,
-    )
-
-
-def revived(envelope: Envelope) -> Envelope:
-    """Restore a dead letter's original event and id, for republishing.
-
-    Raises:
-        ValueError: the envelope is not a dead letter.
-    """
-    event_id = envelope.headers.get("tidegate.causation_id")
-    if event_id is None or not envelope.type.startswith(DLQ_PREFIX):
-        raise ValueError(f"event {envelope.id} is not a dead letter")
-    return replace(
-        envelope,
-        id=event_id,
-        type=envelope.type.removeprefix(DLQ_PREFIX),
-        headers={name: value for name, value in envelope.headers.items() if name not in _OURS},
     )
 
 
