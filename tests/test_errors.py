@@ -8,6 +8,7 @@ import pytest
 
 from tidegate import errors
 
+PAGE = Path(__file__).parents[1] / "docs" / "errors.md"
 CASES = [
     (
         errors.SseEncodeError("id", "LF"),
@@ -325,11 +326,12 @@ def test_what_a_user_sent_is_shown_escaped_and_short():
     assert "\x1b" not in str(errors.InvalidEventType("\x1b[2J"))
 
 
-def test_the_tree_at_the_top_of_the_module_is_the_tree():
+def test_the_documented_tree_is_the_class_hierarchy():
+    tree = PAGE.read_text("utf-8").partition("```text\n")[2].partition("```")[0]
     drawn = []
     above = {}
-    for line in errors.__doc__.splitlines():
-        match = re.match(r"( {4}[│├└─ ]*)(\w+)(?: \((\w+)\))?(?: |$)", line)
+    for line in tree.splitlines():
+        match = re.match(r"([│├└─ ]*)(\w+)(?: \((\w+)\))?(?: |$)", line)
         if match is None or not hasattr(errors, match[2]):
             continue
         depth = len(match[1])
@@ -348,11 +350,8 @@ def test_every_error_has_its_case():
     assert leaves <= set(NAMES)
 
 
-def test_the_page_of_errors_draws_the_same_tree_and_says_what_to_do_about_each():
-    page = (Path(__file__).parents[1] / "docs" / "errors.md").read_text("utf-8")
-    drawn = page.partition("```text\n")[2].partition("```")[0]
-    module = "".join(f"{line[4:]}\n" for line in errors.__doc__.splitlines() if line[:4] == "    ")
-    assert drawn == module
+def test_every_error_is_documented():
+    page = PAGE.read_text("utf-8")
     named = set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE))
     roots = {"TidegateError", "SseError", "SessionError", "GatewayError", "EventBusError"}
     assert set(errors.__all__) - roots <= named

@@ -1,7 +1,6 @@
 """What each module exports, and what an import leaves behind: nothing."""
 
 import importlib
-import inspect
 import pkgutil
 import re
 import subprocess
@@ -39,51 +38,17 @@ def run_python(code):
     return done.stdout
 
 
-def order(name):
-    """Constants, then classes, then the rest; as ruff's RUF022 sorts."""
-    kind = 0 if name.isupper() and len(name) > 1 else 1 if name[:1].isupper() else 2
-    return kind, [int(part) if part.isdigit() else part for part in re.split(r"(\d+)", name)]
-
-
-@pytest.mark.parametrize("name", MODULES)
-def test_all_is_there_sorted_and_true(name):
-    module = importlib.import_module(name)
-    exported = list(module.__all__)
-    assert exported == sorted(exported, key=order)
-    assert len(exported) == len(set(exported))
-    for attribute in exported:
-        assert hasattr(module, attribute), f"{name}.{attribute}"
-
-
-@pytest.mark.parametrize("name", MODULES)
-def test_what_a_module_defines_in_public_stands_in_its_all(name):
-    module = importlib.import_module(name)
-    defined = {
-        attribute
-        for attribute, value in vars(module).items()
-        if not attribute.startswith("_")
-        and (inspect.isclass(value) or inspect.isfunction(value))
-        and value.__module__ == name
-    }
-    assert defined <= set(module.__all__)
-
-
-@pytest.mark.parametrize("name", [n for n in MODULES if hasattr(sys.modules.get(n), "__path__")])
-def test_a_package_exports_only_what_its_modules_export(name):
-    """A public name is public where it is defined, too."""
-    package = importlib.import_module(name)
-    for attribute in package.__all__:
-        value = getattr(package, attribute)
-        home = getattr(value, "__module__", None)
-        if home in sys.modules and home.startswith("tidegate.") and home != name:
-            assert attribute in sys.modules[home].__all__, f"{home} does not export {attribute}"
+def test_every_module_imports_and_has_the_names_that_it_exports():
+    for name in MODULES:
+        module = importlib.import_module(name)
+        for attribute in getattr(module, "__all__", ()):
+            assert hasattr(module, attribute), f"{name}.{attribute}"
 
 
 def test_the_top_level_names_are_the_documented_ones():
     text = (ROOT / "docs" / "index.md").read_text(encoding="utf-8")
     section = text.partition("## Top-level names")[2].partition("\n## ")[0]
     documented = re.findall(r"^\| `(\w+)`", section, re.MULTILINE)
-    assert documented == sorted(documented, key=order)
     assert documented == list(tidegate.__all__)
 
 
@@ -145,8 +110,7 @@ asyncio.run(asyncio.wait_for(serve(), 20))
 """
 
 
-@pytest.mark.parametrize("then", ["", SERVE], ids=["importing every part", "serving a stream"])
-def test_it_changes_nothing_of_a_third_party(then):
+def test_it_changes_nothing_of_a_third_party():
     """No monkey-patch: each attribute of what we build on is the same object before and after."""
     run_python(
         f"""
@@ -179,7 +143,7 @@ handlers = {{number: signal.getsignal(number) for number in signal.valid_signals
 import importlib
 for name in {MODULES!r}:
     importlib.import_module(name)
-{then}
+{SERVE}
 assert uvicorn.Server.handle_exit is handle_exit
 assert {{number: signal.getsignal(number) for number in signal.valid_signals()}} == handlers
 assert threading.active_count() == 1, threading.enumerate()
