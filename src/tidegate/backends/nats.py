@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra
+from tidegate.tasks import TaskOwner
 
 try:
     from nats import errors
@@ -28,7 +29,7 @@ except ImportError as error:
     raise MissingExtra("nats", "nats") from error
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Sequence
+    from collections.abc import Sequence
 
 __all__ = ["Connection", "Incoming", "NatsUrl", "NotExecuted", "Outgoing"]
 
@@ -254,7 +255,7 @@ def _build_incompatibility(names: list[str]) -> ConfigError:
     )
 
 
-class Connection:
+class Connection(TaskOwner):
     """Reconnects and resubscribes. Unlike nats-py's reconnect, it never resends a message.
 
     Errors after `open` omit the address, because they can reach clients. The log has it.
@@ -265,6 +266,7 @@ class Connection:
     """
 
     def __init__(self, url: NatsUrl, timeout: float) -> None:
+        super().__init__("tidegate nats")
         self.url = url
         self.timeout = timeout
         self.generation = 0
@@ -277,7 +279,6 @@ class Connection:
         self._handlers: dict[int, _Handler] = {0: self._on_reply}
         self._client = _Client(self._handlers)
         self._replies: dict[bytes, asyncio.Future[Incoming | None]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
         self._lost = asyncio.Event()
         self._reason = ""
         self._connected_at = self._full_until = 0.0
@@ -321,16 +322,8 @@ class Connection:
     async def close(self) -> None:
         """Cancel spawned tasks, disconnect and fail pending requests."""
         self.closed = True
-        while tasks := [task for task in self._tasks if task.cancel()]:
-            await asyncio.wait(tasks, timeout=0.05)  # nats-py can swallow a cancellation
+        await self.cancel_tasks()
         await self._disconnect()
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task that `close` cancels."""
-        task = asyncio.create_task(work, name="tidegate nats")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     async def subscribe(self, subject: str, handler: _Handler, queue: str = "") -> None:
         """Subscribe, effective before the next message sent. The handler runs in the read loop.

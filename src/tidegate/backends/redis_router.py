@@ -24,9 +24,10 @@ from redis.crc import key_slot
 from tidegate.backends.redis import REDIS_ERRORS, create_connection, describe_failure
 from tidegate.backends.redis_connection import NotSentError, PipelinedConnection
 from tidegate.errors import BrokerUnavailable
+from tidegate.tasks import TaskOwner
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from tidegate.backends.redis import Address, RedisUrl
     from tidegate.backends.redis_connection import Argument, Listener
@@ -63,7 +64,7 @@ def slot_of(key: str) -> int:
     return key_slot(key.encode())
 
 
-class RedisRouter:
+class RedisRouter(TaskOwner):
     """Owns one component's connections and tasks.
 
     Each primary gets one connection per purpose, so large reads do not delay writes.
@@ -78,6 +79,7 @@ class RedisRouter:
     """
 
     def __init__(self, url: RedisUrl, slots: Iterable[int], timeout: float = 5.0) -> None:
+        super().__init__("tidegate redis")
         self.generation = 0
         self._url = url
         self._timeout = timeout
@@ -85,7 +87,6 @@ class RedisRouter:
         self._seeds = deque(url.addresses)
         self._connections: dict[tuple[Address, _Purpose], PipelinedConnection] = {}
         self._blocked: set[int] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
         self._discovery: asyncio.Task[None] | None = None
         self._next_warning = 0.0
         self._closed = False
@@ -101,15 +102,7 @@ class RedisRouter:
         self._closed = True
         for connection in self._connections.values():
             connection.close(ConnectionError("the client has stopped"))
-        while tasks := [task for task in self._tasks if task.cancel()]:
-            await asyncio.wait(tasks, timeout=0.05)  # redis-py can swallow a cancellation
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task that `close` cancels."""
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        await self.cancel_tasks()
 
     async def call(self, command: str, key: str, *args: Argument) -> Any:
         """Run a command that is safe to repeat, with `execute`."""

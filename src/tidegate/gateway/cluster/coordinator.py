@@ -221,12 +221,12 @@ class Coordinator:
             async with asyncio.timeout(_LEAVE_SECONDS if self._node.available else 1.0):
                 if self._tracker.enabled:
                     await self._tracker.withdraw()
-                await self._tasks.aclose()
+                await self._tasks.cancel_tasks()
                 await self.stores.controller.leave(self._id)
         except (TimeoutError, BrokerUnavailable):
             _log.warning("stopping with presence updates or callbacks unfinished")
         finally:
-            await self._tasks.aclose()
+            await self._tasks.cancel_tasks()
 
     async def _peers(self) -> dict[str, str]:
         return {node.id: node.name for node in await self.nodes() if node.id != self._id}
@@ -280,7 +280,7 @@ class Coordinator:
                 if self._limit is not None:
                     self._limit.recount(body.users)
             elif len(self._tasks.running) < _MAX_TASKS:
-                self._tasks.spawn("control request", self._respond(message, body))
+                self._tasks.spawn(self._respond(message, body), "control request")
             else:
                 await self._respond(message, body)
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BrokerUnavailable
 from tidegate.health import Problems, RecentError
+from tidegate.tasks import TaskOwner
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable
 
 __all__ = ["Tasks"]
 
@@ -19,22 +20,16 @@ _log = logging.getLogger("tidegate.gateway")
 _RETRY_SECONDS: Final = 0.5
 
 
-class Tasks:
-    """Owns background tasks until `aclose`."""
+class Tasks(TaskOwner):
+    """The cluster's background tasks, and the latest failure of a repeated one."""
 
     def __init__(self) -> None:
-        self.running: set[asyncio.Task[None]] = set()
+        super().__init__("tidegate cluster")
         self._error = RecentError()
 
     def find_problems(self) -> Problems:
         """Return a recent failure of any repeated step."""
         return {"cluster state": self._error.problem}
-
-    def spawn(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Run ``work`` once."""
-        task = asyncio.create_task(work, name=name)
-        self.running.add(task)
-        task.add_done_callback(self.running.discard)
 
     def repeat(self, name: str, step: Callable[[], Awaitable[None]], pause: float = 0.0) -> None:
         """Run ``step`` repeatedly. Only the first of consecutive failures is logged."""
@@ -53,12 +48,4 @@ class Tasks:
                     self._error.record(error)
                     failing = True
 
-        self.spawn(name, run())
-
-    async def aclose(self) -> None:
-        """Cancel all tasks and wait for them."""
-        # On Python 3.11, asyncio.wait_for in a client library can swallow a cancellation.
-        while self.running:
-            for task in self.running:
-                task.cancel()
-            await asyncio.wait(self.running, timeout=0.1)
+        self.spawn(run(), name)
