@@ -44,10 +44,6 @@ demo: venv ## start the demo and print its URL
 demo-cluster: venv-databases venv-proxies ## start the demo on PostgreSQL, Redis and two nodes behind nginx
 	@$(PY) -m scripts.demo_cluster $(ARGS)
 
-.PHONY: demo-sessions
-demo-sessions: venv ## start the sessions example
-	@$(PY) -m examples.demo $(ARGS)
-
 .PHONY: screenshot
 screenshot: venv-test ## regenerate the README's screenshots
 	$(PY) -m scripts.screenshot $(ARGS)

@@ -1,1 +1,0 @@
-"""A server with live sessions, and a page that shows how streams recover from failures."""
