@@ -16,9 +16,6 @@ import grimp
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-# These modules form one state machine and may import each other.
-STATE_MACHINE = {f"tidegate.gateway.{name}" for name in ("consumer", "local", "subscription")}
-
 
 def find_cycles(graph: grimp.ImportGraph, group: Callable[[str], str]) -> Iterator[str]:
     """Yield import cycles, treating modules with the same `group` as one."""
@@ -43,7 +40,7 @@ def main() -> int:
     """Print the cycles and return the exit status."""
     graph = grimp.build_graph("tidegate", cache_dir=None)
     cycles = {
-        *find_cycles(graph, lambda name: "(state machine)" if name in STATE_MACHINE else name),
+        *find_cycles(graph, lambda name: name),
         *find_cycles(graph, lambda name: ".".join(name.split(".")[:2])),
     }
     print(*sorted(cycles), f"{len(cycles)} import cycles", sep="\n")

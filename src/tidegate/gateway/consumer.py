@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 from bisect import bisect_right
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from tidegate.gateway.backlog import Entry, ReplayEntry
 from tidegate.gateway.continuity import find
@@ -19,15 +19,17 @@ from tidegate.gateway.frames import channel_snapshot, replay_complete, state_res
 from tidegate.gateway.gaps import GAP
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from tidegate.channel.frames import ResyncReason
+    from tidegate.gateway.backlog import StreamBacklog
     from tidegate.gateway.brokers.base import HistoryPage, Snapshot
+    from tidegate.gateway.continuity import Chain
+    from tidegate.gateway.counts import NodeCounts
     from tidegate.gateway.frames import ChannelPosition, EventFrame
-    from tidegate.gateway.local import LocalChannel
-    from tidegate.gateway.subscription import Subscription
+    from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["ChannelConsumer", "PendingRead", "StartMode"]
+__all__ = ["ChannelConsumer", "ConsumerSink", "ConsumerSource", "PendingRead", "StartMode"]
 
 _position: Final = attrgetter("position")
 
@@ -59,6 +61,56 @@ class PendingRead(enum.Enum):
 
     SNAPSHOT = "snapshot"
     """The channel's snapshot."""
+
+
+class ConsumerSource(Protocol):
+    """The channel that a consumer reads. `LocalChannel` implements and documents it."""
+
+    name: str
+    options: Namespace
+    chain: Chain[EventFrame]
+    sharing: int
+
+    @property
+    def counts(self) -> NodeCounts: ...
+    @property
+    def consumers(self) -> Collection[ChannelConsumer]: ...
+    @property
+    def stale(self) -> bool: ...
+    @property
+    def unconfirmed(self) -> bool: ...
+    @property
+    def epoch_hash(self) -> str: ...
+    def __hash__(self) -> int: ...
+    def place(self, position: str, epoch: str | None = None) -> ChannelPosition: ...
+    def head_place(self) -> ChannelPosition: ...
+    def foreign_place(self, epoch_hash: str, position: str) -> ChannelPosition: ...
+    def unknown_place(self) -> ChannelPosition: ...
+    def cached_page(self, position: str) -> tuple[Sequence[EventFrame], int] | None: ...
+    def add(self, consumer: ChannelConsumer) -> None: ...
+    def join(self, consumer: ChannelConsumer) -> None: ...
+    def leave(self, consumer: ChannelConsumer) -> None: ...
+    def wait(self, consumer: ChannelConsumer) -> None: ...
+    def stop_waiting(self, consumer: ChannelConsumer) -> None: ...
+
+
+class ConsumerSink(Protocol):
+    """The stream that a consumer feeds. `Delivery` implements and documents it."""
+
+    tags: Mapping[str, str] | None
+    backlog: StreamBacklog[ChannelConsumer]
+
+    def now_ms(self) -> int: ...
+    def resumed(self, lost: ResyncReason | None) -> None: ...
+    def decided(self) -> None: ...
+    def fail_join(self, error: Exception) -> None: ...
+    def wants(self, frame: EventFrame) -> bool: ...
+    def offer(self, consumer: ChannelConsumer, frame: EventFrame) -> None: ...
+    def move(self, consumer: ChannelConsumer, place: ChannelPosition) -> None: ...
+    def start_pulling(self, consumer: ChannelConsumer) -> None: ...
+    def claim_page(self, consumer: ChannelConsumer, size: int) -> bool: ...
+    def release_page(self, size: int) -> None: ...
+    def wake(self) -> None: ...
 
 
 class ChannelConsumer:
@@ -115,8 +167,8 @@ class ChannelConsumer:
 
     def __init__(
         self,
-        subscription: Subscription,
-        channel: LocalChannel,
+        subscription: ConsumerSink,
+        channel: ConsumerSource,
         index: int,
         start_mode: StartMode,
         *,
@@ -166,7 +218,7 @@ class ChannelConsumer:
         """Whether every event is delivered, with no filtering or conflation."""
         return self.channel.options.linked and not self.subscription.tags
 
-    def clone(self, subscription: Subscription) -> ChannelConsumer:
+    def clone(self, subscription: ConsumerSink) -> ChannelConsumer:
         """Copy this consumer's position and mode for another stream."""
         clone = ChannelConsumer(subscription, self.channel, self.index, StartMode.LIVE)
         clone.place, clone.start, clone.recovered = self.place, self.start, self.recovered
