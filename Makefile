@@ -170,6 +170,11 @@ mutants: venv ## run mutation tests on the channel package (slow)
 	PATH="$(CURDIR)/.venv/bin:$$PATH" MYPYPATH=src $(PY) -m mutmut run $(ARGS)
 	$(PY) -m mutmut results
 
+.PHONY: release
+release: ## build the sdist, wheel and npm tarball into dist/ and run the README's example on them
+	@scripts/bootstrap.sh compiler npm
+	$(PY) -m scripts.release
+
 .PHONY: lock
 lock: venv ## pin the newest tools that pyproject.toml allows
 	scripts/lock.sh

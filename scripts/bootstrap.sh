@@ -9,7 +9,7 @@
 #   databases   PostgreSQL and Redis
 #   backends    MariaDB and PgBouncer
 #   mysql       MySQL 8 from conda-forge, installed into .tools with micromamba, mamba or conda
-#   nats        nats-server 2.12 or later from the PATH, otherwise built into .tools with Go
+#   nats        nats-server 2.12 or later from the PATH, otherwise from conda-forge or built with Go
 #   promtool    Prometheus's rule checker
 #   proxies     nginx and Caddy
 #   npm         the npm packages pinned in js/ and tests/interop/
@@ -118,13 +118,31 @@ need_servers() { # PROGRAM:PACKAGE...
     apt_install $wanted
 }
 
+find_conda() { command -v micromamba || command -v mamba || command -v conda; }
+
+conda_install() { # FOLDER PACKAGE
+    say "installing $2 from conda-forge into .tools/$1"
+    "$(find_conda)" create -q -y -p "$(pwd -P)/.tools/$1" --override-channels -c conda-forge "$2" >&2
+}
+
+nats_recent() { # PROGRAM
+    "$1" --version 2>/dev/null | grep -Eq 'v(2\.(1[2-9]|[2-9][0-9])|[3-9])\.'
+}
+
 # Debian 12's package is too old.
 need_nats() {
-    for program in .tools/nats-server nats-server; do
-        "$program" --version 2>/dev/null | grep -Eq 'v(2\.(1[2-9]|[2-9][0-9])|[3-9])\.' && return 0
-    done
+    nats_recent .tools/nats-server && return 0
+    rm -f .tools/nats-server # the tests would prefer it to the one on the PATH
+    nats_recent nats-server && return 0
+    if find_conda >/dev/null; then
+        if conda_install nats 'nats-server>=2.12' && nats_recent .tools/nats/bin/nats-server; then
+            ln -s nats/bin/nats-server .tools/nats-server
+            return 0
+        fi
+        say "conda-forge did not provide nats-server 2.12 or later; trying Go"
+    fi
     command -v go >/dev/null 2>&1 ||
-        die "missing: nats-server 2.12 or later; put it on the PATH, or install Go 1.26 to build it"
+        die "missing: nats-server 2.12 or later; put it on the PATH, or install micromamba or Go 1.26"
     say "building $NATS_MODULE into .tools"
     CGO_ENABLED=0 GOBIN="$(pwd -P)/.tools" go install "$NATS_MODULE" >&2 ||
         die "go could not build nats-server (see above)"
@@ -133,11 +151,9 @@ need_nats() {
 # Debian packages only MariaDB.
 need_mysql() {
     [ -x .tools/mysql/bin/mysqld ] && return 0
-    conda=$(command -v micromamba || command -v mamba || command -v conda) ||
+    find_conda >/dev/null ||
         die "missing: MySQL 8; install micromamba, or link its mysqld as .tools/mysql/bin/mysqld"
-    say "installing MySQL 8 into .tools/mysql"
-    "$conda" create -q -y -p "$(pwd -P)/.tools/mysql" --override-channels -c conda-forge mysql-server=8.4 >&2 ||
-        die "$conda could not install mysql-server (see above)"
+    conda_install mysql mysql-server=8.4 || die "conda could not install mysql-server (see above)"
 }
 
 # nchan is only a comparison, so the benchmarks also run without it.

@@ -18,6 +18,7 @@ from tests.browser.conftest import browser, page  # noqa: F401 - fixtures
 from tests.live.helpers import next_event, read_stream, sync_url
 from tests.redis_servers import free_port
 from tests.servers import eventually, serve_command, wait_until
+from tests.wheels import build_wheel, create_environment
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(900)]
 
@@ -76,17 +77,9 @@ def run(*command, cwd, env=None):
 
 def install_wheel(folder):
     """Return the interpreter of a new environment with the wheel and the application's needs."""
-    ignore = shutil.ignore_patterns("*.so", "*.egg-info", "__pycache__")
-    shutil.copytree(ROOT / "src", folder / "src", ignore=ignore)
-    for name in "pyproject.toml", "setup.py", "README.md", "LICENSE":
-        shutil.copy(ROOT / name, folder)
-    run(sys.executable, "-m", "pip", "wheel", "--no-deps", ".", cwd=folder)
-    run(sys.executable, "-m", "venv", "venv", cwd=folder)
-    python, wheel = str(folder / "venv/bin/python"), next(folder.glob("*.whl"))
+    wheel = f"{build_wheel(folder)}[server,postgres]"
     own = "fastapi", "sqlmodel", "alembic", "psycopg[binary]", "pytest", "httpx"
-    pins = f"--constraint={ROOT}/requirements/dev.txt"
-    run(python, "-m", "pip", "install", pins, f"{wheel}[server,postgres]", *own, cwd=folder)
-    return python
+    return str(create_environment(folder / "venv", wheel, *own) / "python")
 
 
 @pytest.fixture(scope="module", params=["checkout", pytest.param("wheel", marks=pytest.mark.long)])
