@@ -50,9 +50,10 @@ def wait_until(condition: Callable[[], object], seconds: float = 20.0) -> None:
 
 async def eventually(condition: Callable[[], object], seconds: float = 20.0) -> None:
     """Poll until the condition holds, giving the event loop its turns."""
-    deadline = time.monotonic() + seconds
+    now = asyncio.get_running_loop().time  # which may be simulated
+    deadline = now() + seconds
     while not condition():
-        assert time.monotonic() < deadline, f"not within {seconds} s: {condition}"
+        assert now() < deadline, f"not within {seconds} s: {condition}"
         await asyncio.sleep(0.005)
 
 

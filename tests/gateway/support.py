@@ -6,6 +6,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import msgspec
+import pytest
 
 from tests.servers import eventually
 from tidegate.errors import BrokerUnavailable
@@ -14,6 +15,12 @@ from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.namespaces import Namespace, Namespaces
 from tidegate.gateway.node import Node
 from tidegate.gateway.subscription import StreamRequest
+from tidegate.testing.simulation import SimulatedLoop
+
+simulated = pytest.mark.parametrize(
+    "anyio_backend", [("asyncio", {"loop_factory": SimulatedLoop})], ids=["simulated"]
+)
+"""Skips the waits of a test that has no sockets or threads. A `hub` follows the simulated time."""
 
 
 class HeldBroker(MemoryBroker):
@@ -141,6 +148,7 @@ class Hub:
 @asynccontextmanager
 async def hub(*namespaces, broker=None, **options):
     broker = HeldBroker() if broker is None else broker
+    options.setdefault("monotonic", asyncio.get_running_loop().time)
     node = Node(broker, Namespaces(namespaces), name="n", **options)
     await node.start()
     try:
@@ -217,5 +225,6 @@ __all__ = [
     "hub",
     "payload",
     "settled",
+    "simulated",
     "unavailable",
 ]

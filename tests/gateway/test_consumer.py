@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.gateway.support import Namespace, Reader, damaged, hub, settled
+from tests.gateway.support import Namespace, Reader, damaged, hub, settled, simulated
 from tests.servers import eventually
 from tidegate.gateway.brokers.base import HistoryPolicy
 
@@ -354,6 +354,7 @@ async def test_streams_that_resume_while_events_are_published_get_each_once_in_o
             assert reader.resyncs == []
 
 
+@simulated
 async def test_a_hole_in_the_history_itself_is_told():
     async with hub() as h:
         cursor = await cursor_after(h, "a", 0)

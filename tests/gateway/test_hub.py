@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
-from tests.gateway.support import Reader, hub, settled, unavailable
+from tests.gateway.support import Reader, hub, settled, simulated, unavailable
 from tests.servers import eventually
 from tidegate.errors import BrokerUnavailable
+
+pytestmark = simulated
 
 
 async def test_concurrent_first_subscribers_share_one_subscribe():

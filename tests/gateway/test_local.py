@@ -5,7 +5,15 @@ from copy import deepcopy
 
 import pytest
 
-from tests.gateway.support import HeldBroker, Namespace, Reader, hub, settled, unavailable
+from tests.gateway.support import (
+    HeldBroker,
+    Namespace,
+    Reader,
+    hub,
+    settled,
+    simulated,
+    unavailable,
+)
 from tests.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
@@ -13,6 +21,8 @@ from tidegate.gateway.brokers.memory import MemoryStore
 from tidegate.gateway.cursor import CursorWriter
 from tidegate.gateway.local import MAX_UNLINKED
 from tidegate.testing import ManualClock
+
+pytestmark = simulated
 
 
 async def live(h, *channels, **options):

@@ -16,6 +16,12 @@ from tidegate.testing import FaultyStore
 RESYNC = "state_resync_required"
 
 
+@pytest.fixture
+def frequent_checks(monkeypatch):
+    """The first check after a restart can fail, and the next would come 5 s later."""
+    monkeypatch.setattr("tidegate.gateway.losses._INTERVAL", 0.1)
+
+
 def create_gateway(broker, **options):
     return Gateway(broker, drain_seconds=0, **options)
 
@@ -49,6 +55,7 @@ async def test_a_resuming_client_gets_no_cached_event_that_the_broker_has_lost()
                 assert [(await anext(events)).type for _ in "12"][1] == "replay_complete"
 
 
+@pytest.mark.usefixtures("frequent_checks")
 async def test_a_client_that_was_away_during_a_restore_resyncs_on_a_quiet_channel():
     with redis_server() as redis:
         async with create_gateway(redis.url) as other, other.subscribe("quiet") as events:
@@ -100,6 +107,7 @@ async def test_a_new_epoch_is_not_marked_where_positions_restart(monkeypatch):
             assert await marks(gateway, "room") == 0
 
 
+@pytest.mark.usefixtures("frequent_checks")
 async def test_the_loss_of_a_new_epoch_is_marked_in_the_restored_one():
     with redis_server() as redis:
         async with create_gateway(redis.url) as gateway:

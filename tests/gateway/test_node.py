@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.eager import eager_task_factory
-from tests.gateway.support import HeldBroker, Namespace, Reader, hub, unavailable
+from tests.gateway.support import HeldBroker, Namespace, Reader, hub, simulated, unavailable
 from tests.servers import eventually
 from tidegate.errors import StreamDenied
 from tidegate.gateway import Gateway
@@ -35,6 +35,7 @@ async def test_a_channel_of_no_configured_namespace_is_denied():
             await h.joined("other:1")
 
 
+@simulated
 async def test_idle_channels_are_compared_with_the_broker_in_one_call():
     async with hub() as h:
         stream = await h.joined("a", "b", "c")
@@ -60,6 +61,7 @@ async def test_behind_a_reconnect_every_head_is_compared():
         assert reader.resyncs == []
 
 
+@simulated
 async def test_a_broker_that_does_not_answer_is_noticed_without_any_channel():
     async with hub() as h:
         assert h.node.available
@@ -71,6 +73,7 @@ async def test_a_broker_that_does_not_answer_is_noticed_without_any_channel():
         await eventually(lambda: h.node.available)
 
 
+@simulated
 async def test_a_broker_that_fails_in_an_unknown_way_is_not_asked_all_the_time():
     async with hub() as h:
         (await h.joined("a")).take()

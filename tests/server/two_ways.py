@@ -69,6 +69,10 @@ class Served:
         try:
             writer.write(data)
             async with asyncio.timeout(seconds):
+                if data.startswith(b"HEAD "):
+                    head = await reader.readuntil(b"\r\n\r\n")
+                    writer.write_eof()  # or the server would keep the connection alive
+                    return head + await reader.read()
                 return await _read(reader, frames)
         finally:
             writer.close()
