@@ -1,6 +1,7 @@
 """``tidegate serve``: it serves, and says what is wrong in one sentence."""
 
 import json
+import socket
 import subprocess
 import sys
 
@@ -51,10 +52,11 @@ def test_origins_may_be_several():
 
 
 def test_a_port_that_is_taken_is_one_sentence(cli):
-    with serve_process() as url:
-        done = cli("serve", "--port", url.address[1])
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        done = cli("serve", "--port", port)
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.startswith(f"tidegate: port {url.address[1]} of 127.0.0.1 is in use")
+    assert done.stderr.startswith(f"tidegate: port {port} of 127.0.0.1 is in use")
     assert done.stderr.count("\n") == 1
 
 

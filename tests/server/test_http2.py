@@ -1,3 +1,5 @@
+from contextlib import contextmanager
+
 import httpx
 import pytest
 
@@ -6,6 +8,7 @@ from tests.server.h2_client import H2Client
 from tests.servers import serve_process, wait_until
 
 pytestmark = pytest.mark.server
+own_node = pytest.mark.parametrize("node", ["own"], indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -15,11 +18,27 @@ def encrypted(tmp_path_factory):
     return "--tls-cert", str(certificate), "--tls-key", str(key)
 
 
-@pytest.fixture
-def node(encrypted):
+@contextmanager
+def serve_http2(encrypted):
     with serve_process("--dev", "--http2", *encrypted) as served:
         yield served
         assert "Traceback" not in served.output
+
+
+@pytest.fixture(scope="module")
+def shared_node(encrypted):
+    with serve_http2(encrypted) as served:
+        yield served
+
+
+@pytest.fixture
+def node(request, encrypted):
+    """The shared server, or a new one for a test that stops it."""
+    if getattr(request, "param", "shared") == "shared":
+        yield request.getfixturevalue("shared_node")
+    else:
+        with serve_http2(encrypted) as served:
+            yield served
 
 
 @pytest.fixture
@@ -84,6 +103,7 @@ def test_a_long_answer_comes_as_its_reader_gives_credit(client, http):
     assert client.data[stream].endswith(b"}")
 
 
+@own_node
 def test_who_speaks_http_1_1_is_served_too(http, node):
     with http.stream("GET", "/v1/stream?channel=a") as response:
         assert response.http_version == "HTTP/1.1"
@@ -93,6 +113,7 @@ def test_who_speaks_http_1_1_is_served_too(http, node):
         assert '"errorKind":"draining"' in "".join(pieces)
 
 
+@own_node
 def test_a_stop_ends_all_streams_in_good_order(client, node):
     streams = [follow(client, "a") for _ in range(3)]
     node.process.terminate()

@@ -88,9 +88,13 @@ async def test_clients_get_exactly_the_committed_orders(
         namespaces.shop.history_size = {orders}
         [events]
         database.url = "{url}"
-        transports.outbox = {{ enabled = true, relay = {str(not separate_relay).lower()} }}
         transports.live = {{ enabled = true{live} }}
         routing = [{{ pattern = "*", transports = ["outbox", "live"] }}]
+        [events.transports.outbox]
+        enabled = true
+        relay = {str(not separate_relay).lower()}
+        relay_interval = 0.5
+        min_lease = 3  # how long the killed relay keeps its slots
     """)
     await sql(url, "CREATE TABLE orders (id INTEGER PRIMARY KEY)")
     options = {}

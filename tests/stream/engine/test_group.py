@@ -347,8 +347,7 @@ async def test_no_slice_of_a_sweep_is_longer_than_two_milliseconds(
         slices.append(spent - before)
     assert len(slices) >= 4
     assert max(slices) <= 0.002
-    for client in clients:
-        await client.until(lambda c: c.ids == [1])
+    await asyncio.gather(*(client.until(lambda c: c.ids == [1]) for client in clients))
 
 
 async def test_a_diagnostic_may_cut_the_slow_stream_that_it_is_about(engine, add):
