@@ -40,11 +40,11 @@ from tidegate.events.correlation import CorrelationMiddleware, correlation_id
 from tidegate.events.declaration import Declaration, RawEvent, event
 from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.envelope import Envelope
+from tidegate.events.handler_subscription import HandlerSubscription
 from tidegate.events.middleware import Delivery, MetricsRecorder, Middleware
 from tidegate.events.publisher import SendResult
 from tidegate.events.reporting import ErrorSink
 from tidegate.events.retry import Retry
-from tidegate.events.subscriptions import HandlerSubscription
 
 if TYPE_CHECKING:
     from tidegate.events.sql import outbox_metadata as outbox_metadata

@@ -30,7 +30,9 @@ from tidegate.events.configured import (
     resolve_routes,
 )
 from tidegate.events.dlq_admin import DeadLetterQueue
+from tidegate.events.handler_subscription import HandlerSubscription, wanted
 from tidegate.events.inspector import Inspector, StreamInspector
+from tidegate.events.pipelines import Pipelines
 from tidegate.events.publisher import (
     NO_OPTIONS,
     NO_TX,
@@ -45,7 +47,7 @@ from tidegate.events.publisher import (
 from tidegate.events.reporting import Reporter, log_error
 from tidegate.events.router import Route, Router
 from tidegate.events.shutdown import check_caller, combine_errors, stop_all, stop_in_order
-from tidegate.events.subscriptions import Attachments, HandlerSubscription, Pipelines, wanted
+from tidegate.events.subscriptions import Attachments
 from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.transports.base import BusContext, PreparesRelay
 from tidegate.events.transports.hooks import find_bind, find_channel_resolver, find_problems

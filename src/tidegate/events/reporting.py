@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from tidegate.events.declaration import RawEvent
 from tidegate.events.envelope import Envelope
+from tidegate.events.handler_subscription import decode_event
 from tidegate.events.handlers import is_async
-from tidegate.events.subscriptions import decode_event
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame

@@ -1,0 +1,179 @@
+"""A handler's subscription: its options, its lifecycle and the decoding of its events."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from msgspec import json
+
+from tidegate.errors import (
+    InvalidEventClass,
+    UnknownPayload,
+)
+from tidegate.events.declaration import Declaration, declaration_of, declaration_of_type
+from tidegate.events.envelope import DLQ_PREFIX, check_group, check_type
+from tidegate.events.handlers import (
+    find_event_classes,
+    name_of,
+)
+from tidegate.events.patterns import Pattern, is_pattern
+from tidegate.events.retry import Retry
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from tidegate.events.handlers import Handler
+    from tidegate.events.transports.base import (
+        Frame,
+        TransportSubscription,
+    )
+
+__all__ = ["HandlerSubscription", "decode_event", "wanted"]
+
+
+class HandlerSubscription:
+    """A handler's subscription. `EventBus.subscribe` returns it and describes its options.
+
+    Attributes:
+        pattern: the type of the events, or a glob of types.
+        name: the handler's name.
+        active: false after `unsubscribe`.
+    """
+
+    def __init__(
+        self,
+        events: type | str,
+        handler: Handler,
+        *,
+        group: str | None,
+        concurrency: int,
+        retry: Retry | None,
+        transport: str | None = None,
+        forget: Callable[[HandlerSubscription], None],
+    ) -> None:
+        if isinstance(handler, type):
+            name = handler.__name__
+            raise TypeError(
+                f"the handler {name} is a class: pass a function or a callable instance"
+            )
+        if not isinstance(concurrency, int):
+            raise TypeError(f"concurrency must be an integer, not {concurrency!r}")
+        if concurrency < 1:
+            raise ValueError(f"concurrency must be 1 or more, not {concurrency}")
+        if retry is not None and not isinstance(retry, Retry):
+            raise TypeError(f"retry must be a Retry, such as Retry(attempts=3), not {retry!r}")
+        if group is not None:
+            check_group(group)
+        self.pattern, self._declaration = wanted(events)
+        self.handler = handler
+        self._classes = find_event_classes(handler) if self._declaration is None else {}
+        self.name = name_of(handler)
+        self.group = group
+        self.concurrency = concurrency
+        self.retry = retry
+        self.transport = transport
+        self.active = True
+        self._forget = forget
+        self._attached: list[TransportSubscription] = []
+        self._settled = asyncio.Event()
+        self._error: BaseException | None = None
+
+    async def ready(self) -> None:
+        """Wait until the bus has started and this subscription is attached.
+
+        Raises:
+            BusStopped: the bus stopped first.
+            Exception: attaching the subscription or starting the bus failed.
+        """
+        await self._settled.wait()
+        if self._error is not None:
+            raise self._error
+
+    async def unsubscribe(self) -> None:
+        """Stop calling the handler. Idempotent and safe at any time, even inside the handler.
+
+        Running calls continue and are not awaited. Waiting events that exist only in memory are
+        reported to the `ErrorSink`.
+        """
+        self.active = False
+        self._forget(self)
+        self._settled.set()
+        await self.detach()
+
+    def decode(self, frame: Frame) -> Any:
+        """Decode the event for the handler, or raise `UnknownPayload`."""
+        if self._declaration is not None:
+            return self._declaration.decode(frame.body)
+        return decode_event(frame, self._classes)
+
+    async def attach(self, subscription: TransportSubscription) -> None:
+        """Store a transport's subscription, or end it if already unsubscribed."""
+        self._attached.append(subscription)
+        if not self.active:
+            await self.detach()
+
+    async def detach(self) -> None:
+        """Unsubscribe from all transports."""
+        while self._attached:
+            await self._attached.pop().unsubscribe()
+
+    def settle(self, error: BaseException | None) -> None:
+        """Make `ready` return, or raise ``error``."""
+        self._error = error
+        self._settled.set()
+
+    def unsettle(self) -> None:
+        """Make later calls to `ready` wait for the next `settle`."""
+        self._attached.clear()  # their transports have stopped
+        if self._settled.is_set():
+            self._settled = asyncio.Event()  # a restart may use another event loop
+
+
+def wanted(events: object) -> tuple[str, Declaration | None]:
+    """Validate a subscription target. Return its type or pattern, and a class's declaration.
+
+    Raises:
+        InvalidConfig: the pattern is malformed.
+        InvalidEventClass: the target is neither a declared class nor a string.
+        InvalidEventType: the event type is invalid.
+    """
+    if isinstance(events, type):
+        declaration = declaration_of(events)
+        return declaration.type, declaration
+    if not isinstance(events, str):
+        name = getattr(events, "__name__", type(events).__name__)
+        problem = "subscribe to a class, a type or a pattern of types, as in @bus.on(UserCreated)"
+        raise InvalidEventClass(name, problem)
+    if is_pattern(events):
+        Pattern(events)
+    else:
+        check_type(events)
+    return events, None
+
+
+def decode_event(frame: Frame, classes: Mapping[str, Declaration] | None = None) -> Any:
+    """Decode a payload into the class declared for its type, or into plain JSON values.
+
+    Several modules may declare the same type. ``classes`` takes precedence, then the publisher's
+    class if known.
+
+    Raises:
+        UnknownPayload: the JSON is invalid or does not match the class.
+    """
+    event_type = frame.envelope.type
+    plain = event_type.removeprefix(DLQ_PREFIX)
+    declaration = classes.get(plain) if classes else None
+    if declaration is None:
+        declaration = declaration_of_type(plain, frame.envelope.payload)
+    if declaration is not None:
+        try:
+            return declaration.decode(frame.body)
+        except UnknownPayload:
+            if plain == event_type:
+                raise
+            # The mismatch may be why it was dead-lettered.
+    try:
+        return json.decode(frame.body)
+    except (ValueError, RecursionError) as error:
+        raise UnknownPayload(event_type, f"it is not valid JSON: {error}") from error

@@ -1,0 +1,174 @@
+"""The path from a transport's frame through the inbox and the middleware to a handler."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from msgspec.structs import replace
+
+from tidegate.config.events import InboxConfig
+from tidegate.errors import (
+    InboxRetentionTooShort,
+    InvalidConfig,
+    TidegateError,
+)
+from tidegate.events.consumer import ConsumerTransport
+from tidegate.events.correlation import correlation_id
+from tidegate.events.handlers import (
+    bind_arguments,
+    build_caller,
+    takes_tx,
+)
+from tidegate.events.middleware.base import Delivery, handle_through, in_order
+from tidegate.events.retry import Retry
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+    from tidegate.config.events import EventsConfig
+    from tidegate.events.envelope import Envelope
+    from tidegate.events.handler_subscription import HandlerSubscription
+    from tidegate.events.inbox import Inbox
+    from tidegate.events.middleware import Middleware
+    from tidegate.events.threads import DaemonThreads
+    from tidegate.events.transports.base import (
+        Deliver,
+        Frame,
+        RelayTransport,
+        Transport,
+    )
+
+__all__ = ["Pipelines", "deliver_to"]
+
+_LOG: Final = logging.getLogger("tidegate.events")
+
+
+class Pipelines:
+    """Builds the `Deliver` function of each subscription, and owns the inbox that they share."""
+
+    def __init__(
+        self,
+        config: EventsConfig,
+        transports: Mapping[str, Transport],
+        middlewares: Sequence[Middleware],
+        threads: DaemonThreads,
+        session_factory: Callable[[], Any] | None,
+    ) -> None:
+        enabled = config.middleware.inbox and config.inbox.mode != "off"
+        if enabled and session_factory is not None and config.database.url is None:
+            raise InvalidConfig(
+                "session_factory is for the transactional inbox, which needs a database. "
+                "Set url in [events.database]."
+            )
+        self._lacks_database = enabled and config.database.url is None
+        if self._lacks_database and config.inbox != InboxConfig():
+            self._warn_of_duplicates()
+        self._url = config.database.url if enabled else None
+        self._config = config
+        self._transports = transports
+        self._relays = [
+            cast("RelayTransport", one) for one in transports.values() if one.capabilities.relays
+        ]
+        self._middlewares = middlewares
+        self._threads = threads
+        self._session_factory = session_factory
+        self._inbox: Inbox | None = None
+
+    def check(self, subscription: HandlerSubscription) -> None:
+        """Raise `TypeError` or `InvalidConfig` if the handler's parameters cannot be supplied."""
+        bind_arguments(subscription.handler, with_tx=self._is_transactional(subscription))
+
+    async def build(self, subscription: HandlerSubscription, name: str) -> Deliver:
+        """Return the function that the transport ``name`` calls with each frame."""
+        transport, group, url = self._transports[name], subscription.group, self._url
+        middlewares, call = self._middlewares, None
+        if url and group and self._is_transactional(subscription):
+            inbox = await self._open_inbox(url, subscription, transport)
+            call = await inbox.transactional.wrap(subscription.handler, group)
+        elif url and group and transport.capabilities.at_least_once:
+            try:
+                inbox = await self._open_inbox(url, subscription, transport)
+                middlewares = in_order([*middlewares, inbox.lease(group)])
+            except TidegateError as error:
+                if self._relays or isinstance(transport, ConsumerTransport):
+                    raise
+                # Custom transports predate the inbox, so their database may not be set up for it.
+                _LOG.warning("Handler %s runs without an inbox: %s", subscription.name, error)
+        elif self._lacks_database and isinstance(transport, ConsumerTransport):
+            self._warn_of_duplicates()
+        return deliver_to(subscription, name, middlewares, self._threads, call)
+
+    async def close(self) -> None:
+        """Stop the inbox. The next `build` starts a new one."""
+        inbox, self._inbox = self._inbox, None
+        if inbox is not None:
+            await inbox.stop()
+
+    def _warn_of_duplicates(self) -> None:
+        self._lacks_database = False  # warn once
+        _LOG.warning(
+            "The inbox is off because there is no database, so handlers can receive duplicates. "
+            'Set url in [events.database], or mode = "off" in [events.inbox].'
+        )
+
+    def _is_transactional(self, subscription: HandlerSubscription) -> bool:
+        possible = self._url and subscription.group and self._config.inbox.mode == "transactional"
+        return bool(possible) and takes_tx(subscription.handler)
+
+    async def _open_inbox(
+        self, url: str, subscription: HandlerSubscription, transport: Transport
+    ) -> Inbox:
+        from tidegate.events.inbox import Inbox  # noqa: PLC0415 - needs an extra
+
+        retry = subscription.retry or Retry()
+        needed = retry.longest() + max((one.retry_window for one in self._relays), default=0)
+        if isinstance(transport, ConsumerTransport):
+            needed += (retry.attempts or 1) * transport.attempt_timeout
+        if self._config.inbox.retention <= needed:
+            raise InboxRetentionTooShort(self._config.inbox.retention, needed)
+        inbox = self._inbox or Inbox(url, self._config, self._session_factory, self._threads)
+        self._inbox = inbox
+        await inbox.start()
+        return inbox
+
+
+def deliver_to(
+    subscription: HandlerSubscription,
+    transport: str,
+    middlewares: Sequence[Middleware],
+    threads: DaemonThreads,
+    call: Callable[[Envelope], Awaitable[None]] | None = None,
+) -> Deliver:
+    """Build the callback that decodes a frame and runs the middleware and the handler.
+
+    ``middlewares`` is ordered outermost first. Synchronous handlers run in ``threads``. ``call``
+    replaces the direct handler call.
+    """
+    call = call or build_caller(subscription.handler, threads)
+    decode, name, group = subscription.decode, subscription.name, subscription.group
+
+    handle = handle_through(middlewares, lambda delivery: call(delivery.envelope))
+
+    async def deliver(frame: Frame, attempt: int = 1) -> None:
+        came = frame.envelope
+        # Each handler gets a private copy, which it may mutate.
+        envelope = replace(came, headers=came.headers.copy(), payload=decode(frame))
+        delivery = Delivery(
+            envelope=envelope,
+            handler=name,
+            group=group,
+            transport=transport,
+            attempt=attempt,
+            receipt=frame.receipt,
+        )
+        if correlation_id.get() == came.correlation_id:
+            await handle(delivery)
+            return
+        token = correlation_id.set(came.correlation_id)
+        try:
+            await handle(delivery)
+        finally:
+            correlation_id.reset(token)
+
+    return deliver
