@@ -44,10 +44,6 @@ demo: venv ## start the demo and print its URL
 demo-cluster: venv-databases venv-proxies ## start the demo on PostgreSQL, Redis and two nodes behind nginx
 	@$(PY) -m scripts.demo_cluster $(ARGS)
 
-.PHONY: demo-sessions
-demo-sessions: venv ## start the sessions example
-	@$(PY) -m examples.demo $(ARGS)
-
 .PHONY: screenshot
 screenshot: venv-test ## regenerate the README's screenshots
 	$(PY) -m scripts.screenshot $(ARGS)
@@ -173,6 +169,11 @@ test-only: venv-test ## run the tests selected by ARGS in one process
 mutants: venv ## run mutation tests on the channel package (slow)
 	PATH="$(CURDIR)/.venv/bin:$$PATH" MYPYPATH=src $(PY) -m mutmut run $(ARGS)
 	$(PY) -m mutmut results
+
+.PHONY: release
+release: ## build the sdist, wheel and npm tarball into dist/ and run the README's example on them
+	@scripts/bootstrap.sh compiler npm
+	$(PY) -m scripts.release
 
 .PHONY: lock
 lock: venv ## pin the newest tools that pyproject.toml allows
