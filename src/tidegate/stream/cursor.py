@@ -7,9 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from starlette.datastructures import QueryParams
+    from collections.abc import Iterable, Sequence
 
 __all__ = [
     "MAX_QUEUED_RANGE",
@@ -51,13 +49,13 @@ def is_epoch(text: str) -> bool:
     return _EPOCH.fullmatch(text) is not None
 
 
-def read_query_cursor(query: QueryParams) -> str | None:
+def read_query_cursor(query: Iterable[tuple[str, str]]) -> str | None:
     """Return ``?lastEventId=``, in any spelling that EventSource polyfills send.
 
     The last value wins, because a polyfill appends its cursor to a URL that may have one.
     """
     cursor = None
-    for name, value in query.multi_items():
+    for name, value in query:
         if value and name.lower() in _QUERY_NAMES:
             cursor = value
     return cursor

@@ -485,7 +485,7 @@ class EventStream(Response):
 def raw_cursor_of(request: Request) -> str | None:
     """Return the request's unvalidated cursor, or ``None``."""
     header = raw_header(request.scope, b"last-event-id")
-    return given_cursor(header, read_query_cursor(query_of(request)))
+    return given_cursor(header, read_query_cursor(query_of(request).multi_items()))
 
 
 def query_of(request: Request) -> QueryParams:
@@ -503,7 +503,7 @@ def cursor_of(request: Request) -> Cursor:
     """Parse the request's cursor, logging a warning if it is invalid."""
     cursor = parse_cursor(
         raw_header(request.scope, b"last-event-id"),
-        read_query_cursor(query_of(request)),
+        read_query_cursor(query_of(request).multi_items()),
         epoch_header=(
             request.headers.get("tidegate-epoch") or request.headers.get("x-qwen-event-epoch")
         ),
