@@ -8,7 +8,7 @@ import pytest
 
 from tidegate import errors
 
-PAGE = Path(__file__).parents[1] / "docs" / "errors.md"
+PAGE = Path(__file__).parents[1] / "docs/reference/errors.md"
 CASES = [
     (
         errors.SseEncodeError("id", "LF"),

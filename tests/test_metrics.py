@@ -13,7 +13,7 @@ from tidegate import Gateway, Sessions
 from tidegate.metrics import BACKLOG_FRAMES, METRICS, Metrics
 from tidegate.stream.deliveries import Histogram
 
-PAGE = (Path(__file__).parents[1] / "docs" / "metrics.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[1] / "docs/operations/metrics.md").read_text(encoding="utf-8")
 
 
 def samples(metrics):

@@ -26,7 +26,7 @@ from tests.servers import serve_command, serve_process
 from tidegate.client import connect_sync
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 SERVER = "http://127.0.0.1:8765"
 TIMEOUT = 120
 
@@ -230,7 +230,7 @@ def test_the_app_with_a_bus_handles_what_its_routes_publish(tmp_path):
 
 
 def test_a_server_starts_with_the_configuration_and_the_secrets_of_the_page(tmp_path):
-    page = {fence.name: fence.text for fence in fences(ROOT / "docs" / "config.md")}
+    page = {fence.name: fence.text for fence in fences(ROOT / "docs/reference/config.md")}
     path = tmp_path / "tidegate.toml"
     path.write_text(page["tidegate.toml"], encoding="utf-8")
     secrets = dict.fromkeys(re.findall(r"^export (\w+)=", page["secrets"], re.MULTILINE), "x" * 64)
@@ -242,7 +242,7 @@ def test_a_server_starts_with_the_configuration_and_the_secrets_of_the_page(tmp_
 def test_tail_shows_what_pipe_published(server, tmp_path):
     command = next(
         line
-        for fence in fences(ROOT / "docs" / "quickstart.md")
+        for fence in fences(ROOT / "docs/start/quickstart.md")
         if fence.language == "sh"
         for line in fence.text.splitlines()
         if line.startswith("tidegate tail")
@@ -276,7 +276,7 @@ def test_tail_shows_what_pipe_published(server, tmp_path):
 def test_tail_shows_what_was_published_to_the_channels_of_the_quickstart(server, tmp_path):
     command = next(
         line
-        for fence in fences(ROOT / "docs" / "quickstart.md")
+        for fence in fences(ROOT / "docs/start/quickstart.md")
         if fence.language == "sh"
         for line in fence.text.splitlines()
         if line.startswith("tidegate tail chat:1")
@@ -294,7 +294,7 @@ def test_every_make_target_that_a_page_names_exists():
 
 
 def test_the_documented_extras_are_those_of_the_package():
-    text = (ROOT / "docs" / "install.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/start/install.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `(\w+)` \| .* \| (.*) \|$", text, re.MULTILINE)
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
     extras = declared["project"]["optional-dependencies"]

@@ -1,4 +1,4 @@
-"""A chat whose answers survive a reload: pydantic-ai and useChat. See docs/ai-sdk.md."""
+"""A chat whose answers survive a reload: pydantic-ai and useChat. See docs/guides/ai-sdk.md."""
 
 import asyncio
 import json

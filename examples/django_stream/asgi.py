@@ -1,4 +1,4 @@
-"""Per-user streams behind Django's login. See docs/django.md."""
+"""Per-user streams behind Django's login. See docs/start/django.md."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Live progress of a Celery task. See docs/flask-celery.md."""
+"""Live progress of a Celery task. See docs/guides/flask-celery.md."""
 
 import os
 import time

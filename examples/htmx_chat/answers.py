@@ -1,4 +1,4 @@
-"""Streams an answer token by token with htmx. See docs/htmx.md."""
+"""Streams an answer token by token with htmx. See docs/guides/htmx.md."""
 
 import asyncio
 import html

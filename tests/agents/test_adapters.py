@@ -285,7 +285,7 @@ async def test_the_nulls_of_a_continued_message_are_not_replayed(runs):
 
 @pytest.mark.parametrize("has_previous", [False, True])
 async def test_the_documented_route_streams_the_answer_of_a_worker(runs, has_previous):
-    page = (Path(__file__).parents[2] / "docs/adapters.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guides/adapters.md").read_text()
     snippet = page[page.index("    previous = await runs.get(") :].split("\n\n")[0]
     tasks = []
 

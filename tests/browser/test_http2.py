@@ -170,7 +170,7 @@ async def test_through_restarts_of_proxy_and_node_each_event_comes_once(node, pr
 async def test_short_configurations_turn_pages_away_for_good_while_no_node_answers(
     node, tabs, tmp_path
 ):
-    """As every proxy does by itself; docs/deploy.md says so."""
+    """As every proxy does by itself; docs/operations/deploy.md says so."""
     with run_proxy("nginx/short.conf", tmp_path, node.address) as proxy:
         page = Watched(tabs[0], TYPES)
         await page.open(proxy.url, STREAM)

@@ -1,4 +1,4 @@
-"""`Channel` against a model that is as simple as the words of docs/channel.md."""
+"""`Channel` against a model that is as simple as the words of docs/reference/channel.md."""
 
 import asyncio
 from collections import Counter

@@ -9,7 +9,7 @@ from tidegate.config.events import Route
 from tidegate.config.section import get_field_types, sections_in
 from tidegate.errors import ConfigError
 
-PAGE = (Path(__file__).parents[2] / "docs" / "events-config.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/events-config.md").read_text("utf-8")
 SECTIONS = {
     name: one for name, one in sections_in("events", EventsConfig).items() if get_field_types(one)
 }

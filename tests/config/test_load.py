@@ -15,7 +15,7 @@ from tidegate.gateway.gateway import Gateway
 from tidegate.gateway.namespaces import Namespace
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "config.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/reference/config.md").read_text(encoding="utf-8")
 
 
 def file_of(folder, text):

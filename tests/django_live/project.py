@@ -15,7 +15,7 @@ from tests.servers import serve_command
 from tests.test_readme import ROOT, fences
 
 HERE = Path(__file__).parent
-PAGE = ROOT / "docs" / "django.md"
+PAGE = ROOT / "docs/start/django.md"
 TIMEOUT = 120
 SERVERS = {
     "runserver": "manage.py runserver --noreload {port}",

@@ -142,7 +142,7 @@ def log_in(url):
 
 def test_it_takes_at_most_ten_lines_and_one_migration(todo):
     assert max(todo.lines) <= 10
-    page_text = (ROOT / "docs/fastapi.md").read_text()
+    page_text = (ROOT / "docs/start/fastapi.md").read_text()
     assert all(
         line in page_text for _, old, new in BACK_END if not old for line in new.splitlines()
     )

@@ -313,7 +313,9 @@ def test_a_tenant_writes_to_the_relays_table(live, engine, models, driver):
 
 @on_postgres
 def test_the_documented_trigger_sees_bulk_statements(live, engine, models):
-    (script,) = (one.text for one in fences(ROOT / "docs/fastapi.md") if one.language == "sql")
+    (script,) = (
+        one.text for one in fences(ROOT / "docs/start/fastapi.md") if one.language == "sql"
+    )
     with engine.begin() as connection:
         connection.exec_driver_sql(script)
     for statement, owners in (

@@ -1,4 +1,4 @@
-"""A Celery task that produces a run, as in docs/runs.md."""
+"""A Celery task that produces a run, as in docs/guides/runs.md."""
 
 import asyncio
 import os

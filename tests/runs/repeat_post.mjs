@@ -1,4 +1,4 @@
-// The fetch-event-source recipe of docs/runs.md, in a tab that is hidden after the first event.
+// The fetch-event-source recipe of docs/guides/runs.md, in a tab that is hidden after the first event.
 
 import { createRequire } from "node:module";
 

@@ -25,7 +25,7 @@ gateway = Gateway()
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[dict[str, Any]]:
     async with gateway, Drain() as drain:
-        # As docs/deploy.md advises for an application of one's own.
+        # As docs/operations/deploy.md advises for an application of one's own.
         gc.collect()
         gc.freeze()
         yield {STATE_KEY: drain}

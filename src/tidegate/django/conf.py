@@ -12,7 +12,7 @@ __all__ = ["Settings", "read_settings"]
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="upper"):
-    """The keys of ``TIDEGATE``, which docs/django.md describes."""
+    """The keys of ``TIDEGATE``, which docs/start/django.md describes."""
 
     broker: str | None = None
     databases: Annotated[list[str], msgspec.Meta(min_length=1)] | None = None

@@ -17,7 +17,7 @@ puts a dict with these keys in ``scope["extensions"]["tidegate.detach"]``:
     application should return. On ``None`` or cancellation nothing was taken, and the response can
     continue through ASGI.
 
-`tidegate.stream.DetachProtocol` implements it for uvicorn. ``docs/detach.md`` is the full
+`tidegate.stream.DetachProtocol` implements it for uvicorn. ``docs/reference/detach.md`` is the full
 specification.
 """
 

@@ -1,4 +1,4 @@
-"""A lending library that knows nothing of Tidegate. The tests apply docs/django.md to a copy."""
+"""A startproject skeleton with only the additions that docs/start/django.md shows."""
 
 import os
 

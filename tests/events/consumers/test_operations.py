@@ -134,7 +134,7 @@ async def test_admin_routes_and_presence_events(backend, config, letters):
 
 @pytest.mark.backends
 async def test_the_documented_worker(redis, sqlite_url, tmp_path):
-    lay_out(ROOT / "docs" / "consumers.md", tmp_path)
+    lay_out(ROOT / "docs/guides/consumers.md", tmp_path)
     await sql(sqlite_url, "CREATE TABLE invoice (order_id integer)")
     async with make_bus(redis, behind_outbox(redis, sqlite_url, relay=False)) as bus:
         await bus.publish(RawEvent("order.paid", {"order_id": 7}))

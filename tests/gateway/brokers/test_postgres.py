@@ -221,7 +221,7 @@ async def test_a_batch_takes_one_commit_and_does_not_overflow_a_reader(url):
 
 
 async def test_the_manuals_trigger_reaches_a_client(url, tmp_path):
-    manual = (Path(__file__).parents[3] / "docs/postgres.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/operations/postgres.md").read_text()
     config = tmp_path / "tidegate.toml"
     settings = re.search(r"```toml\n(.*?)```", manual, re.DOTALL)[1]
     config.write_text(re.sub(r'postgresql://[^"]+', url, settings))

@@ -119,7 +119,9 @@ class StreamAdmission:
 
     def _parse_query(self, raw: bytes) -> StreamRequest:
         query = QueryParams(raw)
-        return parse_stream_query(query, read_query_cursor(query.multi_items()), max_channels=self.max_channels)
+        return parse_stream_query(
+            query, read_query_cursor(query.multi_items()), max_channels=self.max_channels
+        )
 
     def create_slot(self, request: Request, grant: Grant, channels: tuple[str, ...]) -> OpenStream:
         """Create the registry entry that counts a stream against its client's limits."""
