@@ -1,4 +1,5 @@
 # Every target creates .venv and installs what it needs (scripts/bootstrap.sh).
+# `make help` lists the targets with a ## comment. CONTRIBUTING.md describes the others.
 #
 #   PYTHON=/usr/bin/python3.12   the interpreter for a new .venv
 #   ARGS="-k replay -x"          arguments for pytest, the demo or a benchmark
@@ -33,7 +34,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL:
 
 .PHONY: help
-help: ## list the targets
+help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: demo
@@ -41,11 +42,11 @@ demo: venv ## start the demo and print its URL
 	@$(PY) -m tidegate demo $(ARGS)
 
 .PHONY: demo-cluster
-demo-cluster: venv-databases venv-proxies ## start the demo on PostgreSQL, Redis and two nodes behind nginx
+demo-cluster: venv-databases venv-proxies
 	@$(PY) -m scripts.demo_cluster $(ARGS)
 
 .PHONY: screenshot
-screenshot: venv-test ## regenerate the README's screenshots
+screenshot: venv-test
 	$(PY) -m scripts.screenshot $(ARGS)
 	$(PY) -m scripts.screenshot_dashboard
 
@@ -63,11 +64,19 @@ test-long: venv-backends ## run the full-size randomized, load and soak tests
 	$(PY) $(PYTEST) -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
 
 .PHONY: test-minimum
-test-minimum: venv-databases ## run a subset of the tests on the oldest supported dependencies
+test-minimum: venv-databases
 	$(PY) scripts/check_minimum_versions.py $(SEED_OPTIONS) $(DEFAULT_TIER) $(ARGS)
 
+.PHONY: docs
+docs: venv ## build the manual into build/site and check its links
+	@rm -rf build/site docs/api
+	$(PY) -m sphinx --quiet --fail-on-warning --conf-dir docs . build/site
+	@cp -R docs/images build/site/docs/  # Sphinx does not copy the images of a <picture>
+	@echo '<meta http-equiv="refresh" content="0; url=docs/index.html">' >build/site/index.html
+	@echo "Open build/site/index.html"
+
 .PHONY: check
-check: venv-npm ## check formatting, lint, types and import rules
+check: venv-npm docs ## check formatting, lint, types, import rules and the manual's links
 	$(PY) -m ruff format --check .
 	$(PY) -m ruff check .
 	$(PY) -m mypy
@@ -82,15 +91,15 @@ bench: venv-bench ## run benchmarks and write bench/results/ (ARGS=--list, ARGS=
 	$(PY) -m bench.run $(ARGS)
 
 .PHONY: bench-streams
-bench-streams: venv-bench ## compare streaming with other servers (50 minutes; select with ARGS="--only nchan")
+bench-streams: venv-bench
 	$(PY) -m bench.streams $(ARGS)
 
 .PHONY: bench-long
-bench-long: bench-streams ## run every benchmark (about two hours)
+bench-long: bench-streams
 	$(MAKE) bench ARGS="--all $(ARGS)"
 
 .PHONY: fuzz
-fuzz: venv ## fuzz each parser for 3 minutes (FUZZERS=sse ARGS=-max_total_time=10)
+fuzz: venv
 	$(PY) -m pip install -q --group fuzz
 	for name in $(FUZZERS); do $(PY) -m tests.fuzz $$name $(ARGS) || exit; done
 
@@ -120,7 +129,7 @@ test-only: venv-test ## run the tests selected by ARGS in one process
 	$(PY) -m pytest $(SEED_OPTIONS) $(DEFAULT_TIER) $(ARGS)
 
 .PHONY: mutants
-mutants: venv ## run mutation tests on the channel package (slow)
+mutants: venv
 	PATH="$(CURDIR)/.venv/bin:$$PATH" MYPYPATH=src $(PY) -m mutmut run $(ARGS)
 	$(PY) -m mutmut results
 
@@ -135,7 +144,7 @@ lock: venv ## pin the newest tools that pyproject.toml allows
 
 .PHONY: clean
 clean: ## remove .venv, caches and build output
-	rm -rf .venv js/node_modules js/dist tests/interop/node_modules .bootstrap.lock .coverage .coverage.* htmlcov mutants dist build
+	rm -rf .venv js/node_modules js/dist tests/interop/node_modules .bootstrap.lock .coverage .coverage.* htmlcov mutants dist build docs/api
 	rm -f src/tidegate/stream/engine/*.so
 	rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench/results bench/streams/build
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

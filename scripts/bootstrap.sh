@@ -283,7 +283,7 @@ install_python_side() {
     say "installing the pinned tools and Tidegate itself into $VENV"
     # Dependency groups need a pip newer than the one that old Pythons bundle.
     $pip install -q -c "$LOCK" pip || die "pip could not update itself (see above)"
-    $pip install -q -c "$LOCK" --group dev -e '.[all]' || die "pip could not install (see above)"
+    $pip install -q -c "$LOCK" --group dev --group docs -e '.[all]' || die "pip could not install (see above)"
     compiled || die "$C_PART.c could not be compiled; $VENV/bin/python -m pip install -v -e . says why"
     fingerprint >"$STAMP.new"
     mv "$STAMP.new" "$STAMP"

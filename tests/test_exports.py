@@ -46,9 +46,9 @@ def test_every_module_imports_and_has_the_names_that_it_exports():
 
 
 def test_the_top_level_names_are_the_documented_ones():
-    text = (ROOT / "docs" / "index.md").read_text(encoding="utf-8")
-    section = text.partition("## Top-level names")[2].partition("\n## ")[0]
-    documented = re.findall(r"^\| `(\w+)`", section, re.MULTILINE)
+    text = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
+    row = text.partition("\n| `tidegate` |")[2].partition("\n")[0]
+    documented = re.findall(r"`(\w+)`", row)
     assert documented == list(tidegate.__all__)
 
 

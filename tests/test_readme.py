@@ -303,13 +303,3 @@ def test_the_documented_extras_are_those_of_the_package():
         packages = {re.match(r"[\w-]+", requirement)[0] for requirement in extras[name]}
         for package in packages - {"tidegate"}:
             assert package in brings, f"{name}: {package}"
-
-
-@pytest.mark.parametrize(
-    "page", [*PAGES, ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md"], ids=lambda page: page.name
-)
-def test_links_lead_somewhere(page):
-    text = page.read_text(encoding="utf-8")
-    for target in re.findall(r"\]\(([^)#]+)(?:#[^)]*)?\)", text):
-        if "://" not in target:
-            assert (page.parent / target).is_file(), target

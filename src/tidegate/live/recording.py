@@ -24,7 +24,7 @@ def capture_published() -> Iterator[list[LiveEvent]]:
     """Collect the live events that this process commits in the block, in any thread.
 
     It needs no running application, and works on any test database. The data is decoded JSON, as a
-    client receives it:
+    client receives it::
 
         with capture_published() as events:
             client.post("/items", json={"title": "Milk"})
