@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from starlette.applications import Starlette
+from starlette.middleware.errors import ServerErrorMiddleware
 
 from tidegate.channel.options import checked_integer
 from tidegate.config import AccessConfig, Config, load_config
@@ -16,7 +17,7 @@ from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.addresses import LOOPBACK, Proxies
 from tidegate.gateway.cursor import MAX_SLOTS
 from tidegate.gateway.http.admission import StreamAdmission
-from tidegate.gateway.http.routes import GatewayRoutes
+from tidegate.gateway.http.routes import DEFERRED_STREAM, GatewayRoutes
 from tidegate.gateway.limits import StreamLimits
 from tidegate.gateway.service import GatewayService
 from tidegate.stream import STATE_KEY, Drain
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
     from starlette.routing import Route
-    from starlette.types import Receive, Scope, Send
+    from starlette.types import ASGIApp, Receive, Scope, Send
 
     from tidegate.gateway.access.access import Access, Authorize, OriginCheck
     from tidegate.gateway.access.grant import Grant
@@ -262,7 +263,16 @@ class Gateway(GatewayService):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI connection."""
-        await self._app(scope, receive, send)
+        # A stream runs after the router has returned, whose frames would hold 5 KiB meanwhile.
+        streams: list[ASGIApp] = []
+        scope[DEFERRED_STREAM] = streams
+        try:
+            await self._app(scope, receive, send)
+        finally:
+            scope.pop(DEFERRED_STREAM, None)
+        if streams:
+            handler = self._app.exception_handlers[Exception]
+            await ServerErrorMiddleware(streams.pop(), handler)(scope, receive, send)
 
     @asynccontextmanager
     async def _lifespan(self, _: object) -> AsyncIterator[dict[str, Any]]:

@@ -62,10 +62,11 @@ if TYPE_CHECKING:
     from tidegate.gateway.http.admission import StreamAdmission
     from tidegate.gateway.http.payloads import PublishBody
     from tidegate.gateway.service import GatewayService
+    from tidegate.gateway.stream_request import StreamRequest
 
     Endpoint = Callable[[Request], Awaitable[Response]]
 
-__all__ = ["GatewayRoutes"]
+__all__ = ["DEFERRED_STREAM", "GatewayRoutes"]
 
 _log = logging.getLogger("tidegate.gateway")
 
@@ -73,6 +74,15 @@ _PRESENCE_TYPES: Final = frozenset({JOIN, LEAVE})
 _SNAPSHOT_SECONDS: Final = 30.0
 _TICKET_BYTES: Final = 32 * 1024
 """The body limit for ticket requests. A larger ticket would not fit in a URL with its channels."""
+
+
+DEFERRED_STREAM: Final = "tidegate.deferred_stream"
+"""Optional scope key for a list that receives a stream's response, for the caller to send."""
+
+
+class _NoResponse(Response):
+    async def __call__(self, *_: object) -> None:
+        """Send nothing."""
 
 
 class _Route(Route):
@@ -207,9 +217,7 @@ class GatewayRoutes:
 
     async def _stream(self, request: Request) -> Response:
         requested = self._admission.parse(request)
-        return self._admission.admit(
-            request, requested, await self._policy.grant(request, requested.channels)
-        )
+        return await self._admit(request, requested)
 
     async def _post_stream(self, request: Request) -> Response:
         self._check_early(request)
@@ -217,9 +225,15 @@ class GatewayRoutes:
         requested = parse_stream_body(
             body, raw_cursor_of(request), max_channels=self._admission.max_channels
         )
-        return self._admission.admit(
-            request, requested, await self._policy.grant(request, requested.channels)
-        )
+        return await self._admit(request, requested)
+
+    async def _admit(self, request: Request, requested: StreamRequest) -> Response:
+        grant = await self._policy.grant(request, requested.channels)
+        response = self._admission.admit(request, requested, grant)
+        if (deferred := request.scope.get(DEFERRED_STREAM)) is None:
+            return response
+        deferred.append(response)
+        return _NoResponse()
 
     # -- publishing ------------------------------------------------------------------------
 
