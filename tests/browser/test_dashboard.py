@@ -143,9 +143,12 @@ async def test_views_match_a_known_load(dashboard, nodes):
         await page.get_by_role("row", name=HTML).get_by_role("button").first.press("Enter")
         await wait_for_text(page, "#client-list", "dashboards: 5")
 
+    # Last, because it changes the totals of the shared nodes.
+    await check_numbers_are_shown_as_published(page)
 
-async def test_the_inspector_shows_numbers_as_published(dashboard):
-    page, data = dashboard, f'{{"id":{LARGE},"more":[{-LARGE},1.0]}}'
+
+async def check_numbers_are_shown_as_published(page):
+    data = f'{{"id":{LARGE},"more":[{-LARGE},1.0]}}'
     await activate(page, "link", "Channels")
     await page.get_by_placeholder("room:1").fill("numbers")
     await page.get_by_label("Data").fill(data)

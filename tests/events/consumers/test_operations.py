@@ -10,7 +10,7 @@ import pytest
 
 from tests.cli.commands import COMMAND, environment
 from tests.events.consumers.support import behind_outbox, drained, item, make_bus, record, until
-from tests.events.outbox.support import Sink, sql
+from tests.events.outbox.support import Sink, sql, until_status
 from tests.redis_servers import free_port
 from tests.servers import serve_command, serve_process
 from tests.test_readme import ROOT, lay_out
@@ -67,6 +67,8 @@ async def letters(backend, config):
     async with bus:
         await bus.publish(item(1))
         await until(lambda: len(notified) == 2)
+        # A row is listed as dead only after its other targets have recorded their results.
+        await until_status(bus.transports["outbox"], dead=1)
         return {letter.kind: letter.id for letter in await bus.dlq.list()}
 
 

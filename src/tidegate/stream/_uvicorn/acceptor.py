@@ -12,6 +12,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.stream._uvicorn.fast_protocol import FastProtocol
+from tidegate.stream._uvicorn.protocol import SEND_BUFFER
 from tidegate.stream.descriptors import FdBudget
 from tidegate.stream.detach import DetachedSocket
 
@@ -81,6 +82,8 @@ class Acceptor:
 
     async def __aenter__(self) -> Acceptor:
         self._loop = asyncio.get_running_loop()
+        # Streams inherit the limit that detaching from uvicorn would give them.
+        self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
         self._epoll = select.epoll()
         self._loop.add_reader(self._epoll.fileno(), self._on_events)
         self._loop.add_reader(self._listener.fileno(), self._on_connections)
