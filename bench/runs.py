@@ -135,7 +135,7 @@ async def _measure(server: ServedProcess, streams: int, count: int) -> tuple[flo
 
 def run(options: Options) -> Report:
     """Measure all cases in alternating order, against private Redis and PostgreSQL servers."""
-    streams, count = options.size(200, 10), options.size(4 * RATE, 5)
+    streams, count = options.size(200, 10), options.size(15 * RATE, 5)
     command = [sys.executable, "-m", "uvicorn", "--factory", "bench.runs:create_app", "--port=0"]
     command += ["--no-access-log"]
 

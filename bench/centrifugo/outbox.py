@@ -1,6 +1,7 @@
 """From a PostgreSQL transaction (fsync on) through Redis to SSE clients with a channel each.
 
-Both servers use history, NOTIFY and an idempotency key per event.
+Both servers use history and an idempotency key per event. The application has a plain psycopg
+connection, on which Tidegate sends no NOTIFY, so its relay polls.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ _LAST_CALL_SECONDS: Final = 1.0
 _GRACE_SECONDS: Final = 0.5
 """How long ``on_end``, and therefore every stream, waits for a cancelled generator."""
 
-_MAX_DELAY: Final = 0.1
+_MAX_DELAY: Final = 0.08
 _FULL_LOAD: Final = 5000
 """The items per second on a node at which the delay reaches its maximum."""
 

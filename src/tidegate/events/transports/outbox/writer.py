@@ -83,7 +83,7 @@ class Writer:
         self._schema = {"mysql": database.name, "sqlite": "main"}.get(
             database.dialect, table.schema
         )
-        self._compiled: sa.Compiled | None = None
+        self._compiled: tuple[str, dict[str, Any]] | None = None
 
     def copy(self, source: sa.Table, ids: Sequence[int], *order: Any, **values: Any) -> sa.Insert:
         """Return a statement that appends copies of rows to the queue, with new ids."""
@@ -279,12 +279,13 @@ class Writer:
                 self._schema = self._choose_schema(cursor.fetchall(), rows)
         if self._compiled is None:
             driver: Any = sa.make_url(f"{dialect}+{_DBAPI_DRIVERS[dialect]}://").get_dialect()
-            self._compiled = self.insert.compile(
+            compiled = self.insert.compile(
                 dialect=driver(paramstyle="named" if dialect == "sqlite" else "pyformat"),
                 schema_translate_map={self._table.schema: self._schema},
                 render_schema_translate=True,
             )
-        sql, defaults = str(self._compiled), dict(self._compiled.params or {})
+            self._compiled = str(compiled), dict(compiled.params or {})
+        sql, defaults = self._compiled
         if dialect == "sqlite" and not isinstance(tx, sqlite3.Connection):
             for parameter in sorted(defaults, key=len, reverse=True):  # Django's placeholders
                 sql = sql.replace(f":{parameter}", f"%({parameter})s")

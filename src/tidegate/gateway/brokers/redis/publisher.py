@@ -94,7 +94,7 @@ class BatchPublisher:
     ) -> list[PublishResult | PublishError]:
         """Queue events and wait for their results."""
         call = _Call(len(requests), self._loop.create_future())
-        locate = self._router.layout.locate
+        locate, queues = self._router.layout.locate, {}
         for index, request in enumerate(requests):
             if self._queued_bytes >= _MAX_QUEUED_BYTES:
                 call.set_result(index, unavailable(request, _FULL))
@@ -105,9 +105,10 @@ class BatchPublisher:
             except ValueError as error:
                 call.set_result(index, _rejected(request, error, certain=True))
                 continue
-            queue = self._queues[partition]
+            queue = queues[partition] = self._queues[partition]
             queue.events.append(event)
             self._queued_bytes += event.size
+        for partition, queue in queues.items():
             if not queue.senders or (queue.senders == 1 and len(queue.events) >= _OVERLAP_EVENTS):
                 queue.senders += 1
                 self._router.spawn(self._drain(partition, queue))
@@ -186,7 +187,6 @@ class BatchPublisher:
         batch: list[_Event] = []
         channels: set[str] = set()
         try:
-            await asyncio.sleep(0)  # An eager task starts before the caller has queued its events.
             # If the other sender's channels block the queue, that sender continues alone.
             while runs := _group_runs(_take_batch(queue.events, queue.in_flight)):
                 batch = [event for run in runs for event in run]
@@ -195,8 +195,10 @@ class BatchPublisher:
                 queue.in_flight |= channels
                 keys, args = _build_arguments(partition, runs)
                 replies = await self._router.run_script("publish", keys, *args, write=True)
-                # Deferred, so that Redis works on the next batch while these callers run.
-                self._loop.call_soon(_resolve, batch, replies)
+                if queue.events:  # Redis works on the next batch while these callers run.
+                    self._loop.call_soon(_resolve, batch, replies)
+                else:
+                    _resolve(batch, replies)
                 queue.in_flight -= channels
                 batch, channels = [], set()
         except BrokerUnavailable as error:
