@@ -8,6 +8,7 @@ event loop.
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import re
@@ -63,6 +64,9 @@ async def _encode_plain(request: Request) -> AsyncIterator[str]:
 def create_app() -> Starlette:
     """Create the server for ``BENCH_BROKER``, or the baseline if that is empty."""
     broker = os.environ["BENCH_BROKER"]
+    # As docs/operations/deploy.md advises. Otherwise full collections set the p99 delay.
+    gc.freeze()
+    gc.set_threshold(10_000)
     gateway = Gateway(broker or "memory:", drain_seconds=0)
     runs = Runs(gateway)
 

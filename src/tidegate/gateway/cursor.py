@@ -21,6 +21,8 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
+import msgspec
+
 from tidegate.gateway.position import ALPHABET, NONE, ZERO, pack
 
 if TYPE_CHECKING:
@@ -57,7 +59,7 @@ _FORM = re.compile(
 _PAIRS: Final = tuple(a + b for a in ALPHABET for b in ALPHABET)
 
 
-class Slot:
+class Slot(msgspec.Struct, eq=False, gc=False):
     """An encoded channel position. Immutable and shared between cursors.
 
     Attributes:
@@ -65,11 +67,11 @@ class Slot:
         check: its contribution to the cursor's checksum.
     """
 
-    __slots__ = ("check", "text")
+    text: str
+    check: int = 0
 
-    def __init__(self, text: str) -> None:
-        self.text = text
-        self.check = _check_of(text)
+    def __post_init__(self) -> None:
+        self.check = _check_of(self.text)
 
     def cursor(self) -> str:
         """Return the cursor that consists of this slot alone."""

@@ -50,9 +50,11 @@ _STAMP_DIGITS: Final = 13
 """The length of a Unix time in milliseconds, from 2001 to 2286."""
 _NO_ID: Final = "\0"
 _NO_TIME: Final = -1
+_UNSET: Final[Any] = None
+"""The default of fields that ``__post_init__`` computes."""
 
 
-class ChannelPosition:
+class ChannelPosition(msgspec.Struct, eq=False, gc=False):
     """An epoch and position with their cursor ``slot``. Immutable and shared.
 
     Args:
@@ -61,12 +63,13 @@ class ChannelPosition:
         position: the position in that epoch.
     """
 
-    __slots__ = ("epoch", "position", "slot")
+    prefix: str
+    epoch: str
+    position: str
+    slot: Slot = _UNSET
 
-    def __init__(self, prefix: str, epoch: str, position: str) -> None:
-        self.epoch = epoch
-        self.position = position
-        self.slot = Slot(prefix + (position or ZERO))
+    def __post_init__(self) -> None:
+        self.slot = Slot(self.prefix + (self.position or ZERO))
 
     def __repr__(self) -> str:
         return f"ChannelPosition({self.epoch!r}, {self.position!r})"
@@ -83,34 +86,31 @@ def event_envelope(channel: str, event: Publication) -> bytes:
     return envelope.encode() + event.payload[1:]
 
 
-class EventFrame:
+class EventFrame(msgspec.Struct, eq=False, gc=False):
     """An event shared by all streams of a node and encoded at most once per format.
 
     ``prefix`` is as in `ChannelPosition`. ``place`` is a stream's position after this event.
+    Rings hold millions of frames, so the garbage collector must not track them or their parts.
     """
 
-    __slots__ = (
-        "_raw",
-        "_sse",
-        "channel",
-        "epoch",
-        "place",
-        "position",
-        "prev",
-        "publication",
-        "tags",
-    )
+    channel: str
+    prefix: str
+    publication: Publication
+    position: str = _UNSET
+    prev: str = _UNSET
+    epoch: str = _UNSET
+    tags: Mapping[str, str] | None = None
+    place: ChannelPosition = _UNSET
+    _sse: bytes | None = None
+    _raw: bytes | None = None
 
-    def __init__(self, channel: str, prefix: str, publication: Publication) -> None:
-        self.channel = channel
-        self.publication = publication
+    def __post_init__(self) -> None:
+        publication = self.publication
         self.position = publication.position
         self.prev = publication.prev
         self.epoch = publication.epoch
         self.tags = publication.tags
-        self.place = ChannelPosition(prefix, publication.epoch, publication.position)
-        self._sse: bytes | None = None
-        self._raw: bytes | None = None
+        self.place = ChannelPosition(self.prefix, publication.epoch, publication.position)
 
     @property
     def size(self) -> int:
