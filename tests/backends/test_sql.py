@@ -196,6 +196,18 @@ async def test_handlers_recover(url, redis_url, fault, caplog):
         await until_orders(url, 2 * len(KINDS))
 
 
+@LONG
+@servers
+async def test_a_silent_login_of_the_applications_engine_is_retried(url, redis_url):
+    async with Proxy(url) as proxy, run_worker("own plain", proxy.url, redis_url, url) as run:
+        before, proxy.down = len(proxy.connections), True
+        proxy.disconnect()
+        await run(INSERT)
+        await eventually(lambda: len(proxy.connections) > before)
+        proxy.down = False
+        await until_orders(url, 1)
+
+
 @postgres_only
 async def test_a_silenced_transaction_releases_its_locks_and_costs_no_attempt(url, redis_url):
     async def check(kind, trigger):

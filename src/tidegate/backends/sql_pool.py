@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 
+from tidegate.backends.sql_drivers import CONNECT_TIMEOUT
 from tidegate.backends.sql_watchdog import Watch
 
 if TYPE_CHECKING:
+    from sqlalchemy.orm import Session
+
     from tidegate.backends.sql_watchdog import Watchdog
 
-__all__ = ["get_watch", "is_read_only", "watch_connection", "watch_engine"]
+__all__ = ["borrow_connection", "get_watch", "is_read_only", "watch_connection", "watch_engine"]
 
 # Keys of a pooled connection's `info`. The second one is set while Tidegate has borrowed it.
 _KNOWN: Final = "tidegate.known"
 _ACTIVE: Final = "tidegate.active"
+_borrowing: Final = ContextVar("tidegate.borrowing", default=False)
 
 
 def watch_engine(engine: sa.Engine, watchdog: Watchdog) -> None:
@@ -52,6 +57,21 @@ def watch_engine(engine: sa.Engine, watchdog: Watchdog) -> None:
     _listen(engine)
 
 
+def borrow_connection(session: Session) -> sa.Connection:
+    """Return a session's connection. A synchronous login gets a timeout if the engine sets none."""
+    engine = session.get_bind().engine
+    dialect = engine.dialect
+    if dialect.is_async or dialect.driver not in ("psycopg", "psycopg2", "pymysql", "mysqldb"):
+        return session.connection()
+    if _connect_in_time not in dialect.dispatch.do_connect:
+        sa.event.listen(engine, "do_connect", _connect_in_time)
+    token = _borrowing.set(True)
+    try:
+        return session.connection()
+    finally:
+        _borrowing.reset(token)
+
+
 def watch_connection(connection: sa.Connection, watchdog: Watchdog) -> None:
     """Watch a connection of the application's engine until it returns to the pool."""
     info, pooled = connection.info, connection.connection
@@ -78,6 +98,18 @@ def is_read_only(error: BaseException) -> bool:
     """Return whether a driver's error says that its server or session accepts no writes."""
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     return state == "25006" or error.args[:1] in ((1290,), (1792,), (1836,))
+
+
+def _connect_in_time(dialect: Any, _record: object, args: Any, options: dict[str, Any]) -> Any:
+    if not _borrowing.get():
+        return None
+    limits = {"connect_timeout": CONNECT_TIMEOUT}
+    if dialect.driver != "pymysql":
+        return dialect.connect(*args, **limits | options)
+    driver = dialect.connect(*args, **limits | {"read_timeout": CONNECT_TIMEOUT} | options)
+    if "read_timeout" not in options:
+        driver._read_timeout = None  # noqa: SLF001 - it has no timeout for only the login
+    return driver
 
 
 def _create_watch(watchdog: Watchdog, dialect: sa.Dialect, driver: Any) -> Watch:

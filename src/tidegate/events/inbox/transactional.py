@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
 from tidegate.backends.sql import DIALECTS, TIMEOUT, Database, describe_failure
+from tidegate.backends.sql_pool import borrow_connection
 from tidegate.backends.sql_watchdog import SILENT
 from tidegate.errors import EventBusError, InboxInProgress, InvalidConfig
 from tidegate.events.consumer import InboxUnavailable
@@ -54,7 +55,6 @@ SELECT claimed, set_config('lock_timeout', previous, true)
 FROM saved, (SELECT count(*) AS claimed FROM inserted) AS result
 """
 _EXCUSED_LOSSES: Final = 3
-_IN_HANDLER: Final[set[Session]] = set()
 _OWNED_BY_INBOX: Final = (
     "A handler must not commit or roll back tx. Return to commit, raise to roll back, "
     "or use tx.begin_nested() for a savepoint."
@@ -139,7 +139,7 @@ class TransactionalInbox:
         return self._claim_once(self._connect(session), group, lock, event_id)
 
     def _connect(self, session: Session) -> sa.Connection:
-        connection, database = session.connection(), self._database
+        connection, database = borrow_connection(session), self._database
         url = connection.engine.url
         if url.username not in (None, database.url.username):  # users see only their own sessions
             if url not in self._accounts:
@@ -254,21 +254,18 @@ def _build_claim(table: str) -> sa.TextClause:
 
 @contextmanager
 def _forbid_commit_and_rollback(session: Session) -> Iterator[None]:
-    _IN_HANDLER.add(session)
+    def before_commit(_: Session) -> None:
+        if not session.in_nested_transaction():
+            raise EventBusError(_OWNED_BY_INBOX)
+
+    def after_rollback(_: Session, transaction: SessionTransaction) -> None:
+        if transaction.parent is None:
+            raise EventBusError(_OWNED_BY_INBOX)
+
+    sa.event.listen(session, "before_commit", before_commit)
+    sa.event.listen(session, "after_soft_rollback", after_rollback)
     try:
         yield
     finally:
-        _IN_HANDLER.discard(session)
-
-
-# These listen to all sessions, because listening to each attempt's session is slow.
-@sa.event.listens_for(Session, "before_commit")
-def _reject_commit(session: Session) -> None:
-    if session in _IN_HANDLER and not session.in_nested_transaction():
-        raise EventBusError(_OWNED_BY_INBOX)
-
-
-@sa.event.listens_for(Session, "after_soft_rollback")
-def _reject_rollback(session: Session, transaction: SessionTransaction) -> None:
-    if session in _IN_HANDLER and transaction.parent is None:
-        raise EventBusError(_OWNED_BY_INBOX)
+        sa.event.remove(session, "before_commit", before_commit)
+        sa.event.remove(session, "after_soft_rollback", after_rollback)
