@@ -161,3 +161,14 @@ async def test_what_is_left_of_descriptors_is_for_those_who_speak(served):
             assert b"alive" in await connected[4][0].readuntil(b"alive")
             for _, writer in connected:
                 writer.close()
+
+
+async def test_without_spare_descriptors_the_newest_connection_can_still_send(served):
+    exhausted = FdBudget(lambda: 0)
+    with listener() as sock:
+        async with Acceptor(sock, served.server, served.fast_path, fd_budget=exhausted) as acceptor:
+            reader, writer = await asyncio.open_connection(*sock.getsockname())
+            await eventually(lambda: acceptor.silent)
+            writer.write(HEALTH)
+            assert b"alive" in await reader.readuntil(b"alive")
+            writer.close()

@@ -231,8 +231,8 @@ class Acceptor:
             os.close(fd)
             return
         self._silent[fd] = client, deadline
-        if not self._fd_budget.take():
-            # Keep the remaining descriptors for clients that send requests.
+        if not self._fd_budget.take() and len(self._silent) > 1:
+            # Keep the remaining descriptors for clients that send requests, as this one yet may.
             self._close_oldest()
         if self._timer is None:
             self._timer = self._loop.call_later(self._idle_timeout, self._on_timer)
