@@ -27,7 +27,6 @@ from tidegate.testing import RecordingSink
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["BENCHMARK", "CALLERS", "DATA", "IDLE_STREAM", "PAYLOAD", "measure_nodes"]
 
 DATA = {"text": "x" * 150}
 PAYLOAD = json.dumps({"data": DATA, "_meta": {"serverTimestamp": 1_700_000_000_000}})

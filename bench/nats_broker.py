@@ -22,7 +22,6 @@ from tidegate import Gateway
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-__all__ = ["BENCHMARK"]
 
 SCENARIOS = [  # channels, callers, nodes, idempotency keys
     (50, CALLERS, 1, False),

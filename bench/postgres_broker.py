@@ -25,8 +25,6 @@ from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade
 from tidegate.gateway import Publishable
 
-__all__ = ["BENCHMARK"]
-
 SCENARIOS = [(1, 1), (2, 100), (2, 500), (500, 1)]  # callers, events per call
 EVENT = RawEvent("tick", DATA)
 CONFIG = """

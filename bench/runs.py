@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
 
-__all__ = ["BENCHMARK", "create_app"]
 
 RATE: Final = 50
 PLAIN: Final = "plain ASGI"

@@ -13,8 +13,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 if TYPE_CHECKING:
     from pathlib import Path
 
-__all__ = ["make_certificate"]
-
 
 def make_certificate(folder: Path) -> tuple[Path, Path]:
     """Make a certificate that has signed itself, and its key; return the paths of both."""

@@ -23,8 +23,6 @@ from urllib.parse import urlsplit
 import psycopg
 import pymysql
 
-__all__ = ["DatabaseServer", "mariadb_server", "mysql_server", "pgbouncer", "postgres_server"]
-
 TIMEOUT = 120
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import types
 
-__all__ = ["eager_task_factory"]
-
 
 def eager_task_factory(loop, coro, **options):
     """Run a coroutine up to where it first waits, and the rest in a task.

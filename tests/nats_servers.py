@@ -16,8 +16,6 @@ from pathlib import Path
 
 from tests.redis_servers import HOST, free_port
 
-__all__ = ["NatsCluster", "NatsServer", "nats_cluster", "nats_server"]
-
 BUILT = Path(__file__).parents[1] / ".tools" / "nats-server"
 ACCOUNTS = """
 accounts {

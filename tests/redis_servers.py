@@ -21,15 +21,6 @@ import redis
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-__all__ = [
-    "RedisCluster",
-    "RedisSentinel",
-    "RedisServer",
-    "free_port",
-    "redis_cluster",
-    "redis_sentinel",
-    "redis_server",
-]
 
 HOST = "127.0.0.1"
 SERVICE = "tidegate"

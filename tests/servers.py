@@ -23,19 +23,6 @@ from tidegate.stream import DetachProtocol
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-__all__ = [
-    "ServedApp",
-    "ServedProcess",
-    "eventually",
-    "open_stream",
-    "read_to_end",
-    "read_until",
-    "serve_app",
-    "serve_command",
-    "serve_process",
-    "unchunked",
-    "wait_until",
-]
 
 SOURCE = Path(__file__).parents[1] / "src"
 

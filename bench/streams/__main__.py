@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from bench.streams.place import Cores
     from bench.streams.plan import Load
 
-__all__ = ["NAMES", "main"]
 
 _STOLEN = 0.02
 """Below this it is not worth a word."""

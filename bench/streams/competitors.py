@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
-__all__ = ["SHAPES", "Competitor", "Urls", "competitors"]
 
 SHAPES = ("shared", "five", "private")
 """One channel for all streams; five for all; one for each stream alone."""

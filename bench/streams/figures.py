@@ -15,16 +15,6 @@ if TYPE_CHECKING:
 
     from bench.streams.plan import Load
 
-__all__ = [
-    "Figures",
-    "Held",
-    "Ratio",
-    "figures_of",
-    "put_further",
-    "ratio_table",
-    "rotated",
-    "tables",
-]
 
 _FAULTS = ("lost", "gaps", "dup", "late", "misrouted", "closed", "pub_errors")
 

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
 
     from bench.streams.plan import Load
 
-__all__ = ["goals"]
 
 _KIB = {"shared": 1.25, "five": 2.0, "private": 3.0}
 _TO_OTHERS = (

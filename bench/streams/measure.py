@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from bench.streams.place import Cores
     from bench.streams.plan import Load, Run
 
-__all__ = ["MeasureFailed", "client_command", "measure", "run_server"]
 
 Record = dict[str, Any]
 _ROOT = Path(__file__).resolve().parents[2]

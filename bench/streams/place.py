@@ -19,15 +19,6 @@ from bench import harness
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = [
-    "Cores",
-    "Processors",
-    "congestion_control",
-    "enter_namespace",
-    "environment",
-    "missing_tools",
-    "raise_open_files",
-]
 
 _INSIDE = "TIDEGATE_BENCH_NAMESPACE"
 _CUBIC = """

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-__all__ = ["ALONE", "Load", "Run", "plan", "slow_rate", "steady", "top_streams"]
 
 ALONE = "alone/1/events/cpu"
 """CPU of an event with a single stream: nearly all of it is the request that publishes it."""

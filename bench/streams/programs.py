@@ -10,8 +10,6 @@ from pathlib import Path
 
 from bench.streams.place import go_program
 
-__all__ = ["BUILD", "HERE", "BuildFailed", "Programs", "build", "nchan_module"]
-
 HERE = Path(__file__).resolve().parent
 BUILD = HERE / "build"
 

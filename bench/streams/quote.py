@@ -12,8 +12,6 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-__all__ = ["KEPT", "PAGE", "main", "quoted", "table"]
-
 _ROOT: Final = Path(__file__).resolve().parents[2]
 _LAST: Final = _ROOT / "bench" / "results" / "streams.json"
 KEPT: Final = _ROOT / "bench" / "figures.json"

@@ -14,14 +14,6 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-__all__ = [
-    "MAX_CHECKPOINT",
-    "Append",
-    "Checkpoint",
-    "CheckpointStore",
-    "partition_of",
-]
-
 MAX_CHECKPOINT: Final = 16_384
 """The most characters in a checkpoint's value."""
 

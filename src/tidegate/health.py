@@ -10,8 +10,6 @@ from typing import Final
 
 import msgspec
 
-__all__ = ["Fault", "Health", "Monitored", "Problems", "RecentError", "describe_problem"]
-
 Problems = Mapping[str, str | None]
 """Why each part is failing, by its name. ``None`` for a part that works."""
 

@@ -12,16 +12,6 @@ import msgspec
 
 from tidegate.channel.options import checked_integer
 
-__all__ = [
-    "DEFAULT_NAMESPACE",
-    "SNAPSHOT_TTL",
-    "HistoryPolicy",
-    "Namespace",
-    "Recovery",
-    "SlowPolicy",
-    "SnapshotProvider",
-]
-
 DEFAULT_NAMESPACE: Final = "default"
 """The namespace of a name without ``:``."""
 

@@ -21,7 +21,6 @@ if sys.platform != "win32":
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-__all__ = ["RunningServer", "default_folders", "held_pid_file", "running_servers"]
 
 _log = logging.getLogger("tidegate.server")
 

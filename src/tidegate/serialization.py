@@ -13,8 +13,6 @@ from typing import Any, Final
 
 import msgspec
 
-__all__ = ["bom_encoding", "dump_json", "repair_json", "to_builtins"]
-
 # UTF-32 comes first: its little-endian mark starts with that of UTF-16.
 _BOMS: Final = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),

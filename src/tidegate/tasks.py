@@ -8,8 +8,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
-__all__ = ["TaskOwner"]
-
 
 class TaskOwner:
     """Base class of an object whose background tasks must end when it closes.

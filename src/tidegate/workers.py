@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from logging import Logger
 
-__all__ = ["warn_if_several_workers"]
 
 # The module that starts a worker, and the path from its local variables to the server's settings.
 _SETTINGS: Final = {

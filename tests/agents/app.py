@@ -21,8 +21,6 @@ from tidegate import Gateway
 from tidegate.integrations import ag_ui, ai_sdk, openai
 from tidegate.runs import Runs
 
-__all__ = ["app"]
-
 gateway = Gateway("memory:", drain_seconds=0)
 runs = Runs(gateway, shutdown_timeout=0)
 graph_agent = LangGraphAgent(name="graph", graph=GRAPH, emit_interrupt_outcome=True)

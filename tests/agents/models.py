@@ -14,8 +14,6 @@ from langgraph.types import interrupt
 from pydantic_ai import Agent, CallDeferred, DeferredToolRequests
 from pydantic_ai.models.function import DeltaThinkingPart, DeltaToolCall, FunctionModel
 
-__all__ = ["AGENT", "GRAPH", "Model", "serve_anthropic", "serve_openai"]
-
 TOOLS = {"tool": "weather", "approval": "remove", "browser": "locate"}
 CALL_ID = "call-1"
 ERROR = "The model is overloaded."

@@ -7,8 +7,6 @@ import sys
 from tests.integration.followers import NODE, PROGRAMS
 from tests.servers import serve_command
 
-__all__ = ["bundle", "serve"]
-
 NO_TELEMETRY = {
     "LANGCHAIN_TRACING_V2": "false",
     "LANGSMITH_TRACING": "false",

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 
-__all__ = ["Watched"]
-
 # What any page would write. `seen` has what came, `states` what became of the connection.
 FOLLOW = """
 ([url, types]) => {

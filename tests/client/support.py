@@ -16,18 +16,6 @@ from tidegate.sse import encode
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-__all__ = [
-    "START",
-    "Cutter",
-    "Peer",
-    "ScriptedServer",
-    "control",
-    "frame",
-    "moving",
-    "opened",
-    "published",
-    "scripted",
-]
 
 _REASONS = {200: "OK", 204: "No Content", 404: "Not Found", 503: "Service Unavailable"}
 

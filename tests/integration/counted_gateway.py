@@ -39,8 +39,6 @@ if TYPE_CHECKING:
         Snapshot,
     )
 
-__all__ = ["CountedBroker", "make_app"]
-
 
 class CountedBroker:
     """Passes everything on to another broker, and notes when history was asked for.

@@ -15,18 +15,6 @@ from httpx_sse import aconnect_sse
 from tidegate.client import connect
 from tidegate.sse import Decoder
 
-__all__ = [
-    "ROOMS",
-    "Follower",
-    "curl",
-    "fetch_event_source",
-    "fetch_event_source_by_post",
-    "following",
-    "httpx_sse",
-    "npm_eventsource",
-    "python_client",
-]
-
 # Three channels, as everybody here follows them: from their first event.
 ROOMS = ("room:1", "room:2", "user:7")
 URL = "/v1/stream?channel=room:1&channel=room:2&channel=user:7&from=beginning"

@@ -15,7 +15,6 @@ from tests.servers import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-__all__ = ["Proxy", "cursors", "proxy_to"]
 
 _LINGER_ZERO = struct.pack("ii", 1, 0)
 _STREAM = re.compile(rb"GET \S*/events[? ]|(GET|POST) \S*/v1/stream[? ]")

@@ -17,7 +17,6 @@ from tests.servers import wait_until
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-__all__ = ["CONFIGURATIONS", "ReverseProxy", "run_proxy"]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 CONFIGURATIONS = (

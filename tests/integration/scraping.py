@@ -7,8 +7,6 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.servers import wait_until
 
-__all__ = ["Scraped", "scrape", "scraped"]
-
 
 class Scraped(dict[tuple[str, ...], float]):
     """Samples by their names, without ``tidegate_``, and the values of their labels."""

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     import httpx
 
-__all__ = ["Publisher", "SlowLink", "memory", "shortest_pause"]
 
 _TYPE = re.compile(rb"^event: (.+)$", re.MULTILINE)
 _NUMBER = re.compile(rb'"data":\{"n":(\d+)')

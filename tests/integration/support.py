@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from tests.servers import ServedApp
     from tidegate.sse import ServerSentEvent
 
-__all__ = ["RawReader", "Service", "numbered", "serve_sessions"]
-
 
 class Service:
     """An application with sessions, as a user would write it, that runs in a thread.

@@ -9,8 +9,6 @@ import h2.config
 import h2.connection
 import h2.events
 
-__all__ = ["H2Client"]
-
 
 class H2Client:
     """One connection, and what has come on each of its streams.

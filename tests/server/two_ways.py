@@ -13,8 +13,6 @@ from tidegate.server import ServerSettings, create_app
 from tidegate.server.run import uvicorn_config
 from tidegate.stream._uvicorn.acceptor import Acceptor
 
-__all__ = ["Counted", "Served", "answer_of", "request", "serving"]
-
 
 class Counted:
     """An `FastPath`, and how many streams it has begun, and calls."""

@@ -11,8 +11,6 @@ from starlette.responses import Response
 from tests.servers import unchunked
 from tidegate.stream.detach import detach_of
 
-__all__ = ["BY_ASGI", "WRITTEN", "Taker", "TakerResponse", "ask", "parted", "turns"]
-
 WRITTEN = b"written to the socket"
 BY_ASGI = b"sent through ASGI"
 

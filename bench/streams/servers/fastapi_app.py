@@ -17,8 +17,6 @@ from starlette.middleware.cors import CORSMiddleware
 from tidegate import Drain, EventStream, Gateway
 from tidegate.stream import STATE_KEY
 
-__all__ = ["app"]
-
 gateway = Gateway()
 
 

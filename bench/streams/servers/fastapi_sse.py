@@ -8,8 +8,6 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 
 from bench.streams.servers.queues import Queues, port_argument
 
-__all__ = ["app"]
-
 app = FastAPI()
 _queues = Queues()
 

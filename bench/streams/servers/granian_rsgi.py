@@ -6,8 +6,6 @@ from typing import Any
 
 from bench.streams.servers.queues import Queues
 
-__all__ = ["app"]
-
 _queues = Queues()
 _HEADERS = [("content-type", "text/event-stream"), ("cache-control", "no-store")]
 

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
 
-__all__ = ["app"]
 
 _queues = Queues()
 

@@ -8,8 +8,6 @@ from bench.streams.servers.queues import port_argument
 from tidegate.config import load_config
 from tidegate.server import ServerSettings, create_app
 
-__all__: list[str] = []
-
 if __name__ == "__main__":
     port = port_argument()
     # The environment, as `tidegate serve` reads it.

@@ -1,3 +1,1 @@
 """Connections to Redis, NATS and SQL databases, shared by the gateway and the event bus."""
-
-__all__: list[str] = []

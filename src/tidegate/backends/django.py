@@ -24,7 +24,6 @@ from tidegate.backends.sql_watchdog import PROBE_TIMEOUT, Watch, Watchdog
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 
-__all__ = ["guard_async_handler", "guard_handler"]
 
 # These methods of a connection wait for the server, but bypass its execute wrappers.
 _UNWRAPPED: Final = ("_commit", "_rollback", "_set_autocommit")

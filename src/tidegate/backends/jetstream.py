@@ -23,22 +23,6 @@ if TYPE_CHECKING:
 
     from tidegate.backends.nats import Connection, Incoming
 
-__all__ = [
-    "EXPECTED",
-    "MESSAGE_ID",
-    "ROLLUP",
-    "ApiError",
-    "BatchTooLarge",
-    "Conflict",
-    "StoreFull",
-    "Stored",
-    "Stream",
-    "digest",
-    "escape",
-    "expire_after",
-    "map_concurrently",
-    "open_bucket",
-]
 
 _log = logging.getLogger("tidegate.nats")
 

@@ -19,7 +19,6 @@ from tidegate.checkpoints import Checkpoint
 if TYPE_CHECKING:
     from tidegate.backends.jetstream import Stream
 
-__all__ = ["Checkpoints", "FencedWriter"]
 
 _HEADERS: Final = {"Nats-TTL": "never", **ROLLUP}  # "never" also overrides the stream's max_age
 _MISMATCH: Final = "The checkpoint in NATS has changed, after a restore or by another relay"

@@ -31,7 +31,6 @@ except ImportError as error:
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["Connection", "Incoming", "NatsUrl", "NotExecuted", "Outgoing"]
 
 _log = logging.getLogger("tidegate.nats")
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-__all__ = ["is_pooled", "load_array_types"]
-
 
 async def is_pooled(driver: Any) -> bool:
     """Detect a pooler by the made-up backend pid that it reports."""

@@ -6,8 +6,6 @@ import re
 from importlib.resources import files
 from typing import Final
 
-__all__ = ["BROKER_VERSION", "build_broker_schema", "quote_name"]
-
 BROKER_VERSION: Final = 1
 
 # A log's statistics are always stale, so leave the planner no choice but index lookups.

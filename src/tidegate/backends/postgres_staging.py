@@ -11,8 +11,6 @@ if TYPE_CHECKING:
     import sqlalchemy as sa
     from sqlalchemy.ext.asyncio import AsyncConnection
 
-__all__ = ["Stage", "StagedCall", "StagingStore"]
-
 
 class StagedCall(NamedTuple):
     """An SQL call that stores events or raises. Other publishers wait from then to the commit."""

@@ -21,16 +21,6 @@ try:
 except ImportError as error:
     raise MissingExtra("redis", "redis") from error
 
-__all__ = [
-    "REDIS_ERRORS",
-    "Address",
-    "RedisUrl",
-    "check_server",
-    "create_client",
-    "create_connection",
-    "describe_failure",
-    "is_permission_error",
-]
 
 Address = tuple[str, int]
 """A host and port, or a Unix socket path and 0."""

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     from redis.asyncio.connection import AbstractConnection
 
-__all__ = ["Argument", "Listener", "NotSentError", "PipelinedConnection"]
 
 Argument = bytes | str | int
 

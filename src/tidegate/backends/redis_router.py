@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from tidegate.backends.redis import Address, RedisUrl
     from tidegate.backends.redis_connection import Argument, Listener
 
-__all__ = ["RedisRouter", "slot_of", "was_not_executed"]
 
 _log = logging.getLogger("tidegate.redis")
 _T = TypeVar("_T")

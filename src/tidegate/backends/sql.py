@@ -39,15 +39,6 @@ if TYPE_CHECKING:
 
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-__all__ = [
-    "DIALECTS",
-    "IN_MEMORY",
-    "TIMEOUT",
-    "Database",
-    "as_utc",
-    "describe_failure",
-    "is_missing_table",
-]
 
 DIALECTS: Final = {
     "postgres": "postgresql",

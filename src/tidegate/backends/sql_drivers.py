@@ -17,7 +17,6 @@ from tidegate.errors import InvalidConfig
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["CONNECT_TIMEOUT", "MySqlConnector", "PostgresConnector", "parse_url"]
 
 CONNECT_TIMEOUT: Final = 10
 

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from tidegate.backends.sql_watchdog import Watchdog
 
-__all__ = ["borrow_connection", "get_watch", "is_read_only", "watch_connection", "watch_engine"]
 
 # Keys of a pooled connection's `info`. The second one is set while Tidegate has borrowed it.
 _KNOWN: Final = "tidegate.known"

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Container, Iterator, Sequence
 
-__all__ = ["PROBE_TIMEOUT", "SILENT", "Watch", "Watchdog"]
 
 PROBE_TIMEOUT: Final = 4
 SILENT: Final = "the connection stopped responding and was closed"

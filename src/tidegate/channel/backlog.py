@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from tidegate.channel.event import ChannelEvent
     from tidegate.channel.frames import EvictionReason
 
-__all__ = ["Backlog"]
 
 _UNCOUNTED = -1
 

@@ -13,8 +13,6 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from tidegate.channel.options import checked_integer
 
-__all__ = ["DEFAULT_HISTORY_BYTES", "History", "MemoryBudget", "MemoryUser", "history_budget"]
-
 _log = logging.getLogger("tidegate.channel")
 
 DEFAULT_HISTORY_BYTES: Final = 256 * 1024 * 1024

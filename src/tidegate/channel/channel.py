@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from tidegate.channel.diagnostics import DiagnosticCallback
     from tidegate.channel.frames import EvictionReason, Threshold
 
-__all__ = ["Channel"]
 
 _log = logging.getLogger("tidegate.channel")
 

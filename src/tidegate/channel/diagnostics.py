@@ -7,8 +7,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Literal
 
-__all__ = ["DiagnosticCallback", "DiagnosticKind", "Diagnostics"]
-
 DiagnosticKind = Literal[
     "slow_client_warning", "client_evicted", "event_unserializable", "threadsafe_dropped"
 ]

@@ -11,7 +11,6 @@ from tidegate.sse.raw import encode_raw
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["ChannelEvent", "EventOwner", "encode_json", "stamped_meta"]
 
 _MAX_TIME: Final = 1e300
 

@@ -11,7 +11,6 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
 
-__all__ = ["Handoff"]
 
 _SLICE: Final = 64
 _MAX_PENDING: Final = 1_048_576

@@ -4,24 +4,6 @@ from __future__ import annotations
 
 import re
 
-__all__ = [
-    "CHANNEL_SNAPSHOT",
-    "CLIENT_EVICTED",
-    "CONTROL_TYPES",
-    "EVENT_UNSERIALIZABLE",
-    "REPLAY_COMPLETE",
-    "RESERVED_TYPES",
-    "SESSION_CLOSED",
-    "SLOW_CLIENT_WARNING",
-    "STATE_RESYNC_REQUIRED",
-    "STREAM_CURSOR",
-    "STREAM_ERROR",
-    "STREAM_OPEN",
-    "escape_type",
-    "event_type_problem",
-    "is_event_type",
-]
-
 STREAM_OPEN = "stream_open"
 STATE_RESYNC_REQUIRED = "state_resync_required"
 REPLAY_COMPLETE = "replay_complete"

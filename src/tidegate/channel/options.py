@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import warnings
 
-__all__ = ["MAX_RING_SIZE", "checked_integer", "checked_ring_size"]
-
 MAX_RING_SIZE = 1_000_000
 """Maximum ring size, as a guard against typos."""
 

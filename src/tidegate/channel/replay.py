@@ -12,8 +12,6 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import ResyncReason
     from tidegate.channel.ring import Ring
 
-__all__ = ["Replay", "plan_replay"]
-
 
 @dataclass(frozen=True, slots=True)
 class Replay:

@@ -9,8 +9,6 @@ if TYPE_CHECKING:
 
     from tidegate.channel.event import ChannelEvent
 
-__all__ = ["Ring"]
-
 
 class Ring:
     """A ring buffer of events with consecutive ids.

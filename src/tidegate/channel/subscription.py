@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from tidegate.channel.event import ChannelEvent
     from tidegate.channel.frames import EvictionReason
 
-__all__ = ["ChannelSubscription", "Subscriber"]
-
 
 class _Host(Protocol):
     """The part of `Channel` that its subscriptions call."""

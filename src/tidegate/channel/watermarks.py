@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tidegate.channel.frames import EvictionReason, Threshold
 
-__all__ = ["Watermarks"]
-
 
 class Watermarks:
     """Tracks a backlog's live frames against a count limit and a byte limit.

@@ -8,8 +8,6 @@ from typing import NoReturn
 from tidegate.cli.streams import prepare_standard_streams
 from tidegate.errors import MissingExtra
 
-__all__ = ["main"]
-
 _EXTRA_PACKAGES = {"typer", "rich", "httpx"}
 
 

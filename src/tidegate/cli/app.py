@@ -38,7 +38,6 @@ from tidegate.errors import TidegateError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["app", "run"]
 
 # Some Typer versions vendor click, so look up the exception class that this one uses.
 _ClickException: Any = next(c for c in typer.BadParameter.__mro__ if c.__name__ == "ClickException")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["explain_unauthorized", "explain_unreachable"]
-
 _NO_CONNECTION = ("ConnectError", "ConnectTimeout")
 _GENERIC_401_PREFIX = "this server needs its token"
 _TLS_MARKERS = ("SSL", "CERTIFICATE", "TLS")

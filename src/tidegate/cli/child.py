@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from types import TracebackType
 
-__all__ = ["Child", "Echo"]
-
 
 _MAX_WAITING_BYTES = 256 * 1024
 

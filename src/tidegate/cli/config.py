@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from tidegate.config import Config
     from tidegate.config.events import EventsConfig
 
-__all__ = ["check", "config", "show"]
 
 config = typer.Typer(help="Validate or print the effective settings.")
 

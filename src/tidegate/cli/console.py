@@ -17,20 +17,6 @@ from tidegate.cli.render import printable
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = [
-    "BROKEN_PIPE",
-    "CommandFailed",
-    "ReaderGone",
-    "bold",
-    "complain",
-    "dim",
-    "flush_streams",
-    "print_status",
-    "say",
-    "styled",
-    "when_stdout_is_gone",
-    "write_line",
-]
 
 BROKEN_PIPE: Final = 128 + signal.SIGPIPE
 """Exit status when stdout's reader has gone, matching a shell's status for SIGPIPE."""

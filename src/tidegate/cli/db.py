@@ -10,8 +10,6 @@ import typer
 from tidegate.cli.console import write_line
 from tidegate.cli.operations import ConfigOption, UrlOption, load_database_config
 
-__all__ = ["db", "sql", "upgrade"]
-
 db = typer.Typer(help="Create the outbox, inbox and broker tables.", no_args_is_help=True)
 
 _Schema = Annotated[str | None, typer.Option(metavar="NAME", help="The PostgreSQL schema.")]

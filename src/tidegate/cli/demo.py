@@ -15,8 +15,6 @@ import typer
 from tidegate.cli.console import CommandFailed, complain, write_line
 from tidegate.errors import MissingExtra
 
-__all__ = ["demo"]
-
 _DEFAULT_PORT: Final = 8700
 _PACKAGES: Final = ("uvicorn", "httptools", "starlette", "sqlalchemy", "aiosqlite", "uuid_utils")
 

@@ -12,8 +12,6 @@ from tidegate.cli.console import CommandFailed, write_line
 from tidegate.cli.events import run_on_storage
 from tidegate.cli.operations import ConfigOption, JsonOption, print_json, print_table
 
-__all__ = ["dlq", "list_letters", "purge", "requeue", "show"]
-
 dlq = typer.Typer(help="Inspect, requeue and purge dead letters.", no_args_is_help=True)
 
 _Ids = Annotated[list[str] | None, typer.Argument(help="Ids from `dlq list`.")]

@@ -18,8 +18,6 @@ from tidegate.cli.console import CommandFailed, write_line
 from tidegate.cli.doctor_checks import DeploymentChecks, Finding
 from tidegate.cli.options import DEFAULT_URL, Token, base_url
 
-__all__ = ["doctor"]
-
 _COLORS = {"ok": "green", "warn": "yellow", "fail": "red", "skip": None}
 
 

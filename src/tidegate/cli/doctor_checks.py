@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     from tidegate.sse import ServerSentEvent
 
-__all__ = ["DeploymentChecks", "Finding"]
 
 _REPORT_SECONDS: Final = 3
 _CLIENT_STALL_SECONDS: Final = 45

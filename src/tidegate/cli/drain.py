@@ -13,8 +13,6 @@ import typer
 from tidegate.cli.console import CommandFailed, write_line
 from tidegate.pid_file import RunningServer, running_servers
 
-__all__ = ["drain"]
-
 _POLL_SECONDS: Final = 0.05
 
 

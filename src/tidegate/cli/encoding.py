@@ -7,8 +7,6 @@ from typing import Final, cast
 
 from tidegate.serialization import bom_encoding
 
-__all__ = ["Transcoder"]
-
 _BOMS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)
 _MARK_INVALID: Final = "tidegate.mark_invalid"
 

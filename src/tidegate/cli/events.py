@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.events import EventBus
     from tidegate.events.inspector import Inspector
 
-__all__ = ["events", "explain", "routes", "run_on_storage", "streams"]
 
 events = typer.Typer(help="See where domain events go.", no_args_is_help=True)
 

@@ -17,8 +17,6 @@ if TYPE_CHECKING:
 
     from tidegate.cli.publisher import Send
 
-__all__ = ["Batch", "Feed", "OutputQueue"]
-
 
 @dataclass(frozen=True, slots=True)
 class Batch:

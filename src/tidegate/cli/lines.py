@@ -6,8 +6,6 @@ from dataclasses import dataclass
 
 from tidegate.cli.encoding import Transcoder
 
-__all__ = ["MAX_LINE_BYTES", "Line", "LineSplitter"]
-
 MAX_LINE_BYTES = 64 * 1024
 """Maximum bytes of a line per event."""
 

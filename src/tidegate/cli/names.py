@@ -6,15 +6,6 @@ import re
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-__all__ = [
-    "BadName",
-    "ChannelTarget",
-    "SessionTarget",
-    "Target",
-    "parse_base_url",
-    "parse_target",
-]
-
 _SESSION_PREFIX = "session/"
 _SESSION_ID = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
 _CHANNEL = re.compile(r"[A-Za-z0-9._~:@|+=-]{1,200}", re.ASCII)

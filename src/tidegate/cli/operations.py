@@ -18,14 +18,6 @@ if TYPE_CHECKING:
 
     from tidegate.config import Config
 
-__all__ = [
-    "ConfigOption",
-    "JsonOption",
-    "UrlOption",
-    "load_database_config",
-    "print_json",
-    "print_table",
-]
 
 ConfigOption = Annotated[
     Path | None,

@@ -12,17 +12,6 @@ from tidegate.cli.names import BadName, Target, parse_base_url, parse_target
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = [
-    "DEFAULT_URL",
-    "Encoding",
-    "TargetName",
-    "Token",
-    "Url",
-    "base_url",
-    "parse_tags",
-    "parse_target_argument",
-]
-
 
 def _clean_token(token: str | None) -> str | None:
     """Remove the byte order mark and line ending that ``$(cat token.txt)`` can leave."""

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox import OutboxAdmin
     from tidegate.events.transports.outbox.handlers.admin import HandlerInfo
 
-__all__ = ["forget", "list_rows", "outbox", "purge", "replay", "requeue", "status"]
 
 outbox = typer.Typer(help="Inspect and repair the outbox.", no_args_is_help=True)
 

@@ -39,15 +39,6 @@ if TYPE_CHECKING:
     from tidegate.cli.names import Target
     from tidegate.cli.publisher import TargetPublisher
 
-__all__ = [
-    "PassthroughCommand",
-    "PipeSettings",
-    "exit_data",
-    "exit_status",
-    "options_first",
-    "pipe",
-    "run_pipe",
-]
 
 _STREAMS = {1: "stdout", 2: "stderr"}
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)

@@ -12,8 +12,6 @@ from tidegate.cli.render import compact, format_timestamp, printable
 if TYPE_CHECKING:
     from tidegate.client import StreamEvent, StreamState
 
-__all__ = ["Printer"]
-
 
 class Printer:
     """Prints events on stdout, as text or JSON envelopes, and connection status on stderr."""

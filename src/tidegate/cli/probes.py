@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
     from tidegate.events import EventBus
 
-__all__ = ["serve_probes"]
 
 _UNREADY_SECONDS: Final = 10.0
 _DEAD_SECONDS: Final = 60.0

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from tidegate.cli.publisher import TargetPublisher
     from tidegate.cli.records import BadRecord, Record
 
-__all__ = ["publish", "publish_input", "publish_one"]
 
 _NOT_NEWER = 3  # the exit status
 _BATCH_EVENTS = 256

@@ -33,16 +33,6 @@ if TYPE_CHECKING:
     from tidegate.cli.names import Target
     from tidegate.client import Published
 
-__all__ = [
-    "ChannelTargetPublisher",
-    "RejectedError",
-    "RetryableError",
-    "Send",
-    "SessionTargetPublisher",
-    "TargetPublisher",
-    "build_publisher",
-    "retry_delay",
-]
 
 _FIRST_DELAY = 0.25
 _LONGEST_DELAY = 5.0

@@ -15,18 +15,6 @@ from tidegate.serialization import dump_json
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = [
-    "CHANNEL_FIELDS",
-    "MAX_RECORD_BYTES",
-    "SESSION_FIELDS",
-    "BadRecord",
-    "Readable",
-    "Record",
-    "RecordReader",
-    "parse_event",
-    "parse_json",
-    "unsendable",
-]
 
 MAX_RECORD_BYTES = 512 * 1024
 """Maximum line length. By default, a server accepts 1 MiB per request."""

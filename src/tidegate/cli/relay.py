@@ -12,8 +12,6 @@ from tidegate.cli.service import (
 )
 from tidegate.errors import ConfigError, TransportNotFound
 
-__all__ = ["relay"]
-
 
 def relay(
     config: ConfigOption = None,

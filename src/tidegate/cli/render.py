@@ -6,8 +6,6 @@ import json
 from datetime import UTC, datetime
 from typing import Any
 
-__all__ = ["compact", "format_timestamp", "printable"]
-
 
 def printable(text: str) -> str:
     r"""Escape non-printable characters as ``\uXXXX``; tabs and line endings become spaces.

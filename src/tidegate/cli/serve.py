@@ -12,8 +12,6 @@ from tidegate.config import load_config
 from tidegate.config.secrets import strip_file_artifacts
 from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra, ServeError
 
-__all__ = ["serve"]
-
 _NOT_STARTED = 3
 _EXTRA_PACKAGES = {"uvicorn", "uvloop", "httptools", "starlette"}
 

@@ -17,7 +17,6 @@ from tidegate.cli.console import CommandFailed, write_line
 if TYPE_CHECKING:
     from tidegate.events import EventBus
 
-__all__ = ["MetricsHostOption", "MetricsPortOption", "configure_logging", "run_service"]
 
 MetricsPortOption = Annotated[
     int | None,

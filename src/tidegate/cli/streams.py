@@ -9,8 +9,6 @@ import os
 import sys
 from typing import Final
 
-__all__ = ["prepare_standard_streams"]
-
 _ESCAPING: Final = "tidegate.escaping"
 
 

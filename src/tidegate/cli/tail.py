@@ -41,14 +41,6 @@ if TYPE_CHECKING:
 
     from tidegate.client import ClientStream, StreamEvent
 
-__all__ = [
-    "TailSettings",
-    "follow_across_restarts",
-    "follow_channels",
-    "follow_session",
-    "run_tail",
-    "tail",
-]
 
 _MAX_CHANNELS = 100
 

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
     from tidegate.config import AccessConfig
 
-__all__ = ["token"]
 
 _EXTRA_PACKAGES: Final = {"jwt", "cryptography", "starlette"}
 _TTL: Final = duration()

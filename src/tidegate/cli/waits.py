@@ -10,8 +10,6 @@ from tidegate.cli.console import print_status
 if TYPE_CHECKING:
     from tidegate.client.state import StateCallback
 
-__all__ = ["build_retry_callback", "print_retry"]
-
 
 def print_retry(attempt: int, delay: float, patience: float, why: str) -> None:
     """Print the retry delay, time limit and reason, after the first failure only."""

@@ -22,8 +22,6 @@ from tidegate.config.field_types import duration
 if TYPE_CHECKING:
     from tidegate.events import EventBus
 
-__all__ = ["worker"]
-
 
 def worker(
     target: Annotated[

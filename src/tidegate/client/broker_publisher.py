@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, Head, Publication, PublishError, PublishResult
     from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["MAX_EVENT_BYTES", "BrokerPublisher", "NullSink", "is_broker_url"]
 
 MAX_EVENT_BYTES: Final = 1024 * 1024
 

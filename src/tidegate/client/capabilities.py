@@ -7,8 +7,6 @@ from typing import Any
 
 import msgspec
 
-__all__ = ["FEATURE", "negotiated_max_queued"]
-
 FEATURE = "slow_client_warning"
 """Advertised by servers that support ``?maxQueued``. Others silently ignore the parameter."""
 

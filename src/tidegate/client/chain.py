@@ -15,8 +15,6 @@ if TYPE_CHECKING:
 
     from tidegate.client.events import StreamEvent
 
-__all__ = ["Chains", "ChannelPosition", "parse_position"]
-
 
 class ChannelPosition(NamedTuple):
     """A position within one epoch of a channel."""

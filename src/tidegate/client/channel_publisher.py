@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker
     from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["Publisher"]
-
 
 class _Result(msgspec.Struct):
     channel: str = ""

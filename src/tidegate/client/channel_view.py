@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from tidegate.client.stream import ClientStream
     from tidegate.client.stream_sync import SyncClientStream
 
-__all__ = ["ChannelView", "Snapshot"]
 
 S = TypeVar("S")
 

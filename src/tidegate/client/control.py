@@ -7,25 +7,6 @@ from typing import Any, Final
 
 import msgspec
 
-__all__ = [
-    "CONTROL_PAYLOADS",
-    "REFUSING_KINDS",
-    "RESERVED_TYPES",
-    "SESSION_TERMINAL",
-    "STREAM_TERMINAL",
-    "ChannelSnapshot",
-    "ChannelStart",
-    "ClientEvicted",
-    "EventUnserializable",
-    "ReplayComplete",
-    "SlowClientWarning",
-    "StateResyncRequired",
-    "StreamCursor",
-    "StreamError",
-    "StreamOpen",
-    "is_event_type",
-]
-
 SESSION_TERMINAL: Final = frozenset({"session_closed"})
 """Event types that end a session."""
 

@@ -43,7 +43,6 @@ if TYPE_CHECKING:
 
     from tidegate.client.state import StateCallback
 
-__all__ = ["BaseStream", "Step", "StreamCore"]
 
 _log = logging.getLogger("tidegate.client")
 

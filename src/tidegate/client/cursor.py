@@ -6,8 +6,6 @@ import re
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
-__all__ = ["MAX_NUMBER", "Cursor", "parse_epoch"]
-
 MAX_NUMBER: Final = 2**53 - 1
 """The highest event id: JavaScript's largest safe integer."""
 

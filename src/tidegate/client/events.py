@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from tidegate.client.cursor import Cursor
     from tidegate.sse import ServerSentEvent
 
-__all__ = ["MalformedFrame", "StreamEvent", "parse_frame", "plain_frame"]
-
 
 @dataclass(frozen=True, slots=True)
 class StreamEvent:

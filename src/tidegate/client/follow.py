@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from tidegate.client.stream_sync import SyncClientStream
     from tidegate.client.stream_view import StreamView
 
-__all__ = ["Following", "LoadBackoff", "SyncFollowing"]
 
 S = TypeVar("S")
 

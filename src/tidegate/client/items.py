@@ -9,8 +9,6 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-__all__ = ["PublishItem", "Published"]
-
 
 class PublishItem(msgspec.Struct, frozen=True):
     """One event for `Publisher.publish_many`; the arguments are those of `Publisher.publish`."""

@@ -22,15 +22,6 @@ if TYPE_CHECKING:
 
     import httpx
 
-__all__ = [
-    "Loaded",
-    "LoadedChannel",
-    "load_channel",
-    "load_channel_sync",
-    "load_session",
-    "load_session_sync",
-]
-
 
 _ABSENT: Final = "snapshot_not_found"
 

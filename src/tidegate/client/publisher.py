@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     from tidegate.client.state import StateCallback
 
-__all__ = ["SessionInfo", "SessionPublisher"]
 
 _CLIENT_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}", re.ASCII)
 

@@ -20,7 +20,6 @@ from tidegate.errors import ClientError, ItemRefused
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-__all__ = ["SyncPublisher"]
 
 _GRACE_SECONDS: Final = 10.0
 

@@ -13,16 +13,6 @@ if TYPE_CHECKING:
 
     from tidegate.client.cursor import Cursor
 
-__all__ = [
-    "DEFAULT_RETRY",
-    "MAX_RETRY",
-    "Reconnect",
-    "Verdict",
-    "backoff",
-    "classify_response",
-    "retry_after",
-    "retry_seconds",
-]
 
 DEFAULT_RETRY: Final = 3.0
 """Reconnection delay in seconds, until the server sends ``retry``."""

@@ -12,7 +12,6 @@ from tidegate.client.events import MalformedFrame, parse_frame
 if TYPE_CHECKING:
     from tidegate.sse import ServerSentEvent
 
-__all__ = ["MAX_SHOWN", "escape_text", "parse_rejection_frame", "refusal"]
 
 MAX_SHOWN: Final = 512
 """Maximum length of displayed server text, in characters."""

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     from tidegate.client.events import StreamEvent
 
-__all__ = ["BadPayload", "EventSchema", "TypedEvent"]
 
 _log = logging.getLogger("tidegate.client")
 

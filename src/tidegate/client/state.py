@@ -8,16 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-__all__ = [
-    "Applied",
-    "EndReason",
-    "Phase",
-    "StateCallback",
-    "StreamState",
-    "StreamStatistics",
-    "report",
-]
-
 _log = logging.getLogger("tidegate.client")
 
 Phase = Literal["connecting", "open", "waiting", "finished"]

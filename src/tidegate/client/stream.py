@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from tidegate.client.events import StreamEvent
     from tidegate.client.state import StateCallback
 
-__all__ = ["STALL_TIMEOUT", "ClientStream", "connect"]
 
 STALL_TIMEOUT: Final = 45.0
 """Seconds of silence after which a connection is dead. Servers send a heartbeat every 15 s."""

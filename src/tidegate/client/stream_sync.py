@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from tidegate.client.events import StreamEvent
     from tidegate.client.state import StateCallback
 
-__all__ = ["SyncClientStream", "connect_sync"]
 
 _NOT_ENTERED: Final = (
     "the stream was not entered, so nothing would close it; write: "

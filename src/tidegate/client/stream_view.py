@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from tidegate.client.cursor import Cursor
     from tidegate.client.events import StreamEvent
 
-__all__ = ["StreamView"]
 
 S = TypeVar("S")
 

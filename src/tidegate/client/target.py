@@ -15,17 +15,6 @@ from tidegate.errors import InvalidChannelName
 if TYPE_CHECKING:
     from tidegate.client.cursor import Cursor
 
-__all__ = [
-    "MAX_URL",
-    "Request",
-    "Selection",
-    "Target",
-    "bearer",
-    "checked_channel",
-    "gateway_url",
-    "merge_headers",
-    "redact_url",
-]
 
 # Repeats the gateway's rule, because the client must not import the gateway.
 _NAME = re.compile(r"[A-Za-z0-9._~:@|+=-]{1,200}", re.ASCII)

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from tidegate.client.stream import ClientStream
     from tidegate.client.stream_sync import SyncClientStream
 
-__all__ = ["SessionView"]
 
 S = TypeVar("S")
 

@@ -18,22 +18,6 @@ from tidegate.config.field_types import (
 )
 from tidegate.config.section import Section
 
-__all__ = [
-    "DatabaseConfig",
-    "EventsConfig",
-    "InboxConfig",
-    "JetStreamTransportConfig",
-    "LiveTransportConfig",
-    "MemoryTransportConfig",
-    "MiddlewareConfig",
-    "NatsConfig",
-    "OutboxTransportConfig",
-    "RedisConfig",
-    "RedisStreamTransportConfig",
-    "Route",
-    "TransportsConfig",
-]
-
 FullPolicy = Literal["error", "block", "drop_oldest"]
 
 _MAX_SOURCE: Final = 128

@@ -13,17 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = [
-    "MAX_SECONDS",
-    "FieldType",
-    "boolean",
-    "choice",
-    "duration",
-    "integer",
-    "networks",
-    "string",
-    "strings",
-]
 
 MAX_SECONDS: Final = 3650 * 86400
 """The longest duration: ten years."""

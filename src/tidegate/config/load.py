@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
     from tidegate.config.field_types import FieldType
 
-__all__ = ["load_config"]
 
 _Nested = TypeVar("_Nested", bound=Struct)
 

@@ -6,8 +6,6 @@ import os.path
 import re
 from typing import Final
 
-__all__ = ["looks_like_path", "looks_like_url", "strip_file_artifacts"]
-
 _URL: Final = re.compile(r"^(https?|file|s3|gs|vault)://|/\.well-known/", re.IGNORECASE)
 # A slash alone proves nothing: base64 secrets contain them, also at the start.
 _PATH: Final = re.compile(

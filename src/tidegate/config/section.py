@@ -11,8 +11,6 @@ from tidegate.config.field_types import FieldType
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-__all__ = ["Section", "get_field_types", "sections_in"]
-
 
 class Section(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A configuration section whose `repr` hides secrets."""

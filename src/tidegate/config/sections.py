@@ -25,14 +25,6 @@ from tidegate.namespace import (  # noqa: TC001 - hints are read at run time
     SlowPolicy,
 )
 
-__all__ = [
-    "AccessConfig",
-    "Config",
-    "GatewayConfig",
-    "NamespaceOptions",
-    "ServerConfig",
-]
-
 _MIB: Final = 1024 * 1024
 _MAX_BYTES: Final = 1024 * _MIB
 

@@ -23,17 +23,6 @@ if TYPE_CHECKING:
 
     from tidegate.config.field_types import FieldType
 
-__all__ = [
-    "MAX_FILE_BYTES",
-    "PREFIX",
-    "SECTIONS",
-    "Setting",
-    "clean_variable",
-    "from_environ",
-    "from_mapping",
-    "read_file",
-    "read_text",
-]
 
 PREFIX: Final = "TIDEGATE__"
 """The prefix of configuration variables."""

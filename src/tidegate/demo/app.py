@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
     from tidegate.demo.supervisor import Settings
 
-__all__ = ["create_app"]
 
 _HISTORY_TTL: Final = 30 * 86_400
 _SAMPLE_ORDERS: Final = 3

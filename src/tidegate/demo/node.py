@@ -17,8 +17,6 @@ from tidegate.demo.app import create_app
 from tidegate.demo.supervisor import Settings
 from tidegate.stream import DetachProtocol
 
-__all__: list[str] = []
-
 _POLICY = "default-src 'self'; img-src data:; frame-ancestors 'none'"
 
 

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from tidegate.events import EventBus
 
-__all__ = ["CHANNEL", "MAX_ORDERS", "OrderPlaced", "Orders", "create_tables", "temporary_schema"]
 
 CHANNEL: Final = "shop:orders"
 MAX_ORDERS: Final = 10_000

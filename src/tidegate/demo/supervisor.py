@@ -18,7 +18,6 @@ from tidegate.demo.orders import create_tables
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["Settings", "bind", "supervise"]
 
 _START_TIMEOUT: Final = 120
 

@@ -13,8 +13,6 @@ from tidegate.django.checks import check_project
 from tidegate.django.databases import prepare_databases
 from tidegate.django.schema import keep_tables_current
 
-__all__ = ["TidegateConfig"]
-
 _TAGS: Final = "tidegate.django.templatetags.tidegate"
 
 

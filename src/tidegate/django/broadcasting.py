@@ -15,7 +15,6 @@ from tidegate.live.models import ModelEvents
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-__all__ = ["broadcasts", "list_broadcasting_models"]
 
 _Model = TypeVar("_Model", bound=type)
 

@@ -21,7 +21,6 @@ from tidegate.errors import TidegateError
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["check_project"]
 
 _DRIVERS: Final = {"postgresql": "asyncpg", "mysql": "asyncmy", "sqlite": "aiosqlite"}
 

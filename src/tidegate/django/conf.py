@@ -8,8 +8,6 @@ import msgspec
 from django import conf
 from django.core.exceptions import ImproperlyConfigured
 
-__all__ = ["Settings", "read_settings"]
-
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="upper"):
     """The keys of ``TIDEGATE``, which docs/start/django.md describes."""

@@ -17,16 +17,6 @@ from tidegate.django.conf import read_settings
 # After tidegate.backends.sql, which names the extra to install if SQLAlchemy is missing.
 import sqlalchemy as sa
 
-__all__ = [
-    "VENDORS",
-    "build_url",
-    "find_test_name",
-    "is_test_database",
-    "list_aliases",
-    "prepare_databases",
-    "read_name",
-]
-
 VENDORS: Final = ("postgresql", "mysql", "sqlite")
 
 # The other OPTIONS configure Django or its driver, and would be sent to the server.

@@ -1,3 +1,1 @@
 """The tables have no models. Django sends ``pre_migrate`` only to apps with this module."""
-
-__all__: list[str] = []

@@ -25,8 +25,6 @@ import sqlalchemy as sa
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["join_transaction", "publish", "write_events"]
-
 
 def publish(channel: str, type: str, data: Any = None, *, using: str | None = None) -> None:  # noqa: A002
     """Publish an event if the current transaction commits, or now if there is none.

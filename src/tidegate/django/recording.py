@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
     from tidegate.live.frames import LiveEvent
 
-__all__ = ["record_on_commit"]
-
 
 class _Recording:
     def __init__(self, events: list[tuple[LiveEvent, Frame]]) -> None:

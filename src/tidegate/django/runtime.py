@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
     from concurrent.futures import Future
 
-__all__ = ["Runtime", "get_runtime"]
 
 _T = TypeVar("_T")
 

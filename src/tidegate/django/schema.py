@@ -11,8 +11,6 @@ from django.db.migrations.loader import MigrationLoader
 from tidegate.django.databases import VENDORS
 from tidegate.events.sql.migrations import schema_sql
 
-__all__ = ["create_tables", "keep_tables_current"]
-
 _TABLE: Final = re.compile(r"\s*(?:CREATE TABLE|CREATE (?:UNIQUE )?INDEX \w+ ON|INSERT INTO) (\w+)")
 
 

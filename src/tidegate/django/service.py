@@ -19,8 +19,6 @@ from tidegate.live.service import LiveService
 from tidegate.runs import Runs
 from tidegate.stream.signals import chain_of_loop
 
-__all__ = ["ProjectService"]
-
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 30.0
 _STOP_SECONDS: Final = 10.0

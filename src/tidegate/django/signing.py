@@ -9,8 +9,6 @@ from django.core.signing import TimestampSigner
 
 from tidegate.django.conf import read_settings
 
-__all__ = ["sign_channel", "verify_channels"]
-
 
 class _Signer(TimestampSigner):  # type: ignore[misc]
     def signature(self, value: str, key: str | None = None) -> str:

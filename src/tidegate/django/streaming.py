@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from starlette.responses import Response
     from starlette.types import Message, Scope
 
-__all__ = ["open_stream"]
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _TIMEOUT: Final = 120.0

@@ -16,8 +16,6 @@ from tidegate.backends.sql import IN_MEMORY
 from tidegate.django.databases import list_aliases, read_name
 from tidegate.django.signing import verify_channels
 
-__all__ = ["serve_script", "serve_stream"]
-
 _View = TypeVar("_View")
 
 _MAX_CHANNELS: Final = 100

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from contextlib import AbstractContextManager
 
-__all__ = ["Background"]
 
 _ONCE: Final = Retry(attempts=1)
 

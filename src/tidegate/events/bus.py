@@ -66,7 +66,6 @@ if TYPE_CHECKING:
     from tidegate.events.retry import Retry
     from tidegate.events.transports.base import Frame, RelayTransport, Transport
 
-__all__ = ["EventBus"]
 
 _HandlerT = TypeVar("_HandlerT", bound="Handler")
 _State = Literal["new", "starting", "running", "stopping", "stopped"]

@@ -2,8 +2,6 @@
 
 import msgspec
 
-__all__ = ["Capabilities"]
-
 
 class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
     """The guarantees and features of a transport.

@@ -25,15 +25,6 @@ if TYPE_CHECKING:
     from tidegate.events.middleware import MetricsRecorder, Middleware
     from tidegate.events.transports.base import Transport
 
-__all__ = [
-    "ENTRY_POINTS",
-    "build_middlewares",
-    "build_transports",
-    "read_config",
-    "read_events_config",
-    "resolve_config",
-    "resolve_routes",
-]
 
 ENTRY_POINTS: Final = "tidegate.transports"
 """The entry point group of third-party transports."""

@@ -9,8 +9,6 @@ from uuid import uuid4
 
 from tidegate.events.envelope import MAX_CORRELATION_ID
 
-__all__ = ["CorrelationMiddleware", "correlation_id", "sanitize_id"]
-
 correlation_id: Final[ContextVar[str]] = ContextVar("tidegate_correlation_id", default="")
 """The default correlation id of published events.
 

@@ -20,14 +20,6 @@ from tidegate.serialization import dump_json, to_builtins
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = [
-    "Declaration",
-    "RawEvent",
-    "declaration_of",
-    "declaration_of_type",
-    "event",
-    "named_by",
-]
 
 _Class = TypeVar("_Class", bound=type)
 _Encode = Callable[[Any], bytes]

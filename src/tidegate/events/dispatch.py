@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from tidegate.events.retry import Retry
     from tidegate.events.transports.base import Deliver, Frame
 
-__all__ = ["Dispatcher", "OnDispatchFailure", "finish", "settle"]
 
 OnDispatchFailure = Callable[[BaseException, "Frame", int], None]
 """Called with the error, the frame and the attempt count when a frame will not be handled."""

@@ -16,15 +16,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.envelope import Envelope
 
-__all__ = [
-    "MAX_ERROR_BYTES",
-    "dead_letter",
-    "deduplication_id",
-    "describe_error",
-    "format_error",
-    "is_dead_letter",
-    "scrub",
-]
 
 _NAMESPACE: Final = UUID("0192d5a4-6f3e-7c1b-9a80-5d1e3f2b7c46")
 _OURS: Final = frozenset(name for name in OWN_HEADERS if name.startswith("tidegate."))

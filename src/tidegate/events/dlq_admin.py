@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Transport
 
-__all__ = ["DeadLetter", "DeadLetterQueue", "DeadLetterStore"]
-
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     """A stored dead letter, without its payload.

@@ -21,25 +21,6 @@ else:
 
     PayloadT = TypeVar("PayloadT")  # defaults came with Python 3.13
 
-__all__ = [
-    "DLQ_PREFIX",
-    "MAX_BODY_BYTES",
-    "MAX_CORRELATION_ID",
-    "MAX_GROUP",
-    "MAX_HEADERS",
-    "MAX_HEADER_KEY_BYTES",
-    "MAX_HEADER_VALUE_BYTES",
-    "MAX_KEY_BYTES",
-    "MAX_SOURCE",
-    "MAX_TYPE",
-    "OWN_HEADERS",
-    "Envelope",
-    "check_body",
-    "check_envelope",
-    "check_group",
-    "check_headers",
-    "check_type",
-]
 
 MAX_BODY_BYTES: Final = 1024 * 1024
 """The limit for the JSON payload, excluding envelope attributes."""

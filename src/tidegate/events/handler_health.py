@@ -9,8 +9,6 @@ from typing import Final
 from tidegate.errors import DatabaseUnavailable, InboxInProgress, TidegateError
 from tidegate.health import Problems, RecentError
 
-__all__ = ["HandlerHealth", "InboxUnavailable"]
-
 _LOG: Final = logging.getLogger("tidegate.events")
 _WARNING_INTERVAL: Final = 30.0
 _STUCK_SECONDS: Final = 60.0

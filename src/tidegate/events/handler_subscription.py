@@ -29,8 +29,6 @@ if TYPE_CHECKING:
         TransportSubscription,
     )
 
-__all__ = ["HandlerSubscription", "decode_event", "wanted"]
-
 
 class HandlerSubscription:
     """A handler's subscription. `EventBus.subscribe` returns it and describes its options.

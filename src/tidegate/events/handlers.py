@@ -19,15 +19,6 @@ if TYPE_CHECKING:
     from tidegate.events.declaration import Declaration
     from tidegate.events.threads import DaemonThreads
 
-__all__ = [
-    "Handler",
-    "bind_arguments",
-    "build_caller",
-    "find_event_classes",
-    "is_async",
-    "name_of",
-    "takes_tx",
-]
 
 Handler = Callable[..., Any]
 """An ``async def``, or a plain function, which runs in a thread.

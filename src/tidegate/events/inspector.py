@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from tidegate.events.router import ResolvedRoute, Router
     from tidegate.events.transports.base import StreamInfo, StreamTransport, Transport
 
-__all__ = ["Inspector", "StreamInspector"]
-
 
 class Inspector:
     """Shows how an event type or declared class is routed. Works before the bus is started.

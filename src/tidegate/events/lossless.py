@@ -17,7 +17,6 @@ from tidegate.errors import InvalidEventClass
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-__all__ = ["check_body", "check_fields", "is_plain"]
 
 _HOLDERS = (list, set, frozenset, dict, Union, UnionType)
 _PLAIN = (str, int, bool, bytes, datetime, UUID, type(None))

@@ -13,7 +13,6 @@ from tidegate.events.envelope import DLQ_PREFIX, MAX_TYPE
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-__all__ = ["Pattern", "is_pattern"]
 
 _ALPHABET: Final = frozenset(string.ascii_letters + string.digits + "._-")
 _SPECIAL: Final = frozenset("*?[\\")

@@ -39,7 +39,6 @@ if TYPE_CHECKING:
         Transport,
     )
 
-__all__ = ["Pipelines", "deliver_to"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 

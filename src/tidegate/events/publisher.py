@@ -29,17 +29,6 @@ if TYPE_CHECKING:
     from tidegate.events.middleware.base import Middleware
     from tidegate.events.transports.base import Transport
 
-__all__ = [
-    "NO_OPTIONS",
-    "NO_TX",
-    "Options",
-    "Preparer",
-    "SendResult",
-    "Senders",
-    "check_sync_tx",
-    "check_tx",
-    "encode_frame",
-]
 
 NO_TX: Final[Any] = type("NoTx", (), {"__repr__": lambda _: "<no transaction>"})()
 """The default of ``tx``. ``None`` is rejected, since it suggests a forgotten transaction."""

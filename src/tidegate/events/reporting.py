@@ -17,7 +17,6 @@ from tidegate.events.handlers import is_async
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
 
-__all__ = ["ErrorSink", "Reporter", "log_error"]
 
 ErrorSink = Callable[[BaseException, Envelope], None]
 """Called for each accepted event that will not be handled. Must not block or raise.

@@ -9,8 +9,6 @@ from msgspec import Struct
 
 from tidegate.errors import HandlerCrashed, Permanent, UnknownPayload
 
-__all__ = ["Retry"]
-
 # 2.0 ** 512 exceeds any cap without overflowing a float.
 _MAX_DOUBLINGS: Final = 512
 

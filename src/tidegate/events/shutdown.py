@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.events.dispatch import Dispatcher
     from tidegate.events.transports.base import RelayTransport, Transport
 
-__all__ = ["Queues", "Stoppable", "check_caller", "combine_errors", "stop_all", "stop_in_order"]
 
 _GRACE: Final = 0.25
 """Extra seconds after the deadline for cancelling handlers and reporting failures."""

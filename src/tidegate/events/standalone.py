@@ -14,8 +14,6 @@ if TYPE_CHECKING:
 
     from tidegate.config.events import EventsConfig
 
-__all__ = ["build_admin_bus", "collect_readings", "mark_standalone"]
-
 
 def build_admin_bus(config: EventsConfig, *, outbox: bool = True) -> EventBus:
     """Return a bus with only the transports that store events, and no routes or relay."""

@@ -11,8 +11,6 @@ from concurrent.futures import wait
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 
-__all__ = ["DaemonThreads", "call_in_loop", "running_loop"]
-
 _IDLE_SECONDS: Final = 10.0
 """A thread exits after this many idle seconds."""
 

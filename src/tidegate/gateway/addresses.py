@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-__all__ = ["LOOPBACK", "UNKNOWN", "Proxies", "is_loopback", "limit_key"]
 
 LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
 

@@ -23,17 +23,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker
     from tidegate.gateway.namespaces import Namespaces
 
-__all__ = [
-    "UNAVAILABLE",
-    "Appender",
-    "Errors",
-    "RelayStatus",
-    "RelayedEvent",
-    "append_in_chunks",
-    "cursor_lifetime",
-    "overrides",
-    "send_in_rounds",
-]
 
 UNAVAILABLE: Final = "broker_unavailable"
 _PARTITIONS: Final = 128

@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import EvictionReason
     from tidegate.gateway.frames import ChannelPosition, ControlFrame
 
-__all__ = ["Entry", "ReplayEntry", "StreamBacklog"]
 
 _UNCOUNTED: Final = -1
 

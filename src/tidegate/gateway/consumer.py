@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.frames import ChannelPosition, EventFrame
     from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["ChannelConsumer", "ConsumerSink", "ConsumerSource", "PendingRead", "StartMode"]
 
 _position: Final = attrgetter("position")
 

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import Head, HistoryPage
 
-__all__ = ["Chain", "Gap", "Link", "Linked", "classify_gap", "find"]
 
 Gap = Literal["ring_evicted", "history_rewound"]
 """Why two positions do not link: events between them expired, or the history was rolled back."""

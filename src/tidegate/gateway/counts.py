@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.backlog import Entry
     from tidegate.gateway.brokers.base import PublishError
 
-__all__ = ["NodeCounts", "NodeStatistics"]
-
 
 class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """A node's current gauges and cumulative counters.

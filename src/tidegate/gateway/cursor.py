@@ -28,18 +28,6 @@ from tidegate.gateway.position import ALPHABET, NONE, ZERO, pack
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = [
-    "HASH_LENGTH",
-    "MAX_SLOTS",
-    "SLOT_LENGTH",
-    "CursorWriter",
-    "ParsedCursor",
-    "Slot",
-    "epoch_hash",
-    "make_slot",
-    "name_hash",
-    "parse_cursor",
-]
 
 MAX_SLOTS: Final = 200
 """The maximum number of channels in a cursor."""

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.frames import ChannelPosition
     from tidegate.gateway.stream_request import StreamRequest
 
-__all__ = ["Delivery", "DeliveryHost", "SubscriptionStatistics", "describe_start"]
 
 _JOIN_SECONDS: Final = 15.0
 _PAGES_BYTES: Final = 4 * 1024 * 1024

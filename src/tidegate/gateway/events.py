@@ -11,8 +11,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.frames import ControlFrame, EventFrame
 
-__all__ = ["GatewayEvent"]
-
 
 class GatewayEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A channel event or a control frame.

@@ -27,21 +27,6 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import ResyncReason
     from tidegate.gateway.brokers.base import Publication, Snapshot
 
-__all__ = [
-    "ChannelPosition",
-    "ControlFrame",
-    "EventFrame",
-    "StreamOpening",
-    "channel_snapshot",
-    "client_evicted",
-    "event_envelope",
-    "replay_complete",
-    "slow_client_warning",
-    "state_resync_required",
-    "stream_cursor",
-    "stream_error",
-    "stream_open",
-]
 
 _text: Final = msgspec.json.Encoder().encode
 _STAMP: Final = b'"serverTimestamp":'

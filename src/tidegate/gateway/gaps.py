@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, Snapshot
     from tidegate.gateway.namespaces import Namespaces
 
-__all__ = ["GAP", "encode_gap", "precedes_gap"]
 
 GAP: Final = STATE_RESYNC_REQUIRED
 _MAX_PAGES: Final = 16

@@ -45,8 +45,6 @@ if TYPE_CHECKING:
     from tidegate.stream import EventStream
     from tidegate.stream.responses import RefusalForm
 
-__all__ = ["Gateway"]
-
 
 _MIB: Final = 1024 * 1024
 _LIMITS: Final = StreamLimits()

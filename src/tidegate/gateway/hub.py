@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.local import ChannelHost
     from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["BATCH", "Hub"]
 
 _log = logging.getLogger("tidegate.gateway")
 

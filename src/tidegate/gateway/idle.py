@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.hub import Hub
     from tidegate.gateway.local import LocalChannel
 
-__all__ = ["IdleChannels"]
 
 _log = logging.getLogger("tidegate.gateway")
 

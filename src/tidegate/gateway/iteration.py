@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.events import GatewayEvent
     from tidegate.gateway.subscription import Subscription
 
-__all__ = ["GatewaySubscription"]
-
 
 class GatewaySubscription:
     """An in-process subscription: an async context manager and iterator of events.

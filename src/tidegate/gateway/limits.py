@@ -13,7 +13,6 @@ if TYPE_CHECKING:
 
     from tidegate.channel.frames import StreamErrorKind
 
-__all__ = ["LimitReached", "Limits", "Rate", "StreamLimits"]
 
 T = TypeVar("T")
 

@@ -13,16 +13,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.registry import OpenStream
 
 
-__all__ = [
-    "ChannelList",
-    "ChannelState",
-    "StreamInspector",
-    "StreamList",
-    "StreamState",
-    "describe_stream",
-]
-
-
 class ChannelState(msgspec.Struct):
     """A channel's head and subscriber count."""
 

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.counts import NodeCounts
     from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["ChannelHost", "LocalChannel", "Phase"]
 
 _log = logging.getLogger("tidegate.gateway")
 

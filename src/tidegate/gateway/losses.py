@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     )
     from tidegate.gateway.namespaces import Namespaces
 
-__all__ = ["LossMonitor"]
 
 _log = logging.getLogger("tidegate.gateway")
 

@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.node import Node
     from tidegate.stream import Drain
 
-__all__ = ["GatewayMetrics"]
-
 
 class GatewayMetrics:
     """A gateway's metric source; see `tidegate.metrics.Readings`."""

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.frames import EventFrame
 
-__all__ = ["PageCache"]
 
 _MAX_BYTES: Final = 8 * 1024 * 1024
 _MAX_PAGES: Final = 32

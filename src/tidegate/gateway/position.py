@@ -15,19 +15,6 @@ from base64 import b64decode
 from binascii import b2a_base64
 from typing import Final
 
-__all__ = [
-    "ALPHABET",
-    "LENGTH",
-    "NONE",
-    "ZERO",
-    "is_position",
-    "make_position",
-    "next_number",
-    "number_of",
-    "pack",
-    "unpack",
-]
-
 ALPHABET: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqrstuvwxyz~"
 """64 characters that are safe in URLs and headers, in code point order."""
 

@@ -25,18 +25,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, HistoryPolicy, PublishResult
     from tidegate.gateway.namespaces import Namespaces
 
-__all__ = [
-    "TURN_BYTES",
-    "TURN_EVENTS",
-    "Pacer",
-    "Publishable",
-    "Published",
-    "checked_tags",
-    "encode_event",
-    "encode_request",
-    "publish_all",
-    "published",
-]
 
 _MAX_TAGS: Final = 16
 _TAG = re.compile(r"[^\s\x00-\x1f\x7f-\x9f\ud800-\udfff,]{1,128}")

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.revocation import Revocations
     from tidegate.stream.admission import AdmittedStream
 
-__all__ = ["OpenStream", "StreamRegistry"]
 
 _log = logging.getLogger("tidegate.gateway")
 

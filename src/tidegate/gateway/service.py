@@ -60,8 +60,6 @@ if TYPE_CHECKING:
     from tidegate.metrics import Metrics, Readings
 
 
-__all__ = ["GatewayService"]
-
 _log = logging.getLogger("tidegate.gateway")
 
 _DRAIN_SECONDS: Final = 10.0

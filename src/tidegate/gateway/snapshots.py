@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, Head
     from tidegate.gateway.namespaces import Namespace
 
-__all__ = ["fetch_snapshot", "strip_line_breaks"]
 
 _WEBHOOK_SECONDS: Final = 5.0
 _MAX_BYTES: Final = 16 * 1024 * 1024

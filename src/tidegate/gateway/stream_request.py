@@ -9,8 +9,6 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-__all__ = ["StreamRequest"]
-
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The parameters of a stream.

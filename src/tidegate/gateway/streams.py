@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.subscription import StreamRequest
     from tidegate.stream import Drain
 
-__all__ = ["StreamSubscription", "denial"]
 
 _HEAD_SECONDS: Final = 1.0
 

@@ -1,3 +1,1 @@
 """Adapters for other clients and frameworks. Import the module that you need."""
-
-__all__: list[str] = []

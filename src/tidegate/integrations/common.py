@@ -26,23 +26,6 @@ if TYPE_CHECKING:
     from tidegate.runs import Source
     from tidegate.runs.producer import Merge, OnEnd
 
-__all__ = [
-    "DONE",
-    "AnyRequest",
-    "Chunk",
-    "Chunks",
-    "Items",
-    "RewrittenStream",
-    "Save",
-    "build_failure",
-    "build_merge",
-    "build_on_end",
-    "encode_chunk",
-    "handle_unavailable",
-    "pick",
-    "read_type",
-    "to_chunk",
-]
 
 DONE: Final = b"data: [DONE]\n\n"
 

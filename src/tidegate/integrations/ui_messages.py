@@ -11,7 +11,6 @@ from tidegate.integrations.common import Chunk, pick
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-__all__ = ["build_message", "split_message"]
 
 # A part of these types has the same fields as its chunk.
 _WHOLE_PARTS: Final = frozenset(

@@ -3,5 +3,3 @@
 `tidegate.Live` is the entry point for SQLAlchemy and FastAPI. `channels`, `frames`, `models`,
 `recording` and `service` depend on no ORM or web framework.
 """
-
-__all__: list[str] = []

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["OUTBOX_TABLE", "PLUGIN", "register"]
 
 OUTBOX_TABLE: Final = "tidegate.outbox"
 """The key of the outbox table in the ``info`` of metadata that `Live` uses."""

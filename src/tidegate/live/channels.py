@@ -13,7 +13,6 @@ from tidegate.gateway.names import checked_name, is_channel_name
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-__all__ = ["ChannelTemplate", "encode_channel"]
 
 _FIELD: Final = re.compile(r"\{(\w+)\}")
 _DIGEST: Final = re.compile(r"~[0-9a-f]{64}")

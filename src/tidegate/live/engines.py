@@ -13,8 +13,6 @@ import sqlalchemy as sa
 
 from tidegate.backends.sql import DIALECTS
 
-__all__ = ["MEMORY", "describe_engine"]
-
 MEMORY: Final = ":memory:"
 """The database name that `describe_engine` gives every in-memory SQLite database."""
 

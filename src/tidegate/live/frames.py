@@ -16,7 +16,6 @@ from tidegate.live.channels import encode_channel
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
 
-__all__ = ["LiveEvent", "build_frame", "build_outbox_row"]
 
 _PREPARER: Final = Preparer("live", ())
 

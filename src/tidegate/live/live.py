@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from tidegate.gateway import Gateway
     from tidegate.gateway.brokers.base import Broker
 
-__all__ = ["Live"]
 
 _Function = TypeVar("_Function", bound="Callable[..., Any]")
 

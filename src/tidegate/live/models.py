@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     _Values = Mapping[str, Any]
 
-__all__ = ["ModelEvents"]
 
 _WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Frame
 
-__all__ = ["MIGRATION_ADVICE", "Outbox"]
 
 MIGRATION_ADVICE: Final = (
     "Create them with your own migrations (`alembic revision --autogenerate`, then `alembic "

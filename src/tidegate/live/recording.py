@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
     from tidegate.live.frames import LiveEvent
 
-__all__ = ["capture_published", "is_capturing", "record"]
 
 # Not a context variable, because a test client runs the application in another thread.
 _captures: Final[dict[object, list[LiveEvent]]] = {}

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
     from tidegate.live.service import LiveService
 
-__all__ = ["add_routes", "find_router"]
 
 _MAX_LOGINS: Final = 16
 """Well below FastAPI's 40 threads. If all of those wait for a database connection, the requests

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from tidegate.live.outbox import Outbox
 
-__all__ = ["add_tables", "create_with_any_metadata", "install", "uninstall"]
 
 _LOCK: Final = sa.text("SELECT pg_advisory_xact_lock(hashtext('tidegate_schema'))")
 _DROP: Final = """

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Transport
     from tidegate.gateway.brokers.base import Broker
 
-__all__ = ["MAX_AGE", "LiveService", "serve_client"]
 
 MAX_AGE: Final = 300.0
 """The default seconds until a stream reconnects, and so is authorized again."""

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
     from tidegate.live.outbox import Outbox
 
-__all__ = ["Change", "add_change", "add_event", "listen_to_sessions"]
 
 _QUEUE: Final = "tidegate.live"
 _committing: Final[WeakSet[SessionTransaction]] = WeakSet()

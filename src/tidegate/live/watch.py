@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from tidegate.live.models import ModelEvents
     from tidegate.live.outbox import Outbox
 
-__all__ = ["watch_model"]
-
 
 def watch_model(mapper: Mapper[Any], events: ModelEvents, outbox: Outbox) -> None:
     """Publish the changes of a model and its subclasses."""

@@ -31,18 +31,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Publication, PublishRequest
     from tidegate.gateway.service import GatewayService
 
-__all__ = [
-    "END",
-    "FINAL_TYPES",
-    "HEARTBEAT",
-    "Pointer",
-    "RunLog",
-    "RunState",
-    "broker_timeout",
-    "decode_data",
-    "final_event",
-    "pointer_channel",
-]
 
 END: Final = 2**53 - 1
 HEARTBEAT: Final = "run_heartbeat"

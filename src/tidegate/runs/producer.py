@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tidegate.runs.log import RunLog
     from tidegate.runs.sources import ClosableIterator
 
-__all__ = ["Merge", "MergeTimer", "OnEnd", "Producer"]
 
 OnEnd = Callable[[str, list[Any]], Awaitable[object]]
 """Receives a run's status and its stored items."""

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from tidegate.runs.log import RunLog
 
-__all__ = ["INTERRUPTED", "Reader", "history_lost", "interruption", "producer_lost"]
 
 INTERRUPTED: Final = "interrupted"
 

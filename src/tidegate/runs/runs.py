@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from tidegate.runs.producer import Merge, OnEnd
     from tidegate.runs.sources import Source
 
-__all__ = ["Run", "Runs", "User"]
 
 # ruff: noqa: SLF001 - Run is a handle to the state of Runs
 

@@ -19,14 +19,6 @@ from tidegate.errors import RunFailed
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable
 
-__all__ = [
-    "CLEANUP_SECONDS",
-    "ClosableIterator",
-    "Source",
-    "close_source",
-    "leave_request",
-    "to_async",
-]
 
 Source = AsyncIterable[Any] | Iterable[Any]
 """What a run publishes: a generator or an SDK's stream, async or not."""

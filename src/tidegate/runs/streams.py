@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.runs.reader import Reader
     from tidegate.stream import Drain
 
-__all__ = ["END_CURSOR", "RunProtocol", "RunSource"]
 
 END_CURSOR: Final = "end"
 

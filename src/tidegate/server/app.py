@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     from tidegate.server.settings import ServerSettings
     from tidegate.stream import Drain
 
-__all__ = ["create_app"]
 
 _LOOPBACK_ORIGIN: Final = r"https?://(localhost|[a-z0-9.-]+\.localhost|127\.[0-9.]+|\[::1\])(:\d+)?"
 _LOGIN_BYTES: Final = 4096

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
     Endpoint = Callable[[EventBus | None, Request], Awaitable[Response]]
 
-__all__ = ["build_event_routes"]
 
 _MAX_BODY_BYTES: Final = 128 * 1024
 _TIMEOUT: Final = 30.0

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from tidegate.metrics import Readings
     from tidegate.server.settings import ServerSettings
 
-__all__ = ["ServerEvents"]
 
 _STOP_TIMEOUT: Final = 10.0
 # Gateway callback: event type, payload field.

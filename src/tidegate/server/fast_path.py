@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
     Endpoint = Callable[[Request], Awaitable[Response]]
 
-__all__ = ["Call", "DirectStreams", "FastPath", "PendingStream", "read_request"]
 
 _log = logging.getLogger("tidegate.server")
 

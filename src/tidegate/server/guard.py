@@ -23,15 +23,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.access import Access
     from tidegate.server.settings import ServerSettings
 
-__all__ = [
-    "COOKIE",
-    "GATEWAY_PATH",
-    "METRICS_PATH",
-    "OPEN_PATHS",
-    "Guard",
-    "TokenCheck",
-    "may_call",
-]
 
 OPEN_PATHS: Final = frozenset({"/healthz", "/readyz", "/login", *PUBLIC_PATHS})
 """Paths that require no authentication."""

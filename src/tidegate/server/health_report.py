@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from tidegate.gateway import Gateway
     from tidegate.gateway.cluster.stats import NodeStats
 
-__all__ = ["build_health_report", "list_faults"]
 
 _TIMEOUT: Final = 3.0
 _STALLED_SECONDS: Final = 60.0

@@ -7,8 +7,6 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final, TypeVar
 from urllib.parse import urlsplit
 
-__all__ = ["host_of", "is_loopback", "is_origin", "same_host"]
-
 if TYPE_CHECKING:
     from collections.abc import Callable
 

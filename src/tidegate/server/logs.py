@@ -15,16 +15,6 @@ from typing import TYPE_CHECKING, Final, Literal, TextIO
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-__all__ = [
-    "DIGEST_SECONDS",
-    "EvictionDigest",
-    "JsonFormatter",
-    "LogFormat",
-    "LogLevel",
-    "RateLimitedHandler",
-    "TextFormatter",
-    "log_to",
-]
 
 LogFormat = Literal["text", "json"]
 """Human-readable text, or one JSON object per line."""

@@ -6,8 +6,6 @@ from typing import Final
 
 from starlette.responses import HTMLResponse, Response
 
-__all__ = ["index_page", "login_page"]
-
 _HEADERS: Final = {
     "content-security-policy": (
         "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
     from tidegate.server.settings import ServerSettings
 
-__all__ = ["serve", "uvicorn_config"]
 
 _log = logging.getLogger("tidegate.server")
 

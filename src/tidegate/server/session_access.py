@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant, Right
     from tidegate.stream.responses import RefusalForm
 
-__all__ = ["SessionAuthorizer", "may_see", "required_permission"]
 
 # Match any suffix, so that routes added later also require a permission.
 _ROUTE = re.compile(r"/session/([^/]*)(/.*)?", re.DOTALL)

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.namespaces import Namespace
     from tidegate.stream.responses import RefusalForm
 
-__all__ = ["ServerSettings"]
 
 _log = logging.getLogger("tidegate.server")
 

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     RunWorker = Callable[[int, Callable[[], object]], int]
 
-__all__ = ["Supervisor"]
 
 _log = logging.getLogger("tidegate.server")
 

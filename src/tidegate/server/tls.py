@@ -10,8 +10,6 @@ from tidegate.errors import MissingExtra, ServeError
 if TYPE_CHECKING:
     from tidegate.server.settings import ServerSettings
 
-__all__ = ["tls_options"]
-
 
 def tls_options(settings: ServerSettings) -> dict[str, Any]:
     """Return uvicorn's TLS and HTTP/2 options, which are empty without a certificate.

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from tidegate.metrics import Metrics
 
-__all__ = ["WorkerMetrics"]
 
 _TIMEOUT: Final = 3.0
 _SEND_BUFFER: Final = 256 * 1024

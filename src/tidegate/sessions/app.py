@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from tidegate.stream.responses import RefusalForm
 
-__all__ = ["Sessions"]
 
 _MIB: Final = 1024 * 1024
 

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from tidegate.metrics import Reading
     from tidegate.sessions.session import Session
 
-__all__ = ["SessionCounts"]
 
 _log = logging.getLogger("tidegate.sessions")
 

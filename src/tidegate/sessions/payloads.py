@@ -10,16 +10,6 @@ import msgspec
 from tidegate.channel.names import event_type_problem
 from tidegate.stream.requests import BadInput, check_depth, decoded, shown
 
-__all__ = [
-    "CreateBody",
-    "PublishItem",
-    "SnapshotBody",
-    "parse_client_id",
-    "parse_create",
-    "parse_publish",
-    "parse_snapshot",
-]
-
 _CLIENT_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}", re.ASCII)
 _MAX_ID: Final = 2**53 - 1
 

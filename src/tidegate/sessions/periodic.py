@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Self
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["PeriodicTask"]
 
 _log = logging.getLogger("tidegate.sessions")
 

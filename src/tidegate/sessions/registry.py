@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from tidegate.metrics import Reading
     from tidegate.stream import Drain
 
-__all__ = ["SessionDiagnosticCallback", "SessionRegistry", "SnapshotProvider"]
 
 SnapshotProvider = Callable[[str], "tuple[Any, int] | Awaitable[tuple[Any, int] | None] | None"]
 """Returns a session's full state and the id of the last event included in it."""

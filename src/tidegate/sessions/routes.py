@@ -56,7 +56,6 @@ if TYPE_CHECKING:
     from tidegate.sessions.registry import SessionRegistry
     from tidegate.sessions.session import Session
 
-__all__ = ["FEATURES", "Authorize", "SessionRoutes", "StreamOptions", "publish_all"]
 
 Authorize = Callable[[Request], bool | Awaitable[bool]]
 """Decides whether a request to a session route is allowed."""

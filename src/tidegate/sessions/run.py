@@ -13,7 +13,6 @@ if TYPE_CHECKING:
 
     from tidegate.channel import Channel
 
-__all__ = ["Run", "Runs", "event_of"]
 
 _log = logging.getLogger("tidegate.sessions")
 

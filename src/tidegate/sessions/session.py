@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from tidegate.sessions.run import Run
     from tidegate.stream.deliveries import Deliveries
 
-__all__ = ["Loaded", "Session", "Snapshot", "accept_snapshot", "is_session_id", "load"]
 
 _SESSION_ID = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
 

@@ -7,8 +7,6 @@ from typing import Final, NamedTuple
 
 from tidegate.errors import SseDecoderClosed, SseLimitExceeded
 
-__all__ = ["DEFAULT_MAX_BYTES", "MAX_RETRY_DIGITS", "Decoder", "ServerSentEvent"]
-
 DEFAULT_MAX_BYTES: Final = 16 * 1024 * 1024
 """Default size limit for a line and for an event."""
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from tidegate.errors import SseEncodeError
 from tidegate.sse.decoder import MAX_RETRY_DIGITS
 
-__all__ = ["encode"]
-
 _RETRY_END = 10**MAX_RETRY_DIGITS
 _NAMES = {"\r": "CR", "\n": "LF", "\0": "NUL"}
 

@@ -6,8 +6,6 @@ from typing import Final, Literal
 
 import msgspec
 
-__all__ = ["Format", "encode_raw", "parse_format"]
-
 Format = Literal["envelope", "raw"]
 
 

@@ -6,8 +6,6 @@ from typing import Protocol
 
 from tidegate.stream.drain import DrainableStream
 
-__all__ = ["AdmissionSlot", "AdmittedStream"]
-
 
 class AdmittedStream(DrainableStream, Protocol):
     """An open stream, as passed to `AdmissionSlot.began`."""

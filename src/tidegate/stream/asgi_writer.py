@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from tidegate.stream.feed import ReadFeed
     from tidegate.stream.transport import TransportExtension
 
-__all__ = ["AsgiWriter"]
 
 _log = logging.getLogger("tidegate.stream")
 

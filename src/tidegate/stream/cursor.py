@@ -9,15 +9,6 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-__all__ = [
-    "MAX_QUEUED_RANGE",
-    "Cursor",
-    "given_cursor",
-    "is_epoch",
-    "parse_cursor",
-    "parse_max_queued",
-    "read_query_cursor",
-]
 
 MAX_QUEUED_RANGE: Final = (16, 2048)
 """Inclusive bounds for ``?maxQueued``, the backlog limit in live frames."""

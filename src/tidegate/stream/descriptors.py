@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["RESERVE", "DescriptorCount", "FdBudget", "descriptors_left", "raise_limit"]
 
 _log = logging.getLogger("tidegate.stream")
 

@@ -15,7 +15,6 @@ from tidegate.stream.signals import SignalChain, chain_of_loop
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-__all__ = ["STATE_KEY", "Drain", "DrainableStream", "drain_of", "reconnect_delay_ms"]
 
 STATE_KEY: Final = "tidegate.drain"
 """Lifespan state key under which streams find the drain: ``yield {"tidegate.drain": drain}``."""

@@ -40,14 +40,6 @@ if TYPE_CHECKING:
     from tidegate.stream.detach import DetachedSocket, DetachExtension
     from tidegate.stream.opening import Opened, Opener, StreamSource, WireSource
 
-__all__ = [
-    "EXPOSED_HEADERS",
-    "SHORT_QUERY",
-    "EventStream",
-    "cursor_of",
-    "query_of",
-    "raw_cursor_of",
-]
 
 SHORT_QUERY: Final = 512
 """Parsed query strings up to this many bytes are cached, since many clients send the same one."""

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import EvictionReason
     from tidegate.stream.deliveries import Deliveries
 
-__all__ = ["LEADING_BYTES", "LEADING_FRAMES", "Feed", "ReadFeed", "WireFeed", "adapt_closing"]
 
 LEADING_FRAMES: Final = 8192
 """Backlog limit of a group's feed. It is high because a delay there is no single client's fault."""

@@ -12,15 +12,6 @@ if TYPE_CHECKING:
 
     from tidegate.channel import ChannelEvent
 
-__all__ = [
-    "HEARTBEAT",
-    "control_bytes",
-    "event_bytes",
-    "jittered",
-    "retry_bytes",
-    "revoked_bytes",
-    "token_expired_bytes",
-]
 
 HEARTBEAT: Final = encode(comment="hb")
 """The comment written to idle streams."""

@@ -8,8 +8,6 @@ from uvicorn_worker import UvicornWorker
 
 from tidegate.stream._uvicorn.protocol import DetachProtocol
 
-__all__ = ["GunicornWorker"]
-
 
 class GunicornWorker(UvicornWorker):  # type: ignore[misc]
     """A uvicorn worker that detaches streams.

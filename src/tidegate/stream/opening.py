@@ -20,18 +20,6 @@ if TYPE_CHECKING:
     from tidegate.stream.engine.connection import SocketGroup
     from tidegate.stream.feed import WireFeed
 
-__all__ = [
-    "ChannelOpener",
-    "ImmediateSource",
-    "Opened",
-    "Opener",
-    "OpeningDenied",
-    "OpeningRefused",
-    "StreamSource",
-    "WireOpener",
-    "WireSource",
-]
-
 
 class OpeningRefused(Exception):
     """A temporary refusal. The client should retry.

@@ -11,7 +11,6 @@ if sys.platform != "win32":
     import fcntl
     import termios
 
-__all__ = ["borrowed", "has_vanished", "reset_on_close", "unread"]
 
 _LINGER_ZERO: Final = struct.pack("ii", 1, 0)
 _TCP_INFO: Final = getattr(socket, "TCP_INFO", None)

@@ -22,26 +22,6 @@ if TYPE_CHECKING:
 
     from tidegate.stream.drain import Drain
 
-__all__ = [
-    "BODY",
-    "FIRST",
-    "GRANT",
-    "RECHECK",
-    "REUSED",
-    "BadInput",
-    "BodyError",
-    "BodyInterrupted",
-    "BodyTooLarge",
-    "BodyTooSlow",
-    "body_error_response",
-    "check_depth",
-    "decoded",
-    "header_of",
-    "is_raw_format",
-    "raw_header",
-    "read_body",
-    "shown",
-]
 
 GRANT: Final = "tidegate.grant"
 """Scope key for the client's `Grant`, if it is known before routing."""

@@ -25,22 +25,6 @@ if TYPE_CHECKING:
 
     Endpoint = Callable[[Request], Awaitable[Response]]
 
-__all__ = [
-    "INTERNAL",
-    "REVOKED",
-    "SSE_HEADERS",
-    "RefusalForm",
-    "accepts_event_stream",
-    "by_method",
-    "deny",
-    "error_response",
-    "interrupted_response",
-    "is_event_source",
-    "json_errors",
-    "json_response",
-    "refuse",
-    "retry_after",
-]
 
 INTERNAL: Final = "internal server error; see the server log for details"
 

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Container
     from types import FrameType
 
-__all__ = ["Drainable", "SignalChain", "chain_of_loop"]
 
 _log = logging.getLogger("tidegate.stream")
 

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
     from typing import Any
 
-__all__ = ["EXTENSION", "TransportExtension", "transport_of"]
 
 EXTENSION: Final = "tidegate.transport"
 

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from tidegate.testing.broker_harness import Check
     from tidegate.testing.faults import BrokerFaults
 
-__all__ = ["BROKER_CHECKS", "check_broker"]
 
 BROKER_CHECKS: Final[tuple[Check, ...]] = (
     *publishing.CHECKS,

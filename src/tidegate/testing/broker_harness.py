@@ -27,16 +27,6 @@ if TYPE_CHECKING:
     from tidegate.testing.clocks import ManualClock
     from tidegate.testing.faults import BrokerFaults
 
-__all__ = [
-    "BrokerHarness",
-    "Check",
-    "assert_linked",
-    "linked_from",
-    "read_all",
-    "requests_for",
-    "stored",
-    "takes_clock",
-]
 
 Check = Callable[["BrokerHarness"], Awaitable[None]]
 """A contract check. Reports show its name and the first line of its docstring."""

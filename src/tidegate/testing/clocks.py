@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["ManualClock"]
-
 
 class ManualClock:
     """A ``clock`` argument that returns the writable attribute `now`, in Unix seconds."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["BrokerFaults"]
-
 
 class BrokerFaults:
     """Injects faults into a broker's store. Subclass it and override the faults you support.

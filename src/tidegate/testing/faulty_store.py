@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import BrokerSink
 
-__all__ = ["Appended", "FaultyBroker", "FaultyStore", "StoreFaults"]
 
 T = TypeVar("T")
 

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from tidegate.testing.broker_harness import BrokerHarness
     from tidegate.testing.watch import StreamWatch
 
-__all__ = ["NodeHarness"]
-
 
 class NodeHarness:
     """Runs one `node` over a new `broker`, as an async context manager.

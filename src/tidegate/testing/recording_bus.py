@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from tidegate.events.publisher import Options
     from tidegate.events.transports import Deliver, Frame, SubscriptionSpec, TransportSubscription
 
-__all__ = ["RecordingBus"]
 
 _EventT = TypeVar("_EventT")
 

@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     )
     from tidegate.testing.sinks import MessageFaults
 
-__all__ = ["BadRelay"]
-
 
 class BadRelay:
     """Wraps an unstarted broker, with a `FaultySink` between it and its node.

@@ -10,8 +10,6 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-__all__ = ["CheckFailed", "CheckReport", "CheckSkipped", "Failure"]
-
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
     """A failed check.

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping
 
-__all__ = ["START", "SimulatedClock", "SimulatedLoop", "run_simulated"]
 
 T = TypeVar("T")
 

@@ -14,8 +14,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import BrokerSink, Head, Publication
 
-__all__ = ["FaultySink", "MessageFaults", "RecordingSink", "TimerLoop"]
-
 
 class TimerLoop(Protocol):
     """The part of an event loop needed for delayed delivery."""

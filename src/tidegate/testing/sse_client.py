@@ -14,7 +14,6 @@ from tidegate.sse import Decoder
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 
-__all__ = ["SseClient", "SseEvent", "SseStream"]
 
 _CHUNKS: Final = 64
 _END_SECONDS: Final = 5.0

@@ -14,8 +14,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Capabilities, Transport
 
-__all__ = ["check_transport"]
-
 
 async def check_transport(
     make_transport: Callable[[], Transport],

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Capabilities, Transport, TransportSubscription
 
-__all__ = ["FrameReader", "TransportCheck", "TransportHarness"]
 
 TransportCheck = Callable[["TransportHarness"], Awaitable[None]]
 """A contract check. Reports show its name and the first line of its docstring."""

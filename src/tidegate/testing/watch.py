@@ -18,8 +18,6 @@ from tidegate.sse import Decoder
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-__all__ = ["At", "Resync", "StreamWatch"]
-
 
 class At(NamedTuple):
     """An epoch and a position in a channel."""

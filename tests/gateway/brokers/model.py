@@ -14,8 +14,6 @@ from tidegate.gateway.brokers.base import (
 )
 from tidegate.gateway.position import NONE, is_position, make_position, number_of
 
-__all__ = ["Collector", "StoreMachine", "request"]
-
 NAMES = st.sampled_from(["a", "b"])
 DAY = 86400.0
 

@@ -18,16 +18,6 @@ from tidegate.stream.feed import Feed
 if TYPE_CHECKING:
     from tidegate.stream.engine import Engine
 
-__all__ = [
-    "BOTH_WRITES",
-    "Client",
-    "clients_of",
-    "dechunked",
-    "feed_of",
-    "filled",
-    "ignore_all_that_comes",
-    "turns_until",
-]
 
 BOTH_WRITES = {"argvalues": [_writes.write_each, write_each_in_python], "ids": ["c", "python"]}
 """For `pytest.mark.parametrize`: `write_each` as those with and without a compiler have it."""

@@ -1,3 +1,1 @@
 """Management commands."""
-
-__all__: list[str] = []

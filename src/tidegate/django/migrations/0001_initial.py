@@ -8,8 +8,6 @@ from django.db import migrations
 
 from tidegate.django.schema import create_tables
 
-__all__ = ["Migration"]
-
 
 def _create(_: object, editor: Any) -> None:
     create_tables(editor.connection)

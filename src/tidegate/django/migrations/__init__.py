@@ -1,3 +1,1 @@
 """Migrations."""
-
-__all__: list[str] = []

@@ -1,3 +1,1 @@
 """Template tags."""
-
-__all__: list[str] = []

@@ -14,8 +14,6 @@ from django.utils.html import format_html
 from tidegate.django.signing import sign_channel
 from tidegate.live.channels import ChannelTemplate, encode_channel
 
-__all__ = ["register"]
-
 register: Final = template.Library()
 
 

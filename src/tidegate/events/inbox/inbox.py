@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from tidegate.config.events import EventsConfig
     from tidegate.events.threads import DaemonThreads
 
-__all__ = ["Inbox"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _FLUSH_TIMEOUT: Final = 2.0

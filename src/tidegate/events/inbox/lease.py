@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from tidegate.events.sql.database import BackgroundDatabase
     from tidegate.events.transports.base import Frame, Receipt
 
-__all__ = ["LeaseInbox"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _MAX_CLAIM_AGE: Final = 2.0

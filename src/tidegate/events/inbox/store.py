@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from tidegate.backends.sql import Database
 
-__all__ = ["ABANDONED_AFTER", "Claim", "Store", "storable"]
 
 Claim = Literal["acquired", "completed", "busy"]
 

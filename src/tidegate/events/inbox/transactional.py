@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from tidegate.events.handlers import Handler
     from tidegate.events.threads import DaemonThreads
 
-__all__ = ["TransactionalInbox"]
 
 # How to read and set the lock timeout, and its units per second.
 _LOCK_TIMEOUT: Final = {

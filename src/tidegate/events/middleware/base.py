@@ -12,19 +12,6 @@ if TYPE_CHECKING:
     from tidegate.events.envelope import Envelope
     from tidegate.events.transports.base import Frame, Receipt
 
-__all__ = [
-    "Answers",
-    "Delivery",
-    "Handle",
-    "Middleware",
-    "Send",
-    "check_hooks",
-    "fitting",
-    "handle_through",
-    "in_order",
-    "overriding",
-    "send_through",
-]
 
 Answers = Sequence[BaseException | None]
 """One result per frame: ``None`` if accepted, otherwise the error."""

@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from tidegate.events.middleware.base import Answers, Delivery, Handle, Send
     from tidegate.events.transports.base import Frame
 
-__all__ = ["Logging"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from tidegate.events.middleware.base import Answers, Delivery, Handle, Send
     from tidegate.events.transports.base import Frame
 
-__all__ = ["Metrics", "MetricsRecorder", "OpenTelemetryRecorder", "Outcome", "PrometheusRecorder"]
 
 Outcome = Literal["ok", "error"]
 """The outcome label of a publish or handler call."""

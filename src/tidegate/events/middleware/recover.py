@@ -12,8 +12,6 @@ from tidegate.events.middleware.base import Middleware
 if TYPE_CHECKING:
     from tidegate.events.middleware.base import Delivery, Handle
 
-__all__ = ["Recover"]
-
 
 class Recover(Middleware):
     """Wraps handler exceptions, including `SystemExit`, in `HandlerCrashed`.

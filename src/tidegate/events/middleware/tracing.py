@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from tidegate.events.middleware.base import Answers, Delivery, Handle, Send
     from tidegate.events.transports.base import Frame
 
-__all__ = ["TraceContext", "Tracing", "current_trace", "untrusted_trace"]
 
 _FORM: Final = re.compile(
     r"(?!ff|00.{54})"  # only versions after 00 may have more than four fields

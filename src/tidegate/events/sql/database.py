@@ -14,8 +14,6 @@ from typing import Any, TypeVar, cast
 
 from tidegate.backends.sql import TIMEOUT, Database
 
-__all__ = ["BackgroundDatabase", "unit_of_work"]
-
 _T = TypeVar("_T")
 _Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 

@@ -16,7 +16,6 @@ from tidegate.events.sql.tables import RELAY_VERSION, SCHEMA_VERSION, Tables
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["build_postgres_scripts", "check_schema", "is_upgraded", "schema_sql", "upgrade"]
 
 # Serializes concurrent upgrades. SQLite's write transaction does that by itself.
 _LOCKS: Final = {

@@ -7,8 +7,6 @@ from typing import Final
 from tidegate.channel.names import RESERVED_TYPES
 from tidegate.events.envelope import DLQ_PREFIX, MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_TYPE
 
-__all__ = ["build_publish_function"]
-
 _MAX_DATA: Final = MAX_BODY_BYTES - 128  # the gateway's default limit includes its metadata
 _RESERVED: Final = ", ".join(f"'{name}'" for name in sorted(RESERVED_TYPES | {"open", "error"}))
 _BODY: Final = f"""

@@ -7,8 +7,6 @@ from typing import Any, Final
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
-__all__ = ["RELAY_VERSION", "SCHEMA_VERSION", "Tables", "outbox_metadata"]
-
 SCHEMA_VERSION: Final = 1
 RELAY_VERSION: Final = 1
 """Of `Tables.added`. Separate, because running processes refuse a higher `SCHEMA_VERSION`."""

@@ -18,13 +18,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import BusContext, Frame, Transport
 
-__all__ = [
-    "find_bind",
-    "find_channel_resolver",
-    "find_dead_letters",
-    "find_problems",
-    "find_readings",
-]
 
 _CONTEXT_NAMES: Final = ("context", "ctx", "bus_context")
 

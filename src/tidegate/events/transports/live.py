@@ -63,7 +63,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.appending import RelayStatus
     from tidegate.gateway.brokers.base import PublishError
 
-__all__ = ["LiveTransport"]
 
 _FIELD: Final = re.compile(r"\{([^{}]*)\}")
 _IDEMPOTENCY_KEY: Final = re.compile(r"[!-~]+")

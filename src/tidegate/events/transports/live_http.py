@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.checkpoints import Append
     from tidegate.gateway.appending import RelayedEvent
 
-__all__ = ["HttpAppender"]
 
 _log = logging.getLogger("tidegate.events")
 

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Deliver, SubscriptionSpec, TransportSubscription
 
-__all__ = ["FullPolicy", "JobSource", "JobWorker", "MemoryTransport", "add_job_source"]
 
 FullPolicy = Literal["error", "block", "drop_oldest"]
 """What happens to a publish when a subscription's queue is full."""

@@ -9,8 +9,6 @@ import msgspec
 from tidegate.checkpoints import CheckpointStore
 from tidegate.events.transports.base import Frame  # noqa: TC001 - msgspec reads the annotations
 
-__all__ = ["Entry", "RelayTarget"]
-
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
     """An event for one channel or for its event stream, or a gap in a channel.

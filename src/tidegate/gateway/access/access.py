@@ -28,16 +28,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.tokens import TokenVerifier
     from tidegate.gateway.access.webhook import Webhook
 
-__all__ = [
-    "AUTHORIZATION",
-    "COOKIE",
-    "Access",
-    "Authorize",
-    "NoCredentials",
-    "OriginCheck",
-    "is_own_origin",
-    "is_reading",
-]
 
 _log = logging.getLogger("tidegate.gateway")
 

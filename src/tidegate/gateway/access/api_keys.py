@@ -11,7 +11,6 @@ from tidegate.gateway.access.grant import Grant
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-__all__ = ["HASHED", "ApiKeys"]
 
 HASHED: Final = "sha256:"
 """The prefix of a key that is configured as its hash."""

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-__all__ = ["TTLCache"]
 
 T = TypeVar("T")
 

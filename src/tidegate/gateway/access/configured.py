@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.access import Authorize, OriginCheck
     from tidegate.gateway.access.tokens import TokenVerifier
 
-__all__ = ["build_access", "read_jwt_key"]
-
 
 def build_access(
     config: AccessConfig,

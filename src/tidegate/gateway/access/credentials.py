@@ -10,7 +10,6 @@ from tidegate.stream.requests import header_of
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-__all__ = ["bearer_of", "cookie_of", "ticket_of"]
 
 _BEARER = re.compile(r"bearer +([^ ]+) *", re.IGNORECASE | re.ASCII)
 _TICKET = re.compile(rb"(?:^|&)ticket=([^&]*)")

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     import httpx
 
-__all__ = ["FetchFailed", "Fetcher"]
 
 _CONNECTIONS: Final = 100
 _MAX_BYTES: Final = 256 * 1024

@@ -13,16 +13,6 @@ from tidegate.errors import AccessDenied
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-__all__ = [
-    "CLAIM",
-    "EVERYTHING",
-    "SESSION",
-    "Grant",
-    "Right",
-    "id_to_text",
-    "matches",
-    "parse_claims",
-]
 
 Right = Literal["subscribe", "publish", "presence"]
 """A permission on a channel or session. All other operations require ``admin``."""

@@ -41,17 +41,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.access.fetch import Fetcher
 
-__all__ = [
-    "MIN_SECRET",
-    "FixedKey",
-    "Key",
-    "KeySet",
-    "Keys",
-    "is_pem",
-    "parse_jwk",
-    "parse_key",
-    "parse_key_forms",
-]
 
 MIN_SECRET: Final = 32
 """The minimum size of a shared secret in bytes, to resist brute force."""

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.subscription import StreamRequest
     from tidegate.stream.responses import RefusalForm
 
-__all__ = ["NO_ADMIN", "AccessPolicy", "denial_response"]
 
 NO_ADMIN: Final = "this request requires the admin permission"
 

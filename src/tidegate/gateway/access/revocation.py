@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.access.grant import Grant
 
-__all__ = ["Revocations"]
 
 _log = logging.getLogger("tidegate.gateway")
 

@@ -16,8 +16,6 @@ from tidegate.gateway.access.grant import Grant
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-__all__ = ["Tickets"]
-
 
 class _Ticket(msgspec.Struct, array_like=True, frozen=True):
     """A ticket's payload. It is signed, not encrypted."""

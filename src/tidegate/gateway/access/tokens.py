@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant
     from tidegate.gateway.access.keys import Key, Keys
 
-__all__ = ["TokenVerifier", "sign"]
 
 _MAX_LENGTH: Final = 8192
 _CACHE_SIZE: Final = 2048

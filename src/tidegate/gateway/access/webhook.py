@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.fetch import Fetcher
     from tidegate.gateway.access.grant import Grant
 
-__all__ = ["UNAVAILABLE", "Webhook"]
 
 _log = logging.getLogger("tidegate.gateway")
 

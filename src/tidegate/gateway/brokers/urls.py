@@ -11,7 +11,6 @@ from tidegate.gateway.brokers.memory import MemoryBroker
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker
 
-__all__ = ["broker_from_url"]
 
 _FORMS = "memory:, sqlite:///PATH, postgresql://HOST/NAME, redis://HOST:PORT or nats://HOST:PORT"
 

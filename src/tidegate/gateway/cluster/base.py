@@ -14,19 +14,6 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = [
-    "USER_GROUP",
-    "ClusterStores",
-    "Controller",
-    "Member",
-    "Membership",
-    "NodeInfo",
-    "PresencePage",
-    "PresenceStore",
-    "Revocation",
-    "RevocationStore",
-    "SharedRevocationStore",
-]
 
 USER_GROUP: Final = "user/"
 """Prefix of the group holding a user's streams. Channel names cannot contain a slash."""

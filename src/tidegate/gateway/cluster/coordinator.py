@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.registry import StreamRegistry
     from tidegate.stream import Drain
 
-__all__ = ["Coordinator", "open_stores"]
 
 _log = logging.getLogger("tidegate.gateway")
 

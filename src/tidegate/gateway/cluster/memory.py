@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.cluster.base import NodeInfo
 
-__all__ = ["MemoryController", "MemoryPresence"]
 
 _INBOX_SIZE: Final = 1000
 

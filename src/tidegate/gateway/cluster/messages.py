@@ -12,18 +12,6 @@ from tidegate.gateway.listings import (
     StreamState,  # noqa: TC001 - msgspec reads the hints
 )
 
-__all__ = [
-    "Disconnect",
-    "ListChannels",
-    "ListStreams",
-    "Message",
-    "ReadStats",
-    "RecountUsers",
-    "Reply",
-    "Request",
-    "Revoke",
-]
-
 
 class ListStreams(msgspec.Struct, tag="streams"):
     """Request a page of the node's streams."""

@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from tidegate.backends.jetstream import Stored, Stream
     from tidegate.backends.nats import Incoming, NatsUrl
 
-__all__ = ["NatsController", "NatsPresence", "NatsRevocations", "open_nats_stores"]
 
 _INBOX_BYTES: Final = 64 * 1024 * 1024
 _MAX_TOKEN: Final = 1024  # a protocol line is limited to 4 KiB

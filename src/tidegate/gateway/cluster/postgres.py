@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.postgres.publisher import BatchPublisher
     from tidegate.gateway.brokers.postgres.tail import Tail
 
-__all__ = ["PostgresController", "PostgresPresence", "PostgresRevocations"]
 
 _INBOX: Final = "node/"  # Channel names cannot contain a slash.
 _INBOX_BYTES: Final = 32 * 1024 * 1024

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.namespaces import Namespace, Namespaces
     from tidegate.gateway.registry import OpenStream, StreamRegistry
 
-__all__ = ["JOIN", "LEAVE", "Callback", "PresenceOptions", "PresenceTracker"]
 
 _log = logging.getLogger("tidegate.gateway")
 

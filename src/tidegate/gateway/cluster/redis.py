@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
     from tidegate.backends.redis import RedisUrl
 
-__all__ = ["RedisController", "RedisPresence", "RedisRevocations", "open_redis_stores"]
 
 _SHARDS: Final = 16
 _PAGE: Final = 1000

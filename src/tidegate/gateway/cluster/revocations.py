@@ -11,8 +11,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.cluster.base import Revocation, RevocationStore
     from tidegate.gateway.registry import StreamRegistry
 
-__all__ = ["RevocationSync"]
-
 
 class RevocationSync:
     """Loads revocations this node missed, and stores again those the store lost."""

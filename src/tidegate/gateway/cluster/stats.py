@@ -14,7 +14,6 @@ from tidegate.health import Fault  # noqa: TC001 - msgspec reads the hints
 if TYPE_CHECKING:
     from tidegate.gateway.node import Node
 
-__all__ = ["TOP_CHANNELS", "NodeStats", "read_stats"]
 
 TOP_CHANNELS: Final = 100
 

@@ -13,7 +13,6 @@ from tidegate.tasks import TaskOwner
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-__all__ = ["Tasks"]
 
 _log = logging.getLogger("tidegate.gateway")
 

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.cluster.base import PresenceStore
 
-__all__ = ["UserLimit"]
 
 _MAX_USERS: Final = 10_000
 

@@ -1,3 +1,1 @@
 """The gateway's HTTP API."""
-
-__all__: list[str] = []

@@ -15,21 +15,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.listings import StreamInspector
 
-__all__ = [
-    "DisconnectedAnswer",
-    "EventGroupState",
-    "EventStreamList",
-    "EventStreamState",
-    "LiftedAnswer",
-    "NodeList",
-    "RevokeBody",
-    "UnrevokeBody",
-    "describe_event_streams",
-    "parse_revocation",
-    "parse_streams_query",
-    "parse_unrevoke",
-]
-
 
 class EventGroupState(msgspec.Struct):
     """A consumer group. Its lag is null if unknown."""

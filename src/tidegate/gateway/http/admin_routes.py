@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
     Endpoint = Callable[[Request], Awaitable[Response]]
 
-__all__ = ["AdminRoutes"]
 
 _log = logging.getLogger("tidegate.gateway")
 

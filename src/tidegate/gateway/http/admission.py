@@ -40,9 +40,6 @@ if TYPE_CHECKING:
     Endpoint = Callable[[Request], Awaitable[Response]]
 
 
-__all__ = ["StreamAdmission"]
-
-
 class StreamAdmission:
     """Admits streams for ``GET``, ``HEAD``, ``POST`` and the server's fast path.
 

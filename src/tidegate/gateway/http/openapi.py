@@ -40,7 +40,6 @@ from tidegate.gateway.listings import ChannelList, ChannelState, StreamList
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-__all__ = ["document"]
 
 _SHAPES: Final = (
     AppendBody,

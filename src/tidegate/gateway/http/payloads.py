@@ -28,35 +28,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import PublishError
 
-__all__ = [
-    "MAX_ITEMS",
-    "MAX_PUBLISH_BYTES",
-    "MAX_TICKET_SECONDS",
-    "ErrorAnswer",
-    "HistoryAnswer",
-    "PublishAnswer",
-    "PublishBody",
-    "PublishOutcome",
-    "RemovedAnswer",
-    "SnapshotAnswer",
-    "SnapshotBody",
-    "StoredAnswer",
-    "StreamBody",
-    "TicketAnswer",
-    "TicketBody",
-    "WireEvent",
-    "channel_cursor",
-    "one_of",
-    "outcome",
-    "page_limit",
-    "parse_history_query",
-    "parse_presence_query",
-    "parse_publish",
-    "parse_snapshot",
-    "parse_stream_body",
-    "parse_stream_query",
-    "parse_ticket",
-]
 
 MAX_ITEMS: Final = 1000
 MAX_TICKET_SECONDS: Final = 86400

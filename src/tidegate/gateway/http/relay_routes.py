@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.policy import AccessPolicy
     from tidegate.gateway.service import GatewayService
 
-__all__ = ["AppendBody", "RelayBody", "RelayRoutes"]
 
 _VALUE: Final = re.compile(rf"[!-~]{{0,{MAX_CHECKPOINT}}}")
 _FRAMING_BYTES: Final = 1024

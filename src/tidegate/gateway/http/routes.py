@@ -66,7 +66,6 @@ if TYPE_CHECKING:
 
     Endpoint = Callable[[Request], Awaitable[Response]]
 
-__all__ = ["DEFERRED_STREAM", "GatewayRoutes"]
 
 _log = logging.getLogger("tidegate.gateway")
 

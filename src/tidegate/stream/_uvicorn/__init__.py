@@ -1,3 +1,1 @@
 """All code that depends on uvicorn's internals. Review it when upgrading uvicorn."""
-
-__all__: list[str] = []

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from tidegate.stream._uvicorn.fast_protocol import FastHandler, FastStream
 
-__all__ = ["HAS_EPOLL", "Acceptor"]
 
 _log = logging.getLogger("tidegate.server")
 

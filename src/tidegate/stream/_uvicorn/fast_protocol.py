@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from tidegate.stream.detach import DetachedSocket
 
-__all__ = ["FastHandler", "FastProtocol", "FastStream"]
 
 _log = logging.getLogger("tidegate.server")
 

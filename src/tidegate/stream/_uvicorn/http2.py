@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
     from uvicorn.protocols.http.zttp_h2_impl import RequestResponseCycle
 
-__all__ = ["Http2Protocol", "TlsProtocol"]
 
 _MAX_WAITING: Final = 64 * 1024
 """Bytes that one response may buffer beyond the flow-control window before ``send`` waits."""

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from array import array
     from typing import Any
 
-__all__ = ["BoundedProtocol", "Reader", "RequestParser"]
 
 _log = logging.getLogger("tidegate.stream")
 

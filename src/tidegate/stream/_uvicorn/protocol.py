@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
-__all__ = ["SEND_BUFFER", "DetachProtocol", "Handover"]
 
 _log = logging.getLogger("tidegate.stream")
 

@@ -20,7 +20,6 @@ from tidegate.stream.detach import EXTENSION
 if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
 
-__all__ = ["can_detach"]
 
 _log = logging.getLogger("tidegate.stream")
 

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from tidegate.stream._uvicorn.fast_protocol import FastHandler
 
-__all__ = ["Server"]
 
 _log = logging.getLogger("tidegate.server")
 

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from typing import Any
 
-__all__ = ["HeadWatch", "Unchunker", "WatchedTransport"]
 
 _INTERIM: Final = re.compile(rb"HTTP/1\.1 1\d\d ")
 _UNSUITABLE: Final = frozenset({b"content-encoding", b"content-length"})

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from tidegate.stream.drain import Drain
     from tidegate.stream.feed import WireFeed
 
-__all__ = ["BLOCKED_EVENTS", "EVENTS", "Connection", "SocketGroup"]
 
 _log = logging.getLogger("tidegate.stream")
 

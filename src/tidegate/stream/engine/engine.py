@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from tidegate.stream.drain import Drain
     from tidegate.stream.feed import WireFeed
 
-__all__ = ["Engine", "EngineStatistics", "engine_of_loop"]
 
 _log = logging.getLogger("tidegate.stream")
 

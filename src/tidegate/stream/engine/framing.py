@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-__all__ = ["LAST_CHUNK", "framed", "framed_each", "unsent_from"]
 
 LAST_CHUNK: Final = b"0\r\n\r\n"
 """Terminates a chunked body. An aborted body lacks it."""

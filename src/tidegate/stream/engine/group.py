@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
     from tidegate.stream.feed import WireFeed
 
-__all__ = ["Group", "Member", "Scheduler", "Work"]
-
 
 class Work(Protocol):
     """An item in the engine's work queue."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 
-__all__ = ["Blocked", "Ending", "Timeouts"]
-
 
 class Timeouts:
     """Timeout settings shared by many connections.

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import EvictionReason
     from tidegate.stream.engine.group import Scheduler
 
-__all__ = ["MAX_BACKLOG_BYTES", "Pressure", "Waiter", "largest"]
 
 _log = logging.getLogger("tidegate.stream")
 

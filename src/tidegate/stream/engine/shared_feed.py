@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.stream.engine.engine import Engine
     from tidegate.stream.feed import WireFeed
 
-__all__ = ["SharedFeed"]
 
 _ALONE_SECONDS: Final = 1.0
 """How long a reader stays ungrouped after falling behind. Without this delay, middleware that needs

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import Final, Generic, TypeVar
 
-__all__ = ["GRAIN", "Wheel"]
-
 T = TypeVar("T")
 
 GRAIN: Final = 1 / 16

@@ -10,8 +10,6 @@ if TYPE_CHECKING:
     from array import array
     from collections.abc import Callable
 
-__all__ = ["COMPILED", "write_each", "write_each_in_python"]
-
 
 def write_each_in_python(
     fds: array[int], begin: int, stop: int, data: bytes

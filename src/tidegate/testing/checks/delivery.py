@@ -13,18 +13,6 @@ if TYPE_CHECKING:
     from tidegate.testing.broker_harness import BrokerHarness
     from tidegate.testing.sinks import RecordingSink
 
-__all__ = [
-    "CHECKS",
-    "a_removed_history_is_a_new_epoch",
-    "a_subscriber_gets_every_event_after_the_head",
-    "nobody_is_told_of_other_channels",
-    "nodes_share_one_history",
-    "removing_while_others_publish_leaves_one_chain",
-    "subscribe_takes_many_channels",
-    "subscribing_again_is_harmless",
-    "unsubscribe_ends_the_delivery",
-]
-
 
 async def _arrived(
     harness: BrokerHarness, broker: Broker, sink: RecordingSink, channel: str, start: Head

@@ -15,20 +15,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Publication, PublishRequest
     from tidegate.testing.broker_harness import BrokerHarness
 
-__all__ = [
-    "CHECKS",
-    "cancelled_publishes_leave_a_chain",
-    "concurrent_publishes_keep_the_order_of_the_calls",
-    "each_channel_has_a_chain_of_its_own",
-    "each_request_has_its_result",
-    "one_bad_item_does_not_touch_the_others",
-    "positions_have_a_random_part",
-    "prev_names_the_event_before",
-    "the_same_key_gives_the_first_result",
-    "versions_only_go_up",
-    "what_was_published_is_stored_as_it_was",
-]
-
 
 async def each_request_has_its_result(harness: BrokerHarness) -> None:
     """publish returns one result for each request, in order, with a position and an epoch."""

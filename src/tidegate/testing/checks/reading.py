@@ -15,18 +15,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker, HistoryPage
     from tidegate.testing.broker_harness import BrokerHarness
 
-__all__ = [
-    "CHECKS",
-    "a_page_ends_by_its_bytes",
-    "a_page_has_at_most_the_default_limit",
-    "a_page_starts_after_a_position",
-    "a_page_starts_before_a_position_newest_first",
-    "a_page_tells_whether_it_is_complete",
-    "an_unknown_channel_gets_an_epoch",
-    "heads_are_those_of_the_history",
-    "page_and_head_are_read_at_once",
-]
-
 
 async def _filled(harness: BrokerHarness, broker: Broker, many: int) -> tuple[str, list[str]]:
     channel = harness.channel()

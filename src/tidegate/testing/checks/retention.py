@@ -12,21 +12,6 @@ from tidegate.testing.report import CheckSkipped
 if TYPE_CHECKING:
     from tidegate.testing.broker_harness import BrokerHarness
 
-__all__ = [
-    "CHECKS",
-    "a_clock_that_goes_back_breaks_nothing",
-    "a_key_is_remembered_for_its_time",
-    "a_restart_keeps_what_was_acknowledged",
-    "a_restart_of_a_broker_that_keeps_nothing_is_a_new_epoch",
-    "history_has_exactly_its_size",
-    "history_is_dropped_after_its_ttl",
-    "stop_is_idempotent",
-    "stop_leaves_no_task_behind",
-    "the_last_policy_holds",
-    "the_ttl_counts_from_the_last_publish",
-    "without_history_the_chain_goes_on",
-]
-
 
 async def history_has_exactly_its_size(harness: BrokerHarness) -> None:
     """policy.size is how many of the newest events are kept, no more and no less."""

@@ -12,8 +12,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker
     from tidegate.testing.broker_harness import BrokerHarness
 
-__all__ = ["CHECKS", "a_snapshot_comes_back_as_it_was", "a_snapshot_only_moves_forward"]
-
 
 async def a_snapshot_comes_back_as_it_was(harness: BrokerHarness) -> None:
     """get_snapshot returns the state, position and epoch that put_snapshot stored."""

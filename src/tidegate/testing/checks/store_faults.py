@@ -17,15 +17,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker
     from tidegate.testing.broker_harness import BrokerHarness
 
-__all__ = [
-    "CHECKS",
-    "a_forgotten_channel_is_a_new_epoch",
-    "a_frozen_store_loses_nothing",
-    "a_killed_store_keeps_what_it_acknowledged",
-    "a_lost_tail_is_told_to_those_who_saw_it",
-    "a_trimmed_history_is_told_to_those_who_missed_it",
-]
-
 
 def _need(harness: BrokerHarness, *methods: str) -> None:
     if not harness.faults.can(*methods):

@@ -12,16 +12,6 @@ from tidegate.testing.watch import StreamWatch
 if TYPE_CHECKING:
     from tidegate.testing.broker_harness import BrokerHarness
 
-__all__ = [
-    "CHECKS",
-    "bad_messages_are_healed",
-    "clients_resume_where_they_stopped",
-    "streams_are_told_of_a_new_epoch",
-    "streams_are_told_of_a_trimmed_history",
-    "streams_go_on_after_a_restart",
-    "streams_start_at_any_moment",
-]
-
 
 def _assert_continuous(watch: StreamWatch, resyncs: int | None = 0) -> None:
     assert not watch.problems, "; ".join(watch.problems[:3])

@@ -15,24 +15,6 @@ from tidegate.testing.report import CheckSkipped
 if TYPE_CHECKING:
     from tidegate.testing.transport_harness import TransportCheck, TransportHarness
 
-__all__ = [
-    "TRANSPORT_CHECKS",
-    "a_durable_transport_keeps_what_nobody_handled",
-    "a_failed_event_holds_back_only_its_key",
-    "a_failed_event_is_tried_again_and_then_given_up",
-    "a_handler_may_unsubscribe",
-    "a_pattern_gets_what_it_matches",
-    "a_refused_event_refuses_the_rest_of_its_key",
-    "a_stop_ends_in_time",
-    "a_stop_loses_nothing_silently",
-    "a_transactional_transport_answers_for_each_event",
-    "after_a_stop_nothing_is_accepted",
-    "an_event_arrives_as_it_was_published",
-    "every_group_gets_every_event",
-    "it_promises_what_was_said",
-    "the_events_of_a_key_come_in_order_and_one_by_one",
-]
-
 
 async def it_promises_what_was_said(harness: TransportHarness) -> None:
     """The transport declares the expected capabilities."""

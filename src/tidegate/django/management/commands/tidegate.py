@@ -16,8 +16,6 @@ import uvicorn
 if TYPE_CHECKING:
     from argparse import ArgumentParser
 
-__all__ = ["Command"]
-
 
 class Command(BaseCommand):  # type: ignore[misc]
     """Runs the project under uvicorn, so that its own middleware authenticates each stream."""

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from tidegate.backends.jetstream import Stored
     from tidegate.events.transports.jetstream.store import Store
 
-__all__ = ["JetStreamDeadLetters", "fill_reserve", "store_letter"]
 
 _RESERVE_PARTS: Final = 16
 _PART_BYTES: Final = 32 * 1024

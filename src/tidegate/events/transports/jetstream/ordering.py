@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from tidegate.backends.jetstream import Stream
     from tidegate.events.envelope import Envelope
 
-__all__ = ["Delivery", "KeyOrder", "Survey"]
 
 _MAX_SUBJECTS: Final = 50_000
 

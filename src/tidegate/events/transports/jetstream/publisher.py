@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
     from tidegate.events.transports.jetstream.store import Store
 
-__all__ = ["store_events"]
 
 _DEAD_LETTER_BYTES: Final = 16 * 1024  # room for the metadata that a failure adds
 _BATCH_BYTES: Final = 512 * 1024

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from tidegate.config.events import JetStreamTransportConfig
     from tidegate.events.transports.jetstream.store import Store
 
-__all__ = ["Retention"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _TRIM_INTERVAL: Final = 5.0

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from tidegate.backends.nats import NatsUrl
     from tidegate.events.transports.base import Frame
 
-__all__ = ["ONLY_FOR", "Store", "read_floor", "translate_errors"]
 
 ONLY_FOR: Final = "Tidegate-Group"
 """On a requeued event, the hash of the one group that handles it."""

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
     from tidegate.events.transports.jetstream.store import Store
 
-__all__ = ["Subscription"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _MAX_PENDING: Final = 8192

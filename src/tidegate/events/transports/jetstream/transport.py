@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
     from tidegate.events.transports.relay_target import Entry
 
-__all__ = ["JetStreamTransport"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _LEAVE_TIMEOUT: Final = 2.0

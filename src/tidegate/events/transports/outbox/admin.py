@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.handlers.registry import Registry
     from tidegate.events.transports.outbox.writer import Writer
 
-__all__ = ["OutboxAdmin", "OutboxRecord", "OutboxStatus", "RelayInfo"]
 
 _WAITING: Final = ("pending", "failed", "blocked")
 _JOBS: Final = ("queued", "unclaimed")

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.sender import Effect, Results
     from tidegate.events.transports.relay_target import RelayTarget
 
-__all__ = ["Appender"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _VERIFY_INTERVAL: Final = 1.0

@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-__all__ = ["Claim", "Holder"]
-
 
 class Holder(NamedTuple):
     """A relay's stored claim."""

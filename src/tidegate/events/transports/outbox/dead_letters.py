@@ -12,7 +12,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxRecord
 
-__all__ = ["OutboxDeadLetters"]
 
 _PAGE: Final = 200
 

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.row import Row
     from tidegate.events.transports.outbox.store import Store
 
-__all__ = ["Holds"]
 
 _MAX_HELD: Final = 100_000
 _MAX_DUE: Final = 10_000

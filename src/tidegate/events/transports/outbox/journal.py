@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.outbox.lease import Lease
 
-__all__ = ["Batch", "Journal", "JournalWrite", "Partition", "Progress", "Sent"]
 
 _PAGE: Final = 100
 _CLOCK_MARGIN: Final = timedelta(seconds=1)

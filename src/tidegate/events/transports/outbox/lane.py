@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
     _Failure = tuple[Item, Frame | None, BaseException]
 
-__all__ = ["Lane", "retry_policy"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _MIN_POLL: Final = 0.005

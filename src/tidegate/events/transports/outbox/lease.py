@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.sql.tables import Tables
 
-__all__ = ["Lease", "LeaseLost", "has_claims"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _ALL: Final = frozenset(range(SLOTS))

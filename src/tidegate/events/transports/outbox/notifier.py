@@ -18,7 +18,6 @@ import sqlalchemy as sa
 if TYPE_CHECKING:
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
-__all__ = ["NOTIFY_CHANNEL", "Notifier"]
 
 NOTIFY_CHANNEL: Final = "tidegate_outbox"
 _NOTIFY: Final = f"NOTIFY {NOTIFY_CHANNEL}"

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.journal import Sent
     from tidegate.events.transports.relay_target import Entry, RelayTarget
 
-__all__ = ["Partitions", "Position"]
 
 _MAX_FINGERPRINTS: Final = 1500
 """Fits `MAX_CHECKPOINT`. Beyond it, only idempotency keys drop the repeats after a crash."""

@@ -11,7 +11,6 @@ from tidegate.health import describe_problem
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-__all__ = ["PeriodicJobs"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 

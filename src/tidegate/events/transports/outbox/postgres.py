@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from tidegate.backends.sql_watchdog import Watch
     from tidegate.events.transports.outbox.sender import Effect, Item
 
-__all__ = ["Listener", "PostgresStore"]
 
 _TRANSACTION_IDS: Final = sa.text(
     "SELECT pg_current_xact_id()::text, pg_snapshot_xmin(pg_current_snapshot())::text"

@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.sender import Enqueue
     from tidegate.events.transports.outbox.writer import Writer
 
-__all__ = ["Relay", "lease_seconds"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _REBALANCE_INTERVAL: Final = 0.5

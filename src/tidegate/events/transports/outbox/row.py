@@ -20,8 +20,6 @@ import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
 
-__all__ = ["MIXED", "Row", "State", "has_status", "mixed_key", "needs"]
-
 MIXED: Final = b"\xff"
 """Sorts after every event key, because those are UTF-8."""
 

@@ -25,16 +25,6 @@ if TYPE_CHECKING:
     Effect = Callable[[AsyncConnection], Awaitable[object]]
     """More statements for the transaction that records a batch."""
 
-__all__ = [
-    "UNAVAILABLE",
-    "Enqueue",
-    "Item",
-    "NotSent",
-    "QueueSender",
-    "Sender",
-    "decode_row",
-    "order_keys",
-]
 
 UNAVAILABLE: Final = (TransportUnavailable, QueueFull, BusStopped, TimeoutError)
 """Errors that say nothing about the event, and so do not count as an attempt."""

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     _Insert = Callable[[sa.Connection], None]
 
-__all__ = ["run_after_flush"]
 
 _CONNECTIONS: Final = "tidegate.connections"
 _BOUNDARY: Final = re.compile(r"\s*(?:(ROLLBACK|ABORT)|SAVEPOINT|COMMIT|END)\b", re.IGNORECASE)

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
     from tidegate.events.transports.outbox.sender import Effect, Item, Results
 
-__all__ = ["StagingAppender"]
 
 _MAX_STAGED_BYTES: Final = 4 * MAX_BATCH_BYTES
 

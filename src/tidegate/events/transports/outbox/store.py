@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.sender import Effect, Item
     from tidegate.events.transports.outbox.writer import Writer
 
-__all__ = ["CHUNK", "MAX_BATCH_BYTES", "SAMPLE_ROWS", "Store"]
 
 CHUNK: Final = 1000
 """The most rows that one maintenance statement changes."""

@@ -45,7 +45,6 @@ if TYPE_CHECKING:
         TransportSubscription,
     )
 
-__all__ = ["OutboxTransport"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _STATUS_INTERVAL: Final = 2.0

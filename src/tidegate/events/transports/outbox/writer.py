@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Frame
 
-__all__ = ["EVENT_COLUMNS", "SLOTS", "Writer", "build_row"]
 
 SLOTS: Final = 64
 """Part of the stored format: changing it would move keys between slots and reorder them."""

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.redis_stream.store import Store
 
-__all__ = ["LetterMetadata", "RedisDeadLetters"]
 
 _ENTRY_ID: Final = re.compile(r"[0-9]{1,19}-[0-9]{1,19}")
 

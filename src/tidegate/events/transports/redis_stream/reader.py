@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
     from tidegate.events.transports.redis_stream.store import Store
 
-__all__ = ["Reader"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _MAX_HEARTBEAT: Final = 1.0

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from tidegate.config.events import RedisStreamTransportConfig
     from tidegate.events.envelope import Envelope
 
-__all__ = ["RedisFull", "Store"]
 
 _FORMAT: Final = b"1"
 _TIMEOUT: Final = 8.0

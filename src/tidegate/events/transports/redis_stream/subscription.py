@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
     from tidegate.events.transports.redis_stream.store import Store
 
-__all__ = ["Subscription"]
 
 _SHORT_BLOCK: Final = 0.05
 _ERROR_PAUSE: Final = 0.25

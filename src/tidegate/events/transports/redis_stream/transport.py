@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from tidegate.events.dispatch import Dispatcher
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
 
-__all__ = ["RedisStreamTransport"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _BATCH_EVENTS: Final = 500

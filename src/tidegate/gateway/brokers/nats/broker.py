@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     )
     from tidegate.gateway.cluster.base import ClusterStores
 
-__all__ = ["NatsBroker"]
 
 _log = logging.getLogger("tidegate.gateway")
 

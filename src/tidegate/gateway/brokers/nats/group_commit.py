@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from tidegate.backends.jetstream_checkpoints import FencedWriter
     from tidegate.backends.nats import Outgoing
 
-__all__ = ["GroupCommit"]
 
 _MAX_BYTES: Final = 4 * 1024 * 1024
 

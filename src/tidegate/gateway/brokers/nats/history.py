@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.nats.records import Record
     from tidegate.gateway.brokers.nats.store import ChannelStore
 
-__all__ = ["read_page"]
 
 _READ_RECORDS: Final = 256
 _READ_BYTES: Final = 256 * 1024

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import PublishRequest
     from tidegate.gateway.brokers.nats.store import ChannelStore
 
-__all__ = ["BatchPublisher", "build_error"]
 
 _BATCH_EVENTS: Final = 256
 _BATCH_BYTES: Final = 256 * 1024

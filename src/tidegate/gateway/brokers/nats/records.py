@@ -28,7 +28,6 @@ from tidegate.gateway.position import NONE, make_position, number_of
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import PublishRequest
 
-__all__ = ["Record", "State", "decode_record", "encode_event", "first_sequence"]
 
 _INDEX_BITS: Final = 10
 

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.nats.records import State
     from tidegate.gateway.brokers.nats.store import ChannelStore
 
-__all__ = ["Retention"]
 
 _log = logging.getLogger("tidegate.gateway")
 

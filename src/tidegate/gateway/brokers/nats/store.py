@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Head, HistoryPolicy
     from tidegate.gateway.brokers.nats.records import Record
 
-__all__ = ["RENEWAL", "ChannelStore"]
 
 RENEWAL: Final = 6 * 3600.0
 """The age in seconds at which a read rewrites a channel's last record to keep it alive."""

@@ -56,7 +56,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import BrokerSink
 
-__all__ = ["PostgresBroker"]
 
 _log = logging.getLogger("tidegate.gateway")
 

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
     from tidegate.backends.sql import Database
 
-__all__ = ["NOT_RUNNING", "Pool", "was_not_executed"]
 
 NOT_RUNNING: Final = "the broker is not running"
 _NOT_EXECUTED: Final = "The statement had no effect."

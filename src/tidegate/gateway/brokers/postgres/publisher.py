@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.postgres.pool import Pool
     from tidegate.gateway.brokers.postgres.rows import Event
 
-__all__ = ["BatchPublisher"]
 
 _BATCH_EVENTS: Final = 1000
 _BATCH_BYTES: Final = 4 * 1024 * 1024

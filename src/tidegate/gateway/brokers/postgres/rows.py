@@ -18,16 +18,6 @@ if TYPE_CHECKING:
     from tidegate.checkpoints import Append
     from tidegate.gateway.brokers.base import HistoryPolicy, PublishRequest
 
-__all__ = [
-    "Event",
-    "decode_event",
-    "decode_results",
-    "encode_batch",
-    "encode_policy",
-    "prepare",
-    "prepare_append",
-    "unavailable",
-]
 
 _MAX_SECONDS: Final = 1e11
 _MAX_INDEXED_BYTES: Final = 1000

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.postgres.rows import Event
 
-__all__ = ["AppendStage"]
 
 _CURRENT: Final[ContextVar[AppendStage | None]] = ContextVar("tidegate_stage", default=None)
 _ARGUMENTS: Final = [f"staged_{index}" for index in range(len(encode_batch((), ())))]

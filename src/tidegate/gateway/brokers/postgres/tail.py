@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import BrokerSink
     from tidegate.gateway.brokers.postgres.pool import Pool
 
-__all__ = ["Tail"]
 
 _log = logging.getLogger("tidegate.gateway")
 

@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.cluster.base import ClusterStores
 
-__all__ = ["RedisBroker"]
 
 _log = logging.getLogger("tidegate.gateway")
 

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.brokers.redis.router import Router
 
-__all__ = ["HistoryReader"]
 
 _BATCH_READS: Final = 64
 

@@ -37,16 +37,6 @@ if TYPE_CHECKING:
     from tidegate.backends.redis import RedisUrl
     from tidegate.gateway.brokers.base import HistoryPolicy
 
-__all__ = [
-    "Layout",
-    "Partition",
-    "decode_entry",
-    "decode_message",
-    "encode_policy",
-    "load_script",
-    "to_position",
-    "to_stream_id",
-]
 
 _SLOTS: Final = 16384
 _CLUSTER_PARTITIONS: Final = 128

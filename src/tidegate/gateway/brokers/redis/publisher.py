@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.brokers.redis.router import Router
 
-__all__ = ["BatchPublisher", "unavailable"]
 
 _BATCH_EVENTS: Final = 128
 _BATCH_BYTES: Final = 512 * 1024

@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from tidegate.backends.redis import RedisUrl
     from tidegate.backends.redis_connection import Argument
 
-__all__ = ["Router", "gather_all"]
-
 
 async def gather_all(calls: Iterable[Awaitable[object]]) -> None:
     """Run calls concurrently, and raise the first error only after all have finished."""

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.brokers.redis.router import Router
 
-__all__ = ["Subscriber"]
 
 _log = logging.getLogger("tidegate.gateway")
 

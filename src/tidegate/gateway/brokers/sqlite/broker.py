@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.sqlite.schema import Synchronous
     from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
-__all__ = ["SqliteBroker"]
 
 _Outcome = tuple[PublishResult | PublishError, Publication | None]
 

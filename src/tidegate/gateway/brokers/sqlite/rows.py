@@ -21,16 +21,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import HistoryPolicy
 
-__all__ = [
-    "CHANNEL_COLUMNS",
-    "SELECT_CHANNEL",
-    "TOUCH_SECONDS",
-    "UPDATE_CHANNEL",
-    "ChannelRow",
-    "read_heads",
-    "read_page",
-    "read_snapshot",
-]
 
 TOUCH_SECONDS: Final = 3600.0
 """Reads update a channel's last-use time at most this often."""

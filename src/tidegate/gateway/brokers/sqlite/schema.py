@@ -18,19 +18,6 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import Self
 
-__all__ = [
-    "APPLICATION_ID",
-    "CHECKPOINTS",
-    "SCHEMA_VERSION",
-    "FileLock",
-    "Synchronous",
-    "checked_synchronous",
-    "connect",
-    "create_file",
-    "open_reader",
-    "open_writer",
-    "read_pragma",
-]
 
 _logger = logging.getLogger(__name__)
 _creating = threading.Lock()

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
-__all__ = ["DiskSpace"]
 
 _MIB: Final = 1024 * 1024
 _AMPLE_BYTES: Final = 256 * _MIB

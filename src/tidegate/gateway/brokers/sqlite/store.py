@@ -41,7 +41,6 @@ from tidegate.gateway.position import NONE, is_position, make_position, next_num
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator
 
-__all__ = ["ITEM_ERRORS", "SqliteStore"]
 
 ITEM_ERRORS: Final = (
     OverflowError,

@@ -16,7 +16,6 @@ from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-__all__ = ["Job", "JobThread", "WorkerContext"]
 
 _logger = logging.getLogger(__name__)
 

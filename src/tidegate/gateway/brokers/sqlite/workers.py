@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.sqlite.schema import Synchronous
 
-__all__ = ["Reader", "Writer"]
 
 _logger = logging.getLogger(__name__)
 

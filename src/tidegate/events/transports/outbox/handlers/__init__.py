@@ -1,3 +1,1 @@
 """Durable in-process handlers: the database holds a job per event and subscription."""
-
-__all__: list[str] = []

@@ -14,8 +14,6 @@ if TYPE_CHECKING:
 
     from tidegate.events.sql.tables import Tables
 
-__all__ = ["HandlerInfo", "has_job_status", "list_handlers"]
-
 
 class HandlerInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A registered subscription.

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
     from tidegate.events.transports.outbox.writer import Writer
 
-__all__ = ["Job", "JobStore"]
-
 
 class Job(msgspec.Struct):
     """An event for one subscription, while a worker holds it.

@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.writer import Writer
     from tidegate.health import Problems
 
-__all__ = ["HandlerQueue"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _POLL: Final = 0.1

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
     from tidegate.events.transports.outbox.row import Row
 
-__all__ = ["Identity", "Registry", "addressees", "matching"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _CHUNK: Final = 200

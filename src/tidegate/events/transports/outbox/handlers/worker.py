@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.handlers.jobs import Job, JobStore
     from tidegate.events.transports.outbox.lease import Lease
 
-__all__ = ["Worker"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _ONCE: Final = Retry(attempts=1)
