@@ -1,6 +1,8 @@
 """Order per channel, independent targets, and how relays share them."""
 
 import asyncio
+import json
+import random
 
 import httpx
 import pytest
@@ -12,6 +14,7 @@ from tests.events.outbox.support import (
     live_bus,
     make_bus,
     sql,
+    sync_engine,
     to_channels,
     until_history,
     until_status,
@@ -32,11 +35,12 @@ class Calls(Middleware):
     """Records the size of each batch for `live`, and raises `error` if it is set."""
 
     def __init__(self, error=None):
-        self.sizes, self.error = [], error
+        self.sizes, self.numbers, self.error = [], [], error
 
     async def around_send(self, transport, frames, send):
         if transport == "live":
             self.sizes.append(len(frames))
+            self.numbers += [json.loads(frame.body)["n"] for frame in frames]
             if self.error:
                 raise self.error
         return await send(frames)
@@ -54,6 +58,45 @@ async def test_a_channel_keeps_its_order_across_keys_and_relays(url):
             if n == 70:
                 await first.stop()
         await until_history(gateway, list(range(90)))
+
+
+async def drain_backlog(url, rows):
+    """Commit a row per ``(key, *channels)``, and return their indexes in the order of sending."""
+    async with live_bus(url, LiveTransport(), relay=False) as writer:
+        with sync_engine(url).begin() as tx:
+            for n, (key, *channels) in enumerate(rows):
+                await writer.publish(to_channels(n, *channels), key=key, tx=tx)
+    gateway, calls = Gateway(), Calls()
+    relay = live_bus(url, LiveTransport(gateway), middlewares=[calls], batch_size=10)
+    async with gateway, relay:
+        await until_status(relay, backlog=0)
+    assert sorted(calls.numbers) == list(range(len(rows)))
+    return calls.numbers
+
+
+async def test_only_unrelated_rows_overtake_a_busy_channel(url):
+    backlog = [(f"key {n}", "busy") for n in range(50)]
+    shared = [
+        ("key 49", "a"),
+        (None, "a", "b"),
+        ("other", "b"),
+        ("other", "c"),
+        (None, "busy", "d"),
+    ]
+    sent = await drain_backlog(url, [*backlog, *shared, ("free", "e"), (None, "e")])
+    assert sent == [*range(10), 55, 56, *range(10, 55)]
+
+
+async def test_overtaking_keeps_the_order_of_every_key_and_channel(url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.transports.outbox.lookahead._TIME_SHARE", 1)
+    rng, rows = random.Random(1), []
+    for n in range(300):
+        names = [f"busy{n // 60}" if rng.random() < 0.75 else f"c{rng.randrange(40)}" for _ in "12"]
+        rows.append((rng.choice([None, f"k{rng.randrange(60)}"]), *names[: 1 + (n % 20 == 0)]))
+    sent = await drain_backlog(url, rows)
+    assert sent != sorted(sent)
+    for name in {name for row in rows for name in row} - {None}:
+        assert (numbers := [n for n in sent if name in rows[n]]) == sorted(numbers)
 
 
 async def test_a_failed_row_holds_its_channels_until_its_gap_is_stored(url):

@@ -17,6 +17,7 @@ from tidegate.events.retry import Retry
 from tidegate.events.transports.base import Frame
 from tidegate.events.transports.outbox.holds import Holds
 from tidegate.events.transports.outbox.lease import LeaseLost
+from tidegate.events.transports.outbox.lookahead import Lookahead
 from tidegate.events.transports.outbox.sender import (
     UNAVAILABLE,
     Item,
@@ -83,6 +84,7 @@ class Lane:
         self._context = context
         self._config = config
         self._retry = retry_policy(config)
+        self._lookahead = Lookahead(store)
         self._wakeup = asyncio.Event()
         self._stop = asyncio.Event()
         self._poll = _MIN_POLL
@@ -168,6 +170,7 @@ class Lane:
             self._holds = Holds(store, by_channel=self._sender.has_channels and alone)
         if claim.after_crash:
             claim.after_crash, self._suspects = False, self._config.batch_size
+            self._lookahead.suspend()  # so that a row that kills relays is among the suspects
         if not self._may_send():
             return "idle"
         await self._sender.verify()
@@ -179,7 +182,10 @@ class Lane:
             self._suspects = 0
             if not self._holds.waiting:
                 self._report_recovery()
-        if await self._process(pending, retrying=False) or busy:
+        progress = await self._process(pending, retrying=False)
+        if self._sender.has_channels and (progress or not pending):
+            await self._process(await self._lookahead.read(pending, limit), retrying=False)
+        if progress or busy:
             return "busy"
         return "stalled" if pending else "idle"
 

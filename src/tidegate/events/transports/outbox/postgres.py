@@ -168,12 +168,19 @@ class PostgresStore(Store):
     def _above_floor(self) -> sa.ColumnElement[bool]:
         # "pending" sorts after every other status. With `status = 'pending'` the planner could
         # walk the primary key instead, through all delayed and blocked rows.
-        start = sa.tuple_(sa.literal("pending"), sa.bindparam("floor", type_=sa.BigInteger))
-        return sa.tuple_(*self._outbox.c["status", "id"]) > start
+        return sa.tuple_(*self._outbox.c["status", "id"]) > _pending_at("floor")
+
+    def _up_to_last(self) -> sa.ColumnElement[bool]:
+        return sa.tuple_(*self._outbox.c["status", "id"]) <= _pending_at("last")
 
     def _in_slots(self) -> sa.ColumnElement[bool]:
         slots = sa.bindparam("slots", type_=ARRAY(sa.SmallInteger))
         return sa.func.array_position(slots, self._outbox.c.slot).is_not(None)
+
+    def _is_one_of(self, column: sa.ColumnElement[Any], name: str) -> sa.ColumnElement[bool]:
+        # IS TRUE makes the planner hash the values instead of joining them.
+        values = sa.cast(sa.bindparam(name), ARRAY(column.type))
+        return column.in_(sa.select(sa.func.unnest(values))).is_(sa.true())
 
 
 class Listener:
@@ -212,6 +219,10 @@ class Listener:
             finally:
                 self.active = False
                 await _discard(connection)
+
+
+def _pending_at(parameter: str) -> sa.Tuple:
+    return sa.tuple_(sa.literal("pending"), sa.bindparam(parameter, type_=sa.BigInteger))
 
 
 async def _unwrap(connection: AsyncConnection) -> tuple[Any, Watch]:

@@ -37,6 +37,7 @@ SAMPLE_ROWS: Final = 1000
 """The floor is worth raising once it is this many ids behind."""
 
 _RESCAN_INTERVAL: Final = 30.0
+_LOOKAHEAD_IDS: Final = 200_000
 _INSERT_SECONDS: Final = 5.0
 """The longest that MySQL is assumed to take from assigning an id to writing the row."""
 
@@ -74,8 +75,16 @@ class Store:
         self._metadata = outbox.c[Row.__struct_fields__[:-1]]
         self._own = self._in_slots() & needs(outbox, target)
         self._own_pending = self._own & has_status(outbox, target, "pending")
-        self._pending = self._select_batch(
-            self._above_floor() & self._own_pending, "tidegate_outbox_status"
+        pending = self._above_floor() & self._own_pending
+        self._pending = self._select_batch(pending, "tidegate_outbox_status")
+        pending &= self._up_to_last()
+        skipped = self._is_one_of(outbox.c.channels, "channels")
+        self._past = self._select_batch(pending & ~skipped, "tidegate_outbox_status")
+        self._skipped_keys = (
+            sa.select(outbox.c.event_key)
+            .with_hint(outbox, "FORCE INDEX (tidegate_outbox_status)", "mysql")
+            .where(pending, skipped, self._is_one_of(outbox.c.event_key, "keys"))
+            .distinct()
         )
         self._failed = self._select_aside("failed")
         self._aside = self._select_aside("failed", "blocked")
@@ -107,6 +116,21 @@ class Store:
         if rows:
             self._seen = max(self._seen, rows[-1].id)
         return rows
+
+    async def read_past(
+        self, channels: list[str], position: int, limit: int
+    ) -> tuple[list[Row], list[bytes]]:
+        """Return the oldest pending rows of other channels, and the keys that skipped rows share.
+
+        The search ends `_LOOKAHEAD_IDS` after ``position``.
+        """
+        values = {"channels": channels, "slots": self.slots, "floor": self._floor}
+        found = await self._fetch(self._past, limit=limit, last=position + _LOOKAHEAD_IDS, **values)
+        rows = [Row(*row) for row in found]
+        if not (keys := list({row.event_key for row in rows} - {None})):
+            return rows, []
+        found = await self._fetch(self._skipped_keys, keys=keys, last=rows[-1].id, **values)
+        return rows, [key for (key,) in found]
 
     async def read_failed(self, ids: list[int]) -> list[Row]:
         """Return as many of some failed rows as fit in a batch."""
@@ -221,8 +245,14 @@ class Store:
     def _above_floor(self) -> sa.ColumnElement[bool]:
         return (self._outbox.c.status == "pending") & (self._outbox.c.id > sa.bindparam("floor"))
 
+    def _up_to_last(self) -> sa.ColumnElement[bool]:
+        return self._outbox.c.id <= sa.bindparam("last")
+
     def _in_slots(self) -> sa.ColumnElement[bool]:
-        return self._outbox.c.slot.in_(sa.bindparam("slots", expanding=True))
+        return self._is_one_of(self._outbox.c.slot, "slots")
+
+    def _is_one_of(self, column: sa.ColumnElement[Any], name: str) -> sa.ColumnElement[bool]:
+        return column.in_(sa.bindparam(name, expanding=True))
 
     def _select_batch(
         self, condition: sa.ColumnElement[bool], index: str
