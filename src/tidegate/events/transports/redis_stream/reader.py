@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 _MAX_HEARTBEAT: Final = 1.0
 _ERROR_PAUSE: Final = 0.25
+_ACK_DELAY: Final = 0.02
+"""While handlers have more to do, acknowledgements are collected for this long."""
 _MIN_RECHECK: Final = 0.002
 _MAX_RECHECK: Final = 0.25
 _READ_PAST_AFTER: Final = 0.1
@@ -68,7 +70,7 @@ class Reader:
         self._keys: dict[bytes, bytes] = {}
         self._reclaimed: set[bytes] = set()
         self._in_sync = False  # whether _active covers everything pending for this consumer
-        self._waiting_since = self._recheck_at = 0.0
+        self._waiting_since = self._recheck_at = self._ack_at = 0.0
         self._heartbeat_at = self._claim_at = self._paused_until = 0.0
 
     async def join(self, start_id: str | None = None) -> None:
@@ -82,9 +84,11 @@ class Reader:
 
     def due_at(self) -> float:
         """Return the monotonic time at which `step` has work to do."""
-        if self._acks or self._dead or (self.tail is None and self._demand()):
+        if self._dead or (self.tail is None and self._demand()):
             return self._paused_until
         due = min(self._heartbeat_at, self._recheck_at) if self._waiting else self._heartbeat_at
+        if self._acks:
+            due = min(due, self._ack_at if self._consumer.dispatcher.runnable else 0.0)
         return max(due, self._paused_until)
 
     async def step(self, reapers: asyncio.Semaphore) -> None:
@@ -177,6 +181,7 @@ class Reader:
             "poll", self._name, b" ".join(acks), active, count, self._consumer.free_bytes
         )
         del self._acks[: len(acks)]
+        self._ack_at = monotonic() + _ACK_DELAY
         if count:
             self.tail = tail
         self._move_floor(oldest, tail)
