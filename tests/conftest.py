@@ -32,6 +32,9 @@ sys.dont_write_bytecode = False
 # Debian installs nginx here, which is not on an ordinary user's PATH.
 os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])
 
+# With the default threshold, collections take much of the time of imports and SQL compilation.
+gc.set_threshold(50_000)
+
 
 def pytest_collection_finish():
     """Keep the collected tests out of garbage collections, which many tests trigger."""
@@ -62,6 +65,9 @@ def postgres():
     from tests.databases import postgres_server
 
     with postgres_server() as server:
+        # Otherwise it keeps visiting the databases of finished tests.
+        server.execute("ALTER SYSTEM SET autovacuum = off")
+        server.execute("SELECT pg_reload_conf()")
         yield server
 
 

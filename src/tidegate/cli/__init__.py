@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from typing import NoReturn
 
@@ -9,6 +10,7 @@ from tidegate.cli.streams import prepare_standard_streams
 from tidegate.errors import MissingExtra
 
 _EXTRA_PACKAGES = {"typer", "rich", "httpx"}
+_GC_THRESHOLD = 10_000  # with the default, collections take a fifth of the startup time
 
 
 def main() -> None:
@@ -17,6 +19,7 @@ def main() -> None:
     Errors are printed as one line on stderr. The status is 2 for invalid arguments or input, 130
     after Ctrl-C, and 1 for other failures.
     """
+    gc.set_threshold(_GC_THRESHOLD)
     try:
         prepare_standard_streams()
         status = _run()
@@ -35,6 +38,7 @@ def _run() -> int:
         if package not in _EXTRA_PACKAGES:
             raise
         _exit_missing_extra(package)
+    gc.freeze()
     return run()
 
 
