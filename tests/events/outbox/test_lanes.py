@@ -6,6 +6,7 @@ import random
 
 import httpx
 import pytest
+import redis.asyncio
 import sqlalchemy as sa
 
 from tests.events.outbox.support import (
@@ -60,12 +61,17 @@ async def test_a_channel_keeps_its_order_across_keys_and_relays(url):
         await until_history(gateway, list(range(90)))
 
 
-async def drain_backlog(url, rows):
-    """Commit a row per ``(key, *channels)``, and return their indexes in the order of sending."""
+async def commit_backlog(url, rows):
+    """Commit a row per ``(key, *channels)``."""
     async with live_bus(url, LiveTransport(), relay=False) as writer:
         with sync_engine(url).begin() as tx:
             for n, (key, *channels) in enumerate(rows):
                 await writer.publish(to_channels(n, *channels), key=key, tx=tx)
+
+
+async def drain_backlog(url, rows):
+    """Return the indexes of the rows in the order of sending."""
+    await commit_backlog(url, rows)
     gateway, calls = Gateway(), Calls()
     relay = live_bus(url, LiveTransport(gateway), middlewares=[calls], batch_size=10)
     async with gateway, relay:
@@ -97,6 +103,53 @@ async def test_overtaking_keeps_the_order_of_every_key_and_channel(url, monkeypa
     assert sent != sorted(sent)
     for name in {name for row in rows for name in row} - {None}:
         assert (numbers := [n for n in sent if name in rows[n]]) == sorted(numbers)
+
+
+@sqlite_only
+async def test_an_overtaking_row_that_cannot_be_sent_steps_aside(url):
+    class Unreachable(Calls):
+        async def around_send(self, transport, frames, send):
+            if "quiet" in frames[0].channels:
+                return [TransportUnavailable("no route")]
+            return await super().around_send(transport, frames, send)
+
+    await commit_backlog(url, [*[(None, "busy")] * 40, (None, "quiet")])
+    gateway, calls = Gateway(), Unreachable()
+    async with (
+        gateway,
+        live_bus(url, LiveTransport(gateway), middlewares=[calls], batch_size=10) as bus,
+    ):
+        await until_status(bus, failed=1, pending=0)
+    assert calls.sizes == [10] * 4
+
+
+@sqlite_only
+async def test_overtaking_rows_that_were_stored_but_not_recorded_are_not_repeated(url, redis_url):
+    class Stall(Middleware):
+        """Hangs after the second batch has been stored."""
+
+        batches = 0
+
+        async def around_send(self, transport, frames, send):
+            results = await send(frames)
+            self.batches += 1
+            return results if self.batches < 2 else await asyncio.Event().wait()
+
+    await commit_backlog(url, [*[(None, "busy")] * 50, (None, "quiet")])
+    async with Gateway(redis_url) as gateway, redis.asyncio.from_url(redis_url) as client:
+        for size in 10, 1:  # Batches of one row are never overtaken.
+            stall = Stall()
+            async with live_bus(
+                url, LiveTransport(gateway), middlewares=[stall], batch_size=size
+            ) as bus:
+                await eventually(lambda: stall.batches == 2)  # noqa: B023
+                await bus.stop(0.5)
+            await until_history(gateway, [50], "quiet")
+        await client.delete(*await client.keys("*idempotency*"))
+        async with live_bus(url, LiveTransport(gateway)) as bus:
+            await until_status(bus, backlog=0)
+        await until_history(gateway, list(range(50)), "busy")
+        await until_history(gateway, [50], "quiet")
 
 
 async def test_a_failed_row_holds_its_channels_until_its_gap_is_stored(url):

@@ -133,6 +133,10 @@ class Appender(Sender):
             partition.batch, partition.digest = progress.batch, self._partitions.digests[index]
         return self._journal.write(progress, batch)
 
+    def drained(self) -> None:
+        """Stop listing the entries of rows that were purged."""
+        self._partitions.unrecorded.clear()
+
     async def _deliver(
         self, items: list[Item], frames: Sequence[Frame], repair: Mapping[Item, Sent] | None = None
     ) -> Results:
@@ -197,6 +201,7 @@ class Appender(Sender):
             position = position or Position(recorded.base)
             recorded.store, recorded.base = checkpoint.store, min(recorded.base, position.batch)
             partitions.stored[index] = position.listed()
+            partitions.unrecorded[index] = position.unrecorded(recorded.batch)
             if not position.includes(recorded.batch, recorded.digest):
                 behind[index] = position
         if emptied:

@@ -181,10 +181,12 @@ class Lane:
         if not due and not pending:
             self._suspects = 0
             if not self._holds.waiting:
+                self._sender.drained()
                 self._report_recovery()
         progress = await self._process(pending, retrying=False)
         if self._sender.has_channels and (progress or not pending):
-            await self._process(await self._lookahead.read(pending, limit), retrying=False)
+            ahead = await self._lookahead.read(pending, limit)
+            await self._process(ahead, retrying=False, overtaking=True)
         if progress or busy:
             return "busy"
         return "stalled" if pending else "idle"
@@ -192,7 +194,7 @@ class Lane:
     def _batch_limit(self, *, retrying: bool) -> int:
         return 1 if self._suspects else self._limits[retrying]
 
-    async def _process(self, rows: list[Row], *, retrying: bool) -> bool:
+    async def _process(self, rows: list[Row], *, retrying: bool, overtaking: bool = False) -> bool:
         """Send rows and record the results; return whether the lane made progress."""
         if not rows or not self._may_send():
             return False
@@ -221,7 +223,9 @@ class Lane:
             counted = await self._count_suspect(items[0])
             started = time.monotonic()
             results = await self._sender.send(items, frames)
-            available = self._observe(results, time.monotonic() - started, retrying=retrying)
+            seconds = time.monotonic() - started
+            # Overtaking rows follow a batch that made progress, so their failure is their own.
+            available = overtaking or self._observe(results, seconds, retrying=retrying)
             progress |= available
             dead = self._apply(items, frames, results, available=available)
             changed += [

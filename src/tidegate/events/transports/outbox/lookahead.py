@@ -8,6 +8,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from tidegate.events.transports.outbox.sender import order_keys
+from tidegate.events.transports.outbox.store import MAX_BATCH_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
@@ -32,7 +33,7 @@ class Lookahead:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._busy: list[str] = []  # values of the channels column
+        self._passed: list[str] = []  # values of the channels column
         self._search_at = 0.0
 
     def suspend(self) -> None:
@@ -41,26 +42,33 @@ class Lookahead:
 
     async def read(self, batch: list[Row], limit: int) -> list[Row]:
         """Return rows to send out of turn, given the oldest rows, which were just processed."""
-        if len(batch) < limit:
-            self._busy, self._search_at = [], 0.0
+        if not _is_full(batch, limit):
+            self._passed, self._search_at = [], 0.0
             return []
         started = time.monotonic()
         if started < self._search_at or not (busy := _find_busy(batch)):
             return []
-        self._busy = list(dict.fromkeys(busy + self._busy))[:_MAX_BUSY]
-        rows, keys = await self._store.read_past(self._busy, batch[-1].id, limit)
-        self._search_at = started + (time.monotonic() - started) / _TIME_SHARE
+        busy += self._passed
+        try:
+            rows, keys = await self._store.read_past(busy, batch[-1].id, limit)
+        finally:
+            self._search_at = started + (time.monotonic() - started) / _TIME_SHARE
+        # Further backlogs can hide the quiet channels too, so the next searches skip them in turn.
+        more = _find_busy(rows) if _is_full(rows, limit) and len(busy) < _MAX_BUSY else []
+        self._passed = self._passed + more if more else []
         held: set[Hashable] = {(key,) for key in keys}
-        held.update(*(channels.split() for channels in self._busy))
+        held.update(*(channels.split() for channels in busy))
         free = []
         for row in rows:
             if held.isdisjoint(order := order_keys(row, by_channel=True)):
                 free.append(row)
             else:
                 held.update(order)
-        if len(rows) == limit:  # a second backlog can hide the quiet channels too
-            self._busy += _find_busy(rows)
         return free
+
+
+def _is_full(rows: list[Row], limit: int) -> bool:
+    return len(rows) >= limit or sum(len(row.frame) for row in rows) >= MAX_BATCH_BYTES
 
 
 def _find_busy(rows: list[Row]) -> list[str]:

@@ -2,6 +2,9 @@
 
 A checkpoint's value is ``NUMBER:DIGEST:FINGERPRINTS``. It says that the partition has all journal
 batches before that number, and the listed entries. ``NUMBER`` alone includes all of that batch.
+
+A fourth field lists stored entries of an earlier batch that never reached the journal. Their rows
+are still in the queue, and may be behind a backlog that they had overtaken.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from tidegate.events.transports.outbox.journal import Batch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+    from collections.abc import Set as AbstractSet
 
     from tidegate.events.transports.outbox.journal import Sent
     from tidegate.events.transports.relay_target import Entry, RelayTarget
@@ -32,24 +36,32 @@ class Position(NamedTuple):
     batch: int
     digest: int | None = None
     fingerprints: bytes = b""
+    carried: bytes = b""
 
     @classmethod
-    def of(cls, batch: int, entries: Iterable[Sent]) -> Position:
+    def of(
+        cls, batch: int, entries: Iterable[Sent], unrecorded: AbstractSet[bytes] = frozenset()
+    ) -> Position:
         """Return the position after some entries of a batch."""
-        fingerprints = b"".join([one.fingerprint() for one in entries])
-        return cls(batch, zlib.crc32(fingerprints), fingerprints[: 8 * _MAX_FINGERPRINTS])
+        own = [one.fingerprint() for one in entries]
+        carried = sorted(unrecorded - set(own))[: max(0, _MAX_FINGERPRINTS - len(own))]
+        listed = b"".join(own[:_MAX_FINGERPRINTS])
+        return cls(batch, zlib.crc32(b"".join(own)), listed, b"".join(carried))
 
     @classmethod
     def parse(cls, value: str) -> Position:
         """The inverse of `encode`."""
         batch, *rest = value.split(":")
-        return cls(int(batch), int(rest[0]), base64.b64decode(rest[1])) if rest else cls(int(batch))
+        if not rest:
+            return cls(int(batch))
+        return cls(int(batch), int(rest[0]), *map(base64.b64decode, rest[1:3]))
 
     def encode(self) -> str:
         """Return the checkpoint value."""
         if self.digest is None:
             return str(self.batch)
-        return f"{self.batch}:{self.digest}:{base64.b64encode(self.fingerprints).decode()}"
+        lists = (self.fingerprints, self.carried) if self.carried else (self.fingerprints,)
+        return f"{self.batch}:{self.digest}:{b':'.join(map(base64.b64encode, lists)).decode()}"
 
     def includes(self, batch: int, digest: int | None) -> bool:
         """Return whether the partition has a recorded batch whole."""
@@ -57,7 +69,15 @@ class Position(NamedTuple):
 
     def listed(self) -> set[bytes]:
         """Return the fingerprints."""
-        return {self.fingerprints[i : i + 8] for i in range(0, len(self.fingerprints), 8)}
+        return _split(self.fingerprints + self.carried)
+
+    def unrecorded(self, last_batch: int) -> set[bytes]:
+        """Return the fingerprints that a journal lacks if it ends with ``last_batch``."""
+        return self.listed() if self.batch > last_batch else _split(self.carried)
+
+
+def _split(fingerprints: bytes) -> set[bytes]:
+    return {fingerprints[i : i + 8] for i in range(0, len(fingerprints), 8)}
 
 
 class Partitions:
@@ -67,6 +87,7 @@ class Partitions:
         checkpoints: ``None`` for a partition that must be read again before it is appended to.
             Empty if the target keeps none.
         stored: fingerprints of entries that the target is known to have. They are not sent again.
+        unrecorded: those of them whose rows are still in the queue.
         batch: what was accepted and is not in the journal yet.
         digests: of each partition's entries in that batch.
         failed: set when an append fails.
@@ -75,6 +96,7 @@ class Partitions:
     def __init__(self, target: RelayTarget, source: str, timeout: float) -> None:
         self.checkpoints: list[Checkpoint | None] = []
         self.stored: dict[int, set[bytes]] = {}
+        self.unrecorded: dict[int, set[bytes]] = {}
         self.batch = Batch()
         self.digests: dict[int, int] = {}
         self.failed = False
@@ -141,7 +163,8 @@ class Partitions:
             if stored := self.stored.get(index):
                 new = [place for place in places if records[place].fingerprint() not in stored]
             accepted = [*self.batch.entries.get(index, ()), *(records[place] for place in places)]
-            position = None if number is None else Position.of(number, accepted)
+            unrecorded = self.unrecorded.get(index, set())
+            position = None if number is None else Position.of(number, accepted, unrecorded)
             after = (
                 Checkpoint(expected.store, position.encode())
                 if position
@@ -164,4 +187,5 @@ class Partitions:
             self.checkpoints[index] = after
             if position is not None:
                 self.batch.entries[index], self.digests[index] = accepted, position.digest or 0
+                self.unrecorded[index] = _split(position.carried)
         return rest

@@ -126,6 +126,9 @@ class Sender:
     def recorded(self) -> None:
         """Note that the effect has committed."""
 
+    def drained(self) -> None:
+        """Note that no row is waiting."""
+
     async def _publish(
         self,
         frames: list[Frame],
