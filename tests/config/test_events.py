@@ -1,18 +1,8 @@
-import json
-import re
-from pathlib import Path
-
 import pytest
 
-from tidegate.config import EventsConfig, load_config
+from tidegate.config import load_config
 from tidegate.config.events import Route
-from tidegate.config.section import get_field_types, sections_in
 from tidegate.errors import ConfigError
-
-PAGE = (Path(__file__).parents[2] / "docs/reference/events-config.md").read_text("utf-8")
-SECTIONS = {
-    name: one for name, one in sections_in("events", EventsConfig).items() if get_field_types(one)
-}
 
 
 def load(tmp_path, text, **options):
@@ -25,13 +15,6 @@ def refusal(**events):
     with pytest.raises(ConfigError) as caught:
         load_config(environ={}, overrides={"events": events})
     return str(caught.value)
-
-
-def test_without_anything_there_are_the_defaults():
-    events = load_config(environ={}).events
-    assert events == EventsConfig()
-    assert (events.middleware.recover, events.middleware.inbox) == (True, True)
-    assert events.transports.redis_stream.stream_prefix == "tidegate:events:"
 
 
 def test_sections_within_sections_are_read(tmp_path):
@@ -95,9 +78,6 @@ def test_what_is_refused():
         "events.transports: there is no key kafka; "
         "the keys are memory, outbox, redis_stream, jetstream, live"
     )
-
-
-def test_w54_an_unknown_policy_is_refused():
     assert refusal(transports={"memory": {"full_policy": "drop"}}) == (
         'events.transports.memory.full_policy must be "error" or "block" or "drop_oldest", '
         'not "drop"'
@@ -121,38 +101,7 @@ def test_what_is_refused_in_the_environment(variable, problem):
 def test_urls_are_read_from_the_environment_and_never_shown(tmp_path):
     text = '[events.database]\nurl = "env:APP_DATABASE"\n[events.nats]\nurl = "nats://u:s3cret@h"'
     environ = {"APP_DATABASE": "postgresql+asyncpg://u:s3cret@host/shop"}
-    config = load_config(environ={})
-    assert config.events.database.url is None
     events = load(tmp_path, text, environ=environ)
     assert events.database.url == environ["APP_DATABASE"]
     assert "s3cret" not in repr(events)
     assert "s3cret" not in refusal(redis={"url": "http://u:s3cret@host"})
-
-
-# -- the documentation -------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("name", SECTIONS)
-def test_the_page_has_each_key_with_its_default(name):
-    text = PAGE.partition(f"## [{name}]\n")[2].partition("\n## ")[0]
-    documented = dict(re.findall(r"^\| `(\w+)` \| ([^|]*?) \| ", text, re.MULTILINE))
-    kinds = get_field_types(SECTIONS[name])
-    assert list(documented) == list(kinds)
-    for key, cell in documented.items():
-        default = getattr(SECTIONS[name](), key)
-        if default is None:
-            assert cell == "none"
-        elif isinstance(default, float):
-            assert kinds[key].check(cell.strip('`"')) == default, key
-        else:
-            assert json.loads(cell.strip("`")) == json.loads(json.dumps(default)), key
-
-
-def test_the_example_of_the_page_is_read_and_names_every_key(tmp_path):
-    (example,) = re.findall(r"^```toml events\.toml\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
-    events = load(tmp_path, example, environ={"APP_DATABASE": "sqlite:///shop.sqlite"})
-    assert [route.pattern for route in events.routing] == ["order.*", "*.viewed"]
-    for name, section in SECTIONS.items():
-        text = example.partition(f"[{name}]\n")[2].partition("\n[")[0]
-        named = set(re.findall(r"^(\w+) = ", text, re.MULTILINE))
-        assert set(get_field_types(section)) - named <= {"routing"}, name

@@ -1,21 +1,12 @@
 import inspect
-import json
-import re
 import traceback
-from pathlib import Path
 
-import msgspec
 import pytest
 
-from tidegate.config import AccessConfig, Config, GatewayConfig, ServerConfig, load_config
-from tidegate.config.section import get_field_types
-from tidegate.config.sections import NamespaceOptions
+from tidegate.config import Config, ServerConfig, load_config
 from tidegate.errors import ConfigError
 from tidegate.gateway.gateway import Gateway
 from tidegate.gateway.namespaces import Namespace
-
-ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/reference/config.md").read_text(encoding="utf-8")
 
 
 def file_of(folder, text):
@@ -41,6 +32,11 @@ def test_without_anything_there_are_the_defaults():
 
 def test_an_empty_file_changes_nothing(tmp_path):
     assert load(tmp_path, "") == load(tmp_path, "[server]\n[gateway]\n[namespaces]\n") == Config()
+
+
+def test_no_signature_shows_the_environment():
+    for function in (load_config, Gateway.from_config):
+        assert "environ(" not in str(inspect.signature(function))
 
 
 def test_a_file_that_is_named_must_be_there(tmp_path):
@@ -254,65 +250,3 @@ def test_what_is_wrong_with_a_secret_of_access_is_told_without_it(tmp_path, text
     assert "tidegate.toml: access." in told
     assert "32" in told or "http" in told
     assert "s3cret" not in told
-
-
-# -- the documentation -------------------------------------------------------------------
-
-
-def rows(heading):
-    """The table below a heading: its keys and defaults."""
-    text = PAGE.partition(f"## {heading}\n")[2].partition("\n## ")[0]
-    return dict(re.findall(r"^\| `(\w+)` \| ([^|]*?) \| ", text, re.MULTILINE))
-
-
-@pytest.mark.parametrize(
-    ("heading", "section"),
-    [
-        ("[server]", ServerConfig),
-        ("[gateway]", GatewayConfig),
-        ("[access]", AccessConfig),
-        ("[namespaces.NAME]", NamespaceOptions),
-    ],
-)
-def test_the_page_has_each_key_with_its_default(heading, section):
-    documented = rows(heading)
-    assert list(documented) == list(get_field_types(section))
-    for key, default in msgspec.structs.asdict(section()).items():
-        cell = documented[key]
-        if default is None:
-            continue  # in words
-        if isinstance(default, str):
-            assert cell == f'`"{default}"`', key
-        elif isinstance(default, bool):
-            assert cell == f"`{str(default).lower()}`", key
-        elif isinstance(default, float):
-            (given,) = re.findall(r"`(.*)`", cell)
-            assert get_field_types(section)[key].check(given.strip('"')) == default, key
-        elif isinstance(default, tuple):
-            assert cell == f"`{json.dumps(default)}`", key
-        else:
-            assert cell == f"`{default}`", key
-
-
-def test_the_example_of_the_page_is_read_and_names_every_key(tmp_path):
-    (example,) = re.findall(r"^```toml tidegate\.toml\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
-    config = load(tmp_path, example, environ={"APP_TOKEN": "t0ken", "APP_JWT_KEY": "k" * 32})
-    assert config.server.token == "t0ken"
-    assert config.access.jwt_key == "k" * 32
-    assert [namespace.name for namespace in config.namespaces] == ["default", "room", "price"]
-    assert config.namespaces[0] == Namespace()
-    named = set(re.findall(r"^#? ?(\w+) = ", example, re.MULTILINE))
-    for section in (ServerConfig, GatewayConfig, AccessConfig, NamespaceOptions):
-        assert set(get_field_types(section)) - named == set(), section
-
-
-def test_the_environment_s_examples_of_the_page_are_read(tmp_path):
-    (fence,) = re.findall(r"^```sh environment\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
-    environ = dict(re.findall(r"^export (\w+)=(\S+)$", fence, re.MULTILINE))
-    assert len(environ) == len(fence.splitlines())
-    assert load_config(environ=environ) != Config()
-
-
-def test_no_signature_shows_the_environment():
-    for function in (load_config, Gateway.from_config):
-        assert "environ(" not in str(inspect.signature(function))

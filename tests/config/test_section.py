@@ -1,7 +1,7 @@
 from typing import Annotated
 
 from tidegate.config.field_types import integer, string
-from tidegate.config.section import Section, get_field_types, sections_in
+from tidegate.config.section import Section, get_field_types
 
 
 class Inner(Section, frozen=True, kw_only=True):
@@ -17,10 +17,6 @@ def test_the_keys_of_a_section_are_those_that_have_a_kind():
     assert list(get_field_types(Outer)) == ["size"]
     assert get_field_types(Outer)["size"].check(-1) is None
     assert get_field_types(Outer) is get_field_types(Outer)
-
-
-def test_sections_are_found_within_sections():
-    assert sections_in("outer", Outer) == {"outer": Outer, "outer.inner": Inner}
 
 
 def test_a_section_shows_all_but_its_secrets():

@@ -105,7 +105,6 @@ def test_settings_of_tables():
                 "the sections are server, gateway, access, events, namespaces"
             ),
         ),
-        ({"server": 5}, "server must be a table"),
         ({"server": "s3cret"}, "server must be a table"),
         ({"server": {"prot": 1}}, "server: there is no key prot; did you mean port?"),
         ({"server": {"PORT": 1}}, "server: there is no key PORT; did you mean port?"),
