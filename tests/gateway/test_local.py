@@ -78,6 +78,7 @@ async def test_a_tail_that_was_never_sent_is_found_by_the_idle_check():
         local.verified -= 60
         await reader.events(1)
         assert h.broker.count("heads") >= 1
+        assert h.node.statistics().gaps_healed == 1
 
 
 async def test_the_idle_check_compares_with_what_was_held_when_it_was_sent():

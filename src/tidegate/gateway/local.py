@@ -531,7 +531,7 @@ class LocalChannel:
             self._stale = True
             self._healing = gap is None and chain.head != after
             return
-        if gap is None and received:
+        if gap is None and (received or (was_stale and chain.head != after)):
             self.counts.gaps_healed += 1
         self.verified = self._monotonic()
         self._offer_unlinked()
