@@ -15,8 +15,10 @@ from tests.databases import pgbouncer
 from tests.events.outbox.support import (
     ASYNC_DRIVERS,
     Sink,
+    create_tables,
     item,
     make_bus,
+    postgres_only,
     sql,
     sync_engine,
     with_driver,
@@ -35,12 +37,11 @@ servers = pytest.mark.parametrize(
     ["postgresql", pytest.param("mariadb", marks=LONG), pytest.param("mysql", marks=LONG)],
     indirect=True,
 )
-postgres_only = pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
 
 
 @pytest.fixture
 async def url(database_url):
-    await upgrade(database_url)
+    await create_tables(database_url)
     Base.metadata.create_all(sync_engine(database_url))
     return database_url
 
@@ -129,7 +130,7 @@ async def inject(fault, proxy, url, caplog=None):
 async def until_orders(url, count):
     async with asyncio.timeout(60):
         while len(await sql(url, "SELECT * FROM orders")) != count:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.15)
 
 
 def make_worker(url, redis_url, **options):

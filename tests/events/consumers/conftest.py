@@ -1,9 +1,9 @@
 import pytest
 
 from tests.events.consumers.support import NatsBackend, RedisBackend
+from tests.events.outbox.support import create_tables
 from tests.nats_servers import nats_server
 from tests.redis_servers import redis_server
-from tidegate.events.sql import upgrade
 
 
 @pytest.fixture
@@ -26,12 +26,9 @@ def backend(request):
 
 @pytest.fixture
 async def url(database_url):
-    await upgrade(database_url)
-    return database_url
+    return await create_tables(database_url)
 
 
 @pytest.fixture
 async def sqlite_url(tmp_path):
-    url = f"sqlite:///{tmp_path}/events.db"
-    await upgrade(url)
-    return url
+    return await create_tables(f"sqlite:///{tmp_path}/events.db")

@@ -92,13 +92,15 @@ def record(bus, group="g", pattern="item", **options):
 
 
 async def until(condition, seconds=40):
-    deadline = time.monotonic() + seconds
+    deadline, pause = time.monotonic() + seconds, 0.01
     while True:
         result = condition()
-        if result := await result if inspect.isawaitable(result) else result:
+        if inspect.isawaitable(result):  # a query, so poll less and less often
+            result, pause = await result, min(pause * 1.5, 0.2)
+        if result:
             return result
         assert time.monotonic() < deadline, "timed out"
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(pause)
 
 
 async def groups(bus):

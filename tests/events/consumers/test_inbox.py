@@ -18,7 +18,7 @@ from tests.events.consumers.support import (
     record,
     until,
 )
-from tests.events.outbox.support import ASYNC_DRIVERS, sql, sync_engine, with_driver
+from tests.events.outbox.support import ASYNC_DRIVERS, by_default_on, sql, sync_engine, with_driver
 from tidegate import EventBus
 from tidegate.backends.sql import Database
 from tidegate.events import (
@@ -264,6 +264,7 @@ async def test_a_custom_transport_uses_the_inbox_if_it_is_set_up(sqlite_url, has
     assert ("without an inbox" in caplog.text) != has_tables
 
 
+@by_default_on("sqlite")
 @pytest.mark.parametrize("error", [DatabaseUnavailable, SchemaMismatch])
 async def test_a_handlers_own_database_error_counts_as_an_attempt(redis, url, error):
     bus, seen = make_bus(redis, inbox(url)), []

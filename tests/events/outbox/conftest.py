@@ -1,10 +1,9 @@
 import pytest
 
-from tidegate.events.sql import upgrade
+from tests.events.outbox.support import create_tables
 
 
 @pytest.fixture
 async def url(database_url):
     """A database of each kind with Tidegate's tables."""
-    await upgrade(database_url)
-    return database_url
+    return await create_tables(database_url)

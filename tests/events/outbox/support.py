@@ -2,17 +2,56 @@
 
 import asyncio
 import json
-from contextlib import suppress
+import os
+import signal
+import sqlite3
+import sys
+from contextlib import closing, suppress
+from functools import cache, lru_cache
 
+import psycopg
+import pytest
 import sqlalchemy as sa
 
 from tidegate import EventBus
 from tidegate.errors import BrokerUnavailable
 from tidegate.events import RawEvent, Route
+from tidegate.events.sql import schema_sql, upgrade
+from tidegate.events.sql.tables import RELAY_VERSION
 from tidegate.events.transports import Capabilities, OutboxTransport
 
 SYNC_DRIVERS = {"sqlite": "pysqlite", "postgresql": "psycopg", "mysql": "pymysql"}
 ASYNC_DRIVERS = {"sqlite": "aiosqlite", "postgresql": "asyncpg", "mysql": "asyncmy"}
+MARIADB = pytest.param("mariadb", marks=pytest.mark.backends)
+
+sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+postgres_only = pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+servers_only = pytest.mark.parametrize("database_url", ["postgresql", MARIADB], indirect=True)
+
+
+def by_default_on(kind):
+    """For a test whose SQL other tests cover: the remaining databases run in other tiers."""
+    other = {"sqlite": "postgresql", "postgresql": "sqlite"}[kind]
+    long = [pytest.param(one, marks=pytest.mark.long) for one in (other, "mysql")]
+    return pytest.mark.parametrize("database_url", [kind, MARIADB, *long], indirect=True)
+
+
+@cache
+def build_schema_script(dialect):
+    return f"{schema_sql(dialect)} INSERT INTO tidegate_relay_schema VALUES ({RELAY_VERSION});"
+
+
+async def create_tables(url):
+    """Like `upgrade` on an empty database, without inspecting it and compiling the DDL again."""
+    if url.startswith("sqlite"):
+        with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as connection:
+            connection.executescript(f"BEGIN; {build_schema_script('sqlite')} COMMIT;")
+    elif url.startswith("postgresql"):
+        with psycopg.connect(url) as connection:
+            connection.execute(build_schema_script("postgresql"))
+    else:
+        await upgrade(url)
+    return url
 
 
 class Sink:
@@ -69,23 +108,49 @@ def sync_engine(url, **options):
     return sa.create_engine(with_driver(url), poolclass=sa.NullPool, **options)
 
 
+_cached_engine = lru_cache(4)(sync_engine)
+
+
 async def sql(url, statement):
     def run():
-        with sync_engine(url).begin() as connection:
+        with _cached_engine(url).begin() as connection:
             result = connection.exec_driver_sql(statement)
             return result.all() if result.returns_rows else None
 
     return await asyncio.to_thread(run)
 
 
+async def run_program(code, url):
+    """Run Python code that may fork, and return the integers that it prints."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", code, url, stdout=asyncio.subprocess.PIPE, start_new_session=True
+    )
+    try:
+        output, _ = await asyncio.wait_for(process.communicate(), 110)
+    finally:
+        if process.returncode is None:
+            os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()
+    assert process.returncode == 0
+    return [int(one) for one in output.split()]
+
+
+def pauses(seconds=40):
+    """Yield growing pauses until the timeout, since each poll costs several queries."""
+    now, pause = asyncio.get_running_loop().time, 0.03
+    deadline = now() + seconds
+    while now() < deadline:
+        yield pause
+        pause = min(pause * 1.5, 0.25)
+
+
 async def until_status(bus, condition=lambda _: True, **counts):
-    deadline = asyncio.get_running_loop().time() + 40
-    while True:
+    for pause in pauses():
         status = await bus.admin.status()
         if condition(status) and all(getattr(status, k) == v for k, v in counts.items()):
             return status
-        assert asyncio.get_running_loop().time() < deadline, status
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(pause)
+    raise AssertionError(status)
 
 
 def to_channels(n, *channels, text=""):
@@ -101,10 +166,12 @@ def live_bus(url, live, *others, **settings):
 
 async def until_history(gateway, expected, channel="a"):
     """Wait until a channel has stored exactly these numbers and ``"gap"`` marks."""
-    deadline, found = asyncio.get_running_loop().time() + 40, None
-    while found != expected and asyncio.get_running_loop().time() < deadline:
-        await asyncio.sleep(0.02)
+    found = None
+    for pause in pauses():
+        await asyncio.sleep(pause)
         with suppress(BrokerUnavailable):
             events = (await gateway.history(channel, limit=1000)).publications
             found = [json.loads(one.payload)["data"].get("n", "gap") for one in events]
+        if found == expected:
+            break
     assert found == expected

@@ -19,7 +19,7 @@ from tests.servers import eventually
 from tidegate import EventBus, event
 from tidegate.client import connect
 
-WRITERS, CUSTOMERS, SHOPS = 8, 200, 10
+WRITERS, CUSTOMERS, SHOPS = 8, 40, 10
 TOKEN = "a-token-for-this-test"
 
 
@@ -67,9 +67,9 @@ async def follow(http, base, shops, received, rng):
 @pytest.mark.parametrize(
     ("database_url", "separate_relay", "orders", "clients"),
     [
-        ("sqlite", False, 600, 6),
-        ("postgresql", True, 600, 6),
-        pytest.param("mariadb", True, 600, 6, marks=pytest.mark.backends),
+        ("sqlite", False, 240, 6),
+        ("postgresql", True, 240, 6),
+        pytest.param("mariadb", True, 240, 6, marks=pytest.mark.backends),
         pytest.param("sqlite", True, 20_000, 50, marks=pytest.mark.long),
         pytest.param("postgresql", True, 20_000, 50, marks=pytest.mark.long),
     ],

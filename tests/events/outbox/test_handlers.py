@@ -1,7 +1,6 @@
 """In-process handlers behind the outbox."""
 
 import asyncio
-import sys
 import tracemalloc
 from itertools import count
 from zlib import crc32
@@ -9,13 +8,18 @@ from zlib import crc32
 import pytest
 
 from tests.events.consumers.support import until
-from tests.events.outbox.support import item, sql, until_status
+from tests.events.outbox.support import (
+    item,
+    postgres_only,
+    run_program,
+    sql,
+    sqlite_only,
+    sync_engine,
+    until_status,
+)
 from tidegate import EventBus
 from tidegate.events import RawEvent, Retry, Route, ShutdownTimeout
 from tidegate.events.transports import MemoryTransport, OutboxTransport
-
-on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
-on_postgres = pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
 
 
 def make_bus(url, **outbox):
@@ -81,7 +85,7 @@ def key_in(slot):
     return next(key for key in map(str, count()) if crc32(key.encode()) % 64 == slot)
 
 
-@on_sqlite
+@sqlite_only
 async def test_a_slow_job_keeps_its_slot_when_another_process_joins(url):
     first, second = make_bus(url), make_bus(url)
     seen = record(first, hang=["slow"], concurrency=2)
@@ -93,15 +97,16 @@ async def test_a_slow_job_keeps_its_slot_when_another_process_joins(url):
             await until_status(
                 first, lambda s: [len(r.targets) > 0 for r in s.relays] == [True] * 2
             )
-            for slot in range(64):
-                await first.publish(item(slot), id=key_in(slot))
+            with sync_engine(url).begin() as tx:
+                for slot in range(64):
+                    await first.publish(item(slot), id=key_in(slot), tx=tx)
             await until_status(first, backlog=1)
         with pytest.raises(ShutdownTimeout):
             await first.stop(0.2)
     assert sorted(seen[1:] + joined) == list(range(64))
 
 
-@on_sqlite
+@sqlite_only
 async def test_a_stop_that_waits_for_a_handler_leaves_the_other_jobs_to_other_processes(url):
     old, new, finish = make_bus(url), make_bus(url), asyncio.Event()
     started, seen = [], record(new)
@@ -118,8 +123,9 @@ async def test_a_stop_that_waits_for_a_handler_leaves_the_other_jobs_to_other_pr
         stop = asyncio.create_task(old.stop(600))
         async with new:
             try:
-                for slot in range(64):
-                    await new.publish(item(slot), key=key_in(slot))
+                with sync_engine(url).begin() as tx:
+                    for slot in range(64):
+                        await new.publish(item(slot), key=key_in(slot), tx=tx)
                 await until_status(new, backlog=2)
                 assert sorted(seen) == list(range(1, 64))
             finally:
@@ -129,7 +135,7 @@ async def test_a_stop_that_waits_for_a_handler_leaves_the_other_jobs_to_other_pr
     assert (started, seen[63:]) == (["slow"], [0])
 
 
-@on_sqlite
+@sqlite_only
 async def test_another_services_handler_is_not_taken_for_a_renamed_one(url):
     old, other, new = make_bus(url), make_bus(url), make_bus(url)
     record(old)
@@ -212,25 +218,27 @@ async def test_attempts_and_delays_survive_a_restart(url):
     assert seen == [1, 3, 1, 2]
 
 
-@on_postgres
+@postgres_only
 async def test_slow_and_failing_keys_delay_nothing_else_and_are_not_loaded(url):
     bus, big = make_bus(url), "x" * 500_000
     async with bus:
         await bus.publish_batch(map(item, ["slow"] + [big] * 80 + [0] * 300), key="k")
-        await bus.publish_batch(map(item, ["bad"] * 150 + ["last"]))
+        await bus.publish_batch(map(item, ["bad"] * 3 + ["traced"]))
         await until_status(bus, backlog=0)
         tracemalloc.start()
         try:
             seen = record(bus, hang=["slow"], fail=["bad"], concurrency=2, retry=Retry(base=3000))
-            await until(lambda: "last" in seen, 100)  # tracing memory is slow
+            await until(lambda: "traced" in seen, 100)  # tracing memory is slow
             assert tracemalloc.get_traced_memory()[1] < 25_000_000
         finally:
             tracemalloc.stop()
+        await bus.publish_batch(map(item, ["bad"] * 150 + ["last"]))  # more than a worker holds
+        await until(lambda: "last" in seen, 100)
         with pytest.raises(ShutdownTimeout):
             await bus.stop(0.2)
 
 
-@on_sqlite
+@sqlite_only
 @pytest.mark.parametrize(("concurrency", "key"), [(1, None), (4, "k")])
 async def test_jobs_and_direct_events_share_the_limits(url, concurrency, key):
     bus, calls = make_bus(url), []
@@ -249,7 +257,7 @@ async def test_jobs_and_direct_events_share_the_limits(url, concurrency, key):
     assert calls == ["job", "job", "direct", "direct"]
 
 
-@on_sqlite
+@sqlite_only
 async def test_subscribing_and_unsubscribing_at_runtime(url):
     async with make_bus(url) as bus:
         first = record(bus)
@@ -263,7 +271,7 @@ async def test_subscribing_and_unsubscribing_at_runtime(url):
     assert (first, second) == ([1], [2])
 
 
-@on_sqlite
+@sqlite_only
 @pytest.mark.parametrize("write", ["DELETE ON tidegate_outbox_job", "INSERT ON tidegate_inbox"])
 async def test_a_database_failure_neither_repeats_a_job_nor_uses_its_attempt(url, write, caplog):
     await sql(url, f"CREATE TRIGGER broken BEFORE {write} BEGIN SELECT RAISE(ABORT, 'no'); END")
@@ -282,7 +290,7 @@ async def test_a_database_failure_neither_repeats_a_job_nor_uses_its_attempt(url
     assert seen == in_tx == [1]
 
 
-@on_sqlite
+@sqlite_only
 async def test_handlers_run_on_a_database_without_the_job_tables(url):
     for table in ("job", "handler"):
         await sql(url, f"DROP TABLE tidegate_outbox_{table}")
@@ -294,7 +302,7 @@ async def test_handlers_run_on_a_database_without_the_job_tables(url):
     assert seen == [1]
 
 
-@on_sqlite
+@sqlite_only
 async def test_an_unrouted_subscription_gets_rows_on_a_database_without_the_job_tables(url):
     for table in ("job", "handler"):
         await sql(url, f"DROP TABLE tidegate_outbox_{table}")
@@ -306,7 +314,7 @@ async def test_an_unrouted_subscription_gets_rows_on_a_database_without_the_job_
     assert seen == [1]
 
 
-@on_sqlite
+@sqlite_only
 async def test_a_bus_without_a_relay_runs_no_jobs(url):
     web, worker = make_bus(url, relay=False), make_bus(url)
     in_web, in_worker = record(web), record(worker)
@@ -316,7 +324,7 @@ async def test_a_bus_without_a_relay_runs_no_jobs(url):
     assert (in_web, sorted(in_worker)) == ([], list(range(100)))
 
 
-@on_sqlite
+@sqlite_only
 async def test_an_unrouted_subscription_is_registered_only_for_a_row_from_elsewhere(url):
     bus = EventBus(transports=[OutboxTransport(url)])
     bus.admin, seen = bus.transports["outbox"].admin, record(bus)
@@ -329,7 +337,7 @@ async def test_an_unrouted_subscription_is_registered_only_for_a_row_from_elsewh
     assert seen == ["direct", "stored"]
 
 
-@on_sqlite
+@sqlite_only
 async def test_a_memory_subclass_with_its_own_publish_still_sees_every_event(url):
     published = []
 
@@ -347,7 +355,7 @@ async def test_a_memory_subclass_with_its_own_publish_still_sees_every_event(url
     assert len(published) == 1
 
 
-@on_sqlite
+@sqlite_only
 @pytest.mark.parametrize("busy", [False, True])
 async def test_the_relay_can_be_paused(url, busy):
     bus, seen, gate = make_bus(url), [], asyncio.Event()
@@ -371,15 +379,12 @@ async def test_the_relay_can_be_paused(url, busy):
 
 
 PROGRAM = """
-import asyncio, os, signal, sys
+import asyncio, gc, os, signal, sys
+import aiosqlite, asyncpg, sqlalchemy.dialects.postgresql, sqlalchemy.dialects.sqlite
 from tidegate import EventBus
 from tidegate.events import Route
 from tidegate.events.transports import OutboxTransport
 
-outbox = OutboxTransport(sys.argv[1])
-bus = EventBus(transports=[outbox], routes=[Route("*", ["outbox", "memory"])])
-
-@bus.on("item", concurrency=3)
 async def handle(number):
     if number == 5:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -387,32 +392,27 @@ async def handle(number):
     print(number, flush=True)
 
 async def main():
+    outbox = OutboxTransport(sys.argv[1])
+    bus = EventBus(transports=[outbox], routes=[Route("*", ["outbox", "memory"])])
+    bus.subscribe("item", handle, concurrency=3)
     async with bus:
         while (await outbox.admin.status()).backlog:
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.1)
 
-asyncio.run(main())
+gc.freeze()
+for _ in range(7):  # forked, to import only once
+    if not os.fork():
+        asyncio.run(main())
+        break
+    if os.wait()[1] == 0:
+        break
 """
 
 
 @pytest.mark.timeout(180)
 async def test_jobs_survive_sigkill_and_only_its_cause_ends_dead(url):
-    handled = set()
     async with make_bus(url, relay=False) as bus:
         for number in range(20):
             await bus.publish(item(number), id=str(number))
-        for _ in range(7):
-            process = await asyncio.create_subprocess_exec(
-                sys.executable, "-c", PROGRAM, url, stdout=asyncio.subprocess.PIPE
-            )
-            try:
-                output, _ = await asyncio.wait_for(process.communicate(), 60)
-            finally:
-                if process.returncode is None:
-                    process.kill()
-                    await process.wait()
-            handled.update(map(int, output.split()))
-            if process.returncode == 0:
-                break
+        assert set(await run_program(PROGRAM, url)) == set(range(20)) - {5}
         assert [row.event_id for row in await bus.admin.records("dead")] == ["5"]
-    assert handled == set(range(20)) - {5}

@@ -10,10 +10,12 @@ import sqlalchemy as sa
 
 from tests.events.outbox.support import (
     Sink,
+    by_default_on,
     item,
     live_bus,
     make_bus,
     sql,
+    sqlite_only,
     sync_engine,
     to_channels,
     until_history,
@@ -27,8 +29,6 @@ from tidegate.events.sql import schema_sql
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports import LiveTransport
 from tidegate.gateway import Namespace
-
-sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 
 
 class Calls(Middleware):
@@ -87,6 +87,7 @@ async def test_only_unrelated_rows_overtake_a_busy_channel(url):
     assert sent == [*range(10), 55, 56, *range(10, 55)]
 
 
+@by_default_on("postgresql")
 async def test_overtaking_keeps_the_order_of_every_key_and_channel(url, monkeypatch):
     monkeypatch.setattr("tidegate.events.transports.outbox.lookahead._TIME_SHARE", 1)
     rng, rows = random.Random(1), []

@@ -7,7 +7,11 @@ import httpx
 import msgspec
 import pytest
 
-from tests.events.outbox.support import make_bus, until_status
+from tests.events.outbox.support import (
+    make_bus,
+    sqlite_only,
+    until_status,
+)
 from tests.servers import serve_app
 from tidegate import EventBus, event
 from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
@@ -15,8 +19,6 @@ from tidegate.events import InvalidConfig, Permanent, RawEvent, Route, UnknownPa
 from tidegate.events.transports import LiveTransport
 from tidegate.gateway import Gateway, Namespace
 from tidegate.testing import check_transport
-
-sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 
 
 @event("note.added", key="user", channel=["user:{user}", "user:all"])

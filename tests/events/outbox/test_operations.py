@@ -110,11 +110,16 @@ async def test_the_outbox_commands(tmp_path, cli, monkeypatch):
     assert json.loads(await cli("outbox", "status", "--json"))["backlog"] == 2
 
 
-@pytest.mark.parametrize("command", [["relay"], ["serve", "--port", "0"]])
 @pytest.mark.parametrize(
-    ("target", "message"), [("memory", b"has no handlers"), ("live", b"tables are missing")]
+    ("command", "target"),
+    [
+        ("relay", "memory"),
+        ("serve --port 0", "live"),
+        pytest.param("relay", "live", marks=pytest.mark.long),
+        pytest.param("serve --port 0", "memory", marks=pytest.mark.long),
+    ],
 )
-async def test_a_standalone_relay_reports_why_it_cannot_start(tmp_path, command, target, message):
+async def test_a_standalone_relay_reports_why_it_cannot_start(tmp_path, command, target):
     if target == "memory":
         url = f"sqlite:///{tmp_path}/shop.db"
         await upgrade(url)
@@ -127,12 +132,12 @@ async def test_a_standalone_relay_reports_why_it_cannot_start(tmp_path, command,
         routing = [{{ pattern = "*", transports = ["outbox", "{target}"] }}]
     """)
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "tidegate", *command, "--config", "tidegate.toml"),
+        *(sys.executable, "-m", "tidegate", *command.split(), "--config", "tidegate.toml"),
         cwd=tmp_path,
         stderr=asyncio.subprocess.PIPE,
     )
     _, errors = await process.communicate()
     assert process.returncode
-    assert message in errors
+    assert {"memory": b"has no handlers", "live": b"tables are missing"}[target] in errors
     assert b"tidegate db upgrade" in errors
     assert b"Traceback" not in errors

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import sys
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
 
@@ -10,18 +9,22 @@ import pytest
 import sqlalchemy as sa
 
 from tests.databases import pgbouncer
-from tests.events.outbox.support import Sink, item, make_bus, sql, sync_engine, until_status
+from tests.events.outbox.support import (
+    Sink,
+    by_default_on,
+    item,
+    make_bus,
+    postgres_only,
+    run_program,
+    servers_only,
+    sql,
+    sync_engine,
+    until_status,
+)
 from tests.servers import eventually
 from tidegate.events import Envelope, Permanent, RawEvent, Route, TransportUnavailable
 from tidegate.events.transports import MemoryTransport, OutboxTransport
 from tidegate.testing import check_transport
-
-postgres_only = pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
-servers_only = pytest.mark.parametrize(
-    "database_url",
-    ["postgresql", pytest.param("mariadb", marks=pytest.mark.backends)],
-    indirect=True,
-)
 
 
 async def test_the_outbox_passes_the_transport_contract(url):
@@ -29,6 +32,7 @@ async def test_the_outbox_passes_the_transport_contract(url):
     assert "after_a_stop_nothing_is_accepted" in report.passed
 
 
+@by_default_on("sqlite")
 async def test_subscribers_behind_the_outbox_pass_the_delivery_checks(url):
     class Relayed:
         name, capabilities = "relayed", MemoryTransport().capabilities
@@ -102,6 +106,7 @@ async def test_an_outage_counts_no_attempts(url):
     assert sink.data == list(range(5))
 
 
+@by_default_on("postgresql")
 async def test_an_unavailable_target_does_not_hold_up_other_routes(url):
     up, down = Sink("up"), Sink("down", lambda _: TransportUnavailable("down"))
     routes = [Route("item", ["outbox", "down"]), Route("*", ["outbox", "up"])]
@@ -138,8 +143,9 @@ async def test_a_delayed_event_joins_its_key_when_it_is_due(url):
     ],
     indirect=True,
 )
-async def test_four_relays_keep_each_key_in_order_through_failures(url):
-    failing = set(random.Random(1).sample(range(1000), 8))
+@pytest.mark.parametrize("count", [300, pytest.param(1000, marks=pytest.mark.long)])
+async def test_four_relays_keep_each_key_in_order_through_failures(url, count):
+    failing = set(random.Random(1).sample(range(count), 8))
 
     def reject(n):
         if n in failing:
@@ -152,11 +158,11 @@ async def test_four_relays_keep_each_key_in_order_through_failures(url):
         for part in range(4):
             bus = await stack.enter_async_context(make_bus(url, sink, batch_size=7))
             for key in range(25):
-                numbers = range(part * 250 + key, (part + 1) * 250, 25)
+                numbers = range(part * count // 4 + key, (part + 1) * count // 4, 25)
                 await bus.publish_batch(map(item, numbers), key=str(key))
         await until_status(bus, lambda s: [r.slots for r in s.relays] == [16] * 4, backlog=0)
     for key in range(25):
-        assert [n for n in sink.data if n % 25 == key] == list(range(key, 1000, 25))
+        assert [n for n in sink.data if n % 25 == key] == list(range(key, count, 25))
 
 
 @pytest.mark.parametrize("stale_result", [None, Permanent("stale")])
@@ -243,7 +249,7 @@ async def test_two_relays_work_through_pgbouncer(url, caplog):
 
 
 CRASHING_RELAY = """
-import asyncio, os, sys
+import asyncio, asyncpg, gc, os, sys
 from tests.events.outbox.support import Sink, make_bus, until_status
 
 async def main():
@@ -251,7 +257,12 @@ async def main():
     async with make_bus(sys.argv[1], sink, max_retries=2) as bus:
         await until_status(bus, backlog=0)
 
-asyncio.run(main())
+gc.freeze()
+for _ in range(4):  # forked, to import only once
+    if not os.fork():
+        asyncio.run(main())
+        sys.exit()
+    print(os.waitstatus_to_exitcode(os.wait()[1]), flush=True)
 """
 
 
@@ -260,9 +271,7 @@ async def test_a_row_that_kills_relays_ends_dead_and_its_neighbours_do_not(url):
     async with make_bus(url, relay=False) as bus:
         for data in ("before", "poison", "after"):
             await bus.publish(item(data), id=data)
-        for expected in (9, 9, 9, 0):
-            relay = await asyncio.create_subprocess_exec(sys.executable, "-c", CRASHING_RELAY, url)
-            assert await relay.wait() == expected
+        assert await run_program(CRASHING_RELAY, url) == [9, 9, 9, 0]
         assert [(r.event_id, r.status) for r in await bus.admin.records()] == [("poison", "dead")]
 
 

@@ -11,10 +11,12 @@ from msgspec.structs import replace
 
 from tests.events.outbox.support import (
     Sink,
+    by_default_on,
     item,
     live_bus,
     make_bus,
     sql,
+    sqlite_only,
     to_channels,
     until_history,
     until_status,
@@ -26,8 +28,6 @@ from tidegate.cli.app import run
 from tidegate.events import TransportUnavailable
 from tidegate.events.middleware import Middleware
 from tidegate.events.transports import LiveTransport, RedisStreamTransport
-
-sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 
 
 @pytest.fixture
@@ -55,8 +55,7 @@ def expire_idempotency_keys(server):
     server.command("DEL", *server.command("KEYS", "*idempotency*"))
 
 
-@pytest.mark.parametrize("mode", ["in process", "broker", "http"])
-async def test_lost_events_are_resent_before_newer_ones(url, server, gateway, mode):
+async def check_resending(url, server, gateway, mode):
     async with AsyncExitStack() as stack:
         live = LiveTransport(gateway) if mode == "in process" else LiveTransport(url=server.url)
         if mode == "http":
@@ -72,6 +71,16 @@ async def test_lost_events_are_resent_before_newer_ones(url, server, gateway, mo
             await send(bus, n)
             await until_history(gateway, list(range(n + 1)))
         assert count(bus, "resent") >= 698
+
+
+async def test_lost_events_are_resent_before_newer_ones(url, server, gateway):
+    await check_resending(url, server, gateway, "in process")
+
+
+@by_default_on("sqlite")
+@pytest.mark.parametrize("mode", ["broker", "http"])
+async def test_a_remote_relay_resends_lost_events(url, server, gateway, mode):
+    await check_resending(url, server, gateway, mode)
 
 
 @sqlite_only

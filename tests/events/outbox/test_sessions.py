@@ -9,8 +9,16 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from tests.events.outbox.support import ASYNC_DRIVERS, item, make_bus, sql, sync_engine, with_driver
-from tests.events.outbox.test_stalls import servers_only, sqlite_only
+from tests.events.outbox.support import (
+    ASYNC_DRIVERS,
+    item,
+    make_bus,
+    servers_only,
+    sql,
+    sqlite_only,
+    sync_engine,
+    with_driver,
+)
 from tests.events.outbox.test_transactions import delivered
 from tidegate.events import SchemaMismatch, TxRequired
 from tidegate.events.sql import upgrade

@@ -6,18 +6,18 @@ from contextlib import closing, suppress
 import pytest
 import sqlalchemy as sa
 
-from tests.events.outbox.support import Sink, item, make_bus, until_status
+from tests.events.outbox.support import (
+    Sink,
+    item,
+    make_bus,
+    servers_only,
+    sqlite_only,
+    until_status,
+)
 from tests.servers import eventually
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events import TransportUnavailable
 from tidegate.events.transports import OutboxTransport
-
-sqlite_only = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
-servers_only = pytest.mark.parametrize(
-    "database_url",
-    ["postgresql", pytest.param("mariadb", marks=pytest.mark.backends)],
-    indirect=True,
-)
 
 
 class FreezingProxy:

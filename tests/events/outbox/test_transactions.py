@@ -17,8 +17,10 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from tests.events.outbox.support import (
     ASYNC_DRIVERS,
     Sink,
+    by_default_on,
     item,
     make_bus,
+    sqlite_only,
     sync_engine,
     until_status,
     with_driver,
@@ -73,7 +75,7 @@ async def test_sync_transactions_need_no_started_bus(url):
     assert await delivered(url, delayed=count) == ["'%s :slot \N{SNOWMAN}"] * count
 
 
-@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+@sqlite_only
 async def test_blocking_sqlite_writes_on_the_event_loop_do_not_deadlock_with_the_relay(url):
     sink, engine = Sink(), sync_engine(url, connect_args={"timeout": 30})
     async with make_bus(url, sink) as bus:
@@ -116,6 +118,7 @@ async def test_django_atomic(url):
     assert await delivered(url) == ["100%"]
 
 
+@by_default_on("sqlite")
 async def test_a_rejected_mysql_transaction_does_not_affect_the_next(url):
     bus = make_bus(url)
     other = SimpleNamespace(  # Django's connection
