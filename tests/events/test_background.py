@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from tests.events.support import Undone, frame
+from tests.servers import eventually
 from tidegate.errors import BusStopped, ShutdownTimeout
 from tidegate.events.background import Background
 from tidegate.testing import run_simulated
@@ -101,7 +102,7 @@ async def test_what_is_published_on_the_spot_is_waited_for_too():
     gate = asyncio.Event()
     subject, gave_up = background(publish)
     late = [asyncio.create_task(subject.add(frame(number))) for number in range(3)]
-    await asyncio.sleep(0)
+    await eventually(lambda: late[1].done() and subject.pending == 1)
     await subject.settle(0.01)
     assert subject.pending == 1
     gate.set()
