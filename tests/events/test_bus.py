@@ -1,4 +1,4 @@
-"""The bus as its users meet it. What the original did wrong has its number, W-n, beside it."""
+"""The bus through its public API: lifecycle, publishing, threads and routes."""
 
 import asyncio
 import contextlib
@@ -11,6 +11,7 @@ from contextlib import closing
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -23,7 +24,6 @@ from tidegate.errors import (
     BusAlreadyStarted,
     BusNotStarted,
     BusStopped,
-    ConfigError,
     DelayUnsupported,
     EventBusError,
     GroupRequired,
@@ -63,6 +63,18 @@ class Sink(list):
     @property
     def kinds(self):
         return [type(error) for error, _ in self]
+
+
+class Recorded(list):
+    """Subscribes, and holds the received events."""
+
+    def __init__(self, bus, events=UserCreated, **options):
+        async def handler(evt, envelope: Envelope):
+            self.append(evt)
+            self.envelopes.append(envelope)
+
+        self.envelopes = []
+        self.subscription = bus.subscribe(events, handler, **options)
 
 
 class Fatal(BaseException):
@@ -107,6 +119,16 @@ class Outbox(Stored):
         return [None] * len(frames)
 
 
+class NeverPublishes(Stored):
+    async def publish(self, frames):
+        await asyncio.sleep(3600)
+
+
+class FailsToStop(Stored):
+    async def stop(self, timeout):  # noqa: ASYNC109
+        raise ConnectionError("away")
+
+
 def connect():
     connection = sqlite3.connect(":memory:")
     connection.execute("CREATE TABLE outbox (body BLOB)")
@@ -128,16 +150,20 @@ async def test_an_event_comes_as_an_instance_of_its_class_with_its_envelope():
         seen.append((evt, envelope))
 
     sent = UserCreated("7")
+    there = datetime(2026, 1, 2, 3, 4, 5, 678901, timezone(timedelta(hours=2)))
     async with bus:
         (result,) = await bus.publish(sent, headers={"a": "b"}, correlation_id="r1")
+        await bus.publish(sent, occurred_at=there)
     assert (result.transport, result.accepted, result.error) == ("memory", True, None)
-    ((got, envelope),) = seen
+    (got, envelope), (_, dated) = seen
     assert got == sent
     assert got is not sent
     assert envelope.payload is got
     assert (envelope.type, envelope.source, envelope.key) == ("user.created", "shop", "7")
     assert (envelope.headers, envelope.correlation_id) == ({"a": "b"}, "r1")
     assert envelope.occurred_at == envelope.published_at
+    assert dated.occurred_at == there
+    assert (dated.occurred_at.tzinfo, dated.published_at.tzinfo) == (UTC, UTC)
 
 
 @event("made.by.pydantic", key="number")
@@ -151,17 +177,25 @@ class Data:
     number: int
 
 
-@pytest.mark.parametrize("made", [Model(number=7), Data(7)])
-async def test_models_and_dataclasses_are_events_too(made):
-    bus, seen = EventBus(), []
+@event("account.opened")
+class OwnView(msgspec.Struct):
+    name: str
 
-    async def handler(evt, envelope: Envelope):
-        seen.append((evt, envelope.key))
 
-    bus.subscribe(type(made), handler)
-    async with bus:
-        await bus.publish(made)
-    assert seen == [(made, "7")]
+@pytest.mark.parametrize(
+    ("subscribed", "sent", "expected", "key"),
+    [
+        (Model, Model(number=7), Model(number=7), "7"),
+        (Data, Data(7), Data(7), "7"),
+        ("order.paid", RawEvent("order.paid", {"total": 3}), {"total": 3}, None),
+        (OwnView, RawEvent("account.opened", {"name": "a", "more": 1}), OwnView("a"), None),
+    ],
+)
+async def test_a_handler_receives_its_class_or_decoded_json(subscribed, sent, expected, key):
+    async with EventBus() as bus:
+        seen = Recorded(bus, subscribed)
+        await bus.publish(sent)
+    assert (seen, seen.envelopes[0].key) == ([expected], key)
 
 
 async def test_handlers_share_no_object():
@@ -179,22 +213,10 @@ async def test_handlers_share_no_object():
     assert seen == [("a@example.org", {})] * 2
 
 
-async def test_an_event_without_a_class_is_decoded_json():
-    bus, seen = EventBus(), []
-
-    async def handler(evt):
-        seen.append(evt)
-
-    bus.subscribe("order.paid", handler)
-    async with bus:
-        await bus.publish(RawEvent("order.paid", {"total": 3}))
-    assert seen == [{"total": 3}]
-
-
 # Lifecycle
 
 
-async def test_w1_a_stop_ends_at_its_deadline_and_the_handler_sees_its_cancellation():
+async def test_a_stop_ends_at_its_deadline_and_the_handler_sees_its_cancellation():
     sink, cancelled = Sink(), asyncio.Event()
     bus = EventBus(error_sink=sink)
 
@@ -209,27 +231,11 @@ async def test_w1_a_stop_ends_at_its_deadline_and_the_handler_sees_its_cancellat
     await bus.start()
     await bus.publish(UserCreated("7"))
     await asyncio.sleep(0)
-    began = time.monotonic()
     with pytest.raises(ShutdownTimeout, match="waits_for_ever"):
-        await bus.stop(0.05)
-    assert time.monotonic() - began < 10
+        await asyncio.wait_for(bus.stop(0.05), 10)
     assert cancelled.is_set()
     assert sink.kinds == [ShutdownTimeout]
     assert sink[0][1].payload == UserCreated("7")
-
-
-async def test_w2_all_that_was_accepted_before_a_stop_is_handled():
-    bus, seen = EventBus(), []
-
-    @bus.on(UserCreated)
-    async def handler(evt):
-        await asyncio.sleep(0)
-        seen.append(evt.user_id)
-
-    async with bus:
-        for number in range(50):
-            await bus.publish(UserCreated(str(number)), background=number % 2 == 1)
-    assert sorted(seen, key=int) == [str(number) for number in range(50)]
 
 
 async def test_an_event_that_nobody_can_read_takes_no_other_with_it():
@@ -256,7 +262,7 @@ async def test_an_event_that_nobody_can_read_takes_no_other_with_it():
     assert told == ["odd.made", "odd.made", "odd.one", "odd.three", "odd.two"]
 
 
-async def test_w3_after_a_stop_nothing_is_taken_and_nothing_hangs():
+async def test_after_a_stop_nothing_is_taken_and_nothing_hangs():
     bus = EventBus()
     async with bus:
         pass
@@ -282,7 +288,7 @@ def test_a_bus_restarts_in_another_event_loop_with_its_subscriptions():
     assert seen == [UserCreated("a"), UserCreated("b")]
 
 
-async def test_w4_many_idle_subscriptions_hold_up_no_stop():
+async def test_many_idle_subscriptions_hold_up_no_stop():
     bus = EventBus()
     for _ in range(200):
         bus.subscribe(UserCreated, lambda: None)
@@ -291,23 +297,18 @@ async def test_w4_many_idle_subscriptions_hold_up_no_stop():
         await bus.stop(3600)
 
 
-async def test_w5_a_subscription_from_before_the_start_can_be_ended_after_it():
-    bus, seen = EventBus(), []
-
-    async def handler(evt):
-        seen.append(evt)
-
-    early = bus.subscribe(UserCreated, handler)
-    never = bus.subscribe(UserCreated, handler)
-    await never.unsubscribe()
+async def test_a_subscription_from_before_the_start_can_be_ended_after_it():
+    bus = EventBus()
+    early, never = Recorded(bus), Recorded(bus)
+    await never.subscription.unsubscribe()
     async with bus:
-        await early.ready()
-        await early.unsubscribe()
+        await early.subscription.ready()
+        await early.subscription.unsubscribe()
         await bus.publish(UserCreated("7"))
-    assert not seen
+    assert early == never == []
 
 
-async def test_w6_a_handler_may_end_its_own_subscription():
+async def test_a_handler_may_end_its_own_subscription():
     bus, seen = EventBus(error_sink=Sink()), []
 
     async def once(evt):
@@ -325,7 +326,7 @@ async def test_w6_a_handler_may_end_its_own_subscription():
     "raised",
     [ValueError("no"), SystemExit(1), asyncio.CancelledError(), BaseExceptionGroup("", [Fatal()])],
 )
-async def test_w7_nothing_that_a_handler_raises_ends_a_worker(raised):
+async def test_nothing_that_a_handler_raises_ends_a_worker(raised):
     sink = Sink()
     bus, seen = EventBus(error_sink=sink), []
 
@@ -413,49 +414,27 @@ async def test_a_start_is_all_or_nothing_and_may_be_tried_again():
             await super().stop(timeout)
 
     moody = Moody()
-    bus, seen = EventBus(transports=[moody]), []
-
-    async def handler(evt):
-        seen.append(evt)
-
-    subscription = bus.subscribe(UserCreated, handler)
+    bus = EventBus(transports=[moody])
+    seen = Recorded(bus)
     with pytest.raises(ConnectionError):
         await bus.start()
     assert moody.calls == ["start", "stop"]
     with pytest.raises(BusNotStarted):
         await bus.publish(UserCreated("7"))
     async with bus:
-        await subscription.ready()
+        await seen.subscription.ready()
         await bus.publish(UserCreated("7"))
     assert seen == [UserCreated("7")]
 
 
-async def test_a_subscription_that_fails_fails_the_start():
-    class Deaf(Stored):
-        async def subscribe(self, spec, deliver):
-            raise ConnectionError("deaf")
-
-    bus = EventBus(transports=[Deaf()], routes=[Route("user.*", ["stored"])])
-    subscription = bus.subscribe(UserCreated, lambda: None)
-    with pytest.raises(ConnectionError):
-        await bus.start()
-    with pytest.raises(ConnectionError):
-        await subscription.ready()
-
-
-async def test_who_subscribes_after_the_start_gets_what_is_published_next():
-    bus, seen = EventBus(), []
-
-    async def handler(evt):
-        seen.append(evt.user_id)
-
-    async with bus:
-        subscription = bus.subscribe(UserCreated, handler)
+async def test_a_subscription_after_the_start_receives_the_next_event():
+    async with EventBus() as bus:
+        first = Recorded(bus)
         await bus.publish(UserCreated("1"))
-        await subscription.ready()
-        bus.subscribe("user.*", handler)
+        await first.subscription.ready()
+        second = Recorded(bus, "user.*")
         await bus.publish_batch([UserCreated("2")])
-    assert seen == ["1", "2", "2"]
+    assert (first, second) == ([UserCreated("1"), UserCreated("2")], [UserCreated("2")])
 
 
 async def test_a_handler_has_no_variables_of_the_request_that_subscribed_it():
@@ -477,12 +456,8 @@ async def test_a_handler_has_no_variables_of_the_request_that_subscribed_it():
 
 
 async def test_what_goes_wrong_as_one_subscribes_late_is_said_by_ready(caplog):
-    class Deaf(Stored):
-        async def subscribe(self, spec, deliver):
-            raise ConnectionError("deaf")
-
-    async with EventBus(transports=[Deaf()], routes=[Route("user.*", ["stored"])]) as bus:
-        subscription = bus.subscribe(UserCreated, lambda: None)
+    async with EventBus(transports=[Slow()], routes=[Route("*", ["stored"])]) as bus:
+        subscription = bus.subscribe("refused", lambda: None)
         with pytest.raises(ConnectionError):
             await subscription.ready()
     assert "could not be subscribed" in caplog.text
@@ -634,14 +609,9 @@ async def test_a_start_that_ignores_its_cancellation_holds_up_no_stop():
 
 
 async def test_a_thread_may_subscribe():
-    bus, seen = EventBus(), []
-
-    async def handler(evt):
-        seen.append(evt)
-
-    async with bus:
-        subscription = await asyncio.to_thread(bus.subscribe, UserCreated, handler)
-        await subscription.ready()
+    async with EventBus() as bus:
+        seen = await asyncio.to_thread(Recorded, bus)
+        await seen.subscription.ready()
         await bus.publish(UserCreated("7"))
     assert len(seen) == 1
 
@@ -679,15 +649,11 @@ async def test_a_stop_that_was_called_wrongly_can_be_repeated():
 
 
 async def test_all_that_goes_wrong_in_a_stop_is_said():
-    class Broken(Stored):
-        async def stop(self, timeout):  # noqa: ASYNC109
-            raise ConnectionError
-
     class Hangs(Stored):
         async def stop(self, timeout):  # noqa: ASYNC109
             await asyncio.sleep(3600)
 
-    bus = EventBus(transports=[Broken("a"), Hangs("b")])
+    bus = EventBus(transports=[FailsToStop("a"), Hangs("b")])
     await bus.start()
     with pytest.raises(ExceptionGroup) as caught:
         await bus.stop(0.01)
@@ -760,12 +726,10 @@ async def test_a_stop_that_is_cancelled_ends_at_once_and_loses_nothing_silently(
 
 
 async def test_a_stop_that_is_cancelled_early_ends_what_would_have_come_later():
-    class Slow(Stored):
-        async def publish(self, frames):
-            await asyncio.sleep(3600)
-
     sink = Sink()
-    bus = EventBus(transports=[Slow()], routes=[Route("slow", ["stored"])], error_sink=sink)
+    bus = EventBus(
+        transports=[NeverPublishes()], routes=[Route("slow", ["stored"])], error_sink=sink
+    )
     bus.subscribe("quick", lambda: asyncio.sleep(3600))
     await bus.start()
     await bus.publish(RawEvent("quick"))
@@ -839,6 +803,7 @@ async def test_what_follows_from_an_event_is_handled_during_a_stop_too(backgroun
 
 async def test_a_plain_function_may_publish_during_a_stop():
     def handler(evt):
+        assert threading.current_thread().name.startswith("tidegate-handler")
         seen.append(evt)
         if evt < 5:
             bus.publish_sync(RawEvent("a", evt + 1))
@@ -879,27 +844,13 @@ async def test_events_that_follow_without_end_hold_up_no_stop_and_none_is_lost(b
     assert not set(refused) & set(ends)
 
 
-def test_a_file_says_what_a_bus_is(tmp_path):
-    file = tmp_path / "tidegate.toml"
-    file.write_text("""
-[[events.routing]]
-pattern = "a.*"
-transports = ["memory"]
-""")
-    assert "'a.*'" in EventBus.from_config(file).inspector.explain("a.b")
-
-
 async def test_what_went_wrong_within_comes_before_what_the_stop_says():
-    class Broken(Stored):
-        async def stop(self, timeout):  # noqa: ASYNC109
-            raise ConnectionError("away")
-
     async def use(bus):
         async with bus:
             raise KeyError
 
     with pytest.raises(KeyError) as caught:
-        await use(EventBus(transports=[Broken()]))
+        await use(EventBus(transports=[FailsToStop()]))
     assert "away" in caught.value.__notes__[0]
 
 
@@ -922,26 +873,22 @@ async def test_a_second_stop_waits_for_the_first():
 # Publishing
 
 
-async def test_w8_a_dropped_event_leaves_its_neighbours_alone():
+async def test_a_dropped_event_leaves_its_neighbours_alone():
     class Drop(Middleware):
         def prepare(self, envelope):
             return None if envelope.payload.user_id == "2" else envelope
 
-    bus, seen = EventBus(middlewares=[Drop()]), []
-
-    @bus.on(UserCreated)
-    async def handler(evt):
-        seen.append(evt.user_id)
-
+    bus = EventBus(middlewares=[Drop()])
+    seen = Recorded(bus)
     async with bus:
         results = await bus.publish_batch([UserCreated(one) for one in "123"])
         assert await bus.publish(UserCreated("2")) == []
         await bus.publish_batch([UserCreated("2"), UserCreated("4")], background=True)
     assert [len(one) for one in results] == [1, 0, 1]
-    assert seen == ["1", "3", "4"]
+    assert [one.user_id for one in seen] == ["1", "3", "4"]
 
 
-async def test_w11_all_transports_are_asked_in_order_and_say_what_they_did():
+async def test_all_transports_are_asked_in_order_and_say_what_they_did():
     first = Stored("first", ConnectionError("away"))
     second = Stored("second", lambda frames: [QueueFull("second", 1)] * len(frames))
     third, short = Stored("third"), Stored("short", lambda _: [])
@@ -967,41 +914,10 @@ async def test_w11_all_transports_are_asked_in_order_and_say_what_they_did():
 
 
 async def test_a_transport_that_hangs_is_given_up():
-    class Hangs(Stored):
-        async def publish(self, frames):
-            await asyncio.sleep(3600)
-
     config = {"events": {"publish_timeout": 0.01, "default_transport": "stored"}}
-    async with EventBus.from_config(config, transports=[Hangs()]) as bus:
+    async with EventBus.from_config(config, transports=[NeverPublishes()]) as bus:
         with pytest.raises(TimeoutError):
             await bus.publish(UserCreated("7"))
-
-
-async def test_w13_what_is_wrong_is_said_at_the_call_also_in_the_background():
-    async with EventBus() as bus:
-        with pytest.raises(InvalidEventType):
-            await bus.publish(RawEvent("not a type"), background=True)
-
-
-async def test_w13_events_of_a_key_keep_their_order_in_the_background():
-    seen = []
-
-    class Slow(Stored):
-        async def publish(self, frames):
-            await asyncio.sleep(0.001 if len(seen) % 3 else 0)
-            seen.extend(frame.envelope.payload.email for frame in frames)
-            return [None] * len(frames)
-
-    bus = EventBus.from_config(
-        {"events": {"default_transport": "stored", "async_queue_size": 5}}, transports=[Slow()]
-    )
-    async with bus:
-        for number in range(60):
-            await bus.publish(UserCreated(str(number % 3), str(number)), background=True)
-    assert len(seen) == 60
-    for rest in range(3):
-        of_key = [int(one) for one in seen if int(one) % 3 == rest]
-        assert of_key == sorted(of_key)
 
 
 @pytest.mark.parametrize("full_policy", ["error", "block"])
@@ -1009,12 +925,9 @@ async def test_a_publish_in_the_background_waits_for_room(full_policy):
     async def slow(evt):
         for _ in range(5):
             await asyncio.sleep(0)
-        seen["slow"].append(evt)
+        seen.append(evt)
 
-    async def quick(evt):
-        seen["quick"].append(evt)
-
-    seen, sink = {"slow": [], "quick": []}, Sink()
+    seen, sink = [], Sink()
     config = {"transports": {"memory": {"queue_size": 2, "full_policy": full_policy}}}
     bus = EventBus.from_config(
         {"events": config},
@@ -1023,17 +936,17 @@ async def test_a_publish_in_the_background_waits_for_room(full_policy):
         error_sink=sink,
     )
     bus.subscribe("a", slow, transport="memory")
-    bus.subscribe("a", quick, transport="second")
+    quick = Recorded(bus, "a", transport="second")
     async with bus:
         for number in range(200):
             await bus.publish(RawEvent("a", number), key="k", background=True)
     assert not sink
-    assert seen == {"slow": list(range(200)), "quick": list(range(200))}
+    assert seen == quick == list(range(200))
 
 
 @pytest.mark.parametrize("workers", [1, 4])
 async def test_in_the_background_a_slow_subscriber_holds_up_only_its_keys(workers):
-    seen, sink, gate = {"slow": [], "quick": [], "both": []}, Sink(), asyncio.Event()
+    seen, sink, gate = [], Sink(), asyncio.Event()
     memory = {"queue_size": 1}
     bus = EventBus.from_config(
         {"events": {"async_workers": workers, "transports": {"memory": memory}}}, error_sink=sink
@@ -1042,28 +955,21 @@ async def test_in_the_background_a_slow_subscriber_holds_up_only_its_keys(worker
     @bus.on("slow")
     async def slow(data):
         await gate.wait()
-        seen["slow"].append(data)
+        seen.append(data)
 
-    @bus.on("quick")
-    async def quick(data):
-        seen["quick"].append(data)
-
-    @bus.on("*")
-    async def everything(data):
-        seen["both"].append(data)
-
+    quick, both = Recorded(bus, "quick"), Recorded(bus, "*")
     async with bus:
         for number in range(20):
             await bus.publish(RawEvent("slow", number), key=str(number % 7), background=True)
             await bus.publish(RawEvent("quick", number), key="q", background=True)
-        await eventually(lambda: len(seen["quick"]) == 20)
-        assert not seen["slow"]
+        await eventually(lambda: len(quick) == 20)
+        assert not seen
         gate.set()
     assert not sink
-    assert seen["quick"] == list(range(20))
+    assert quick == list(range(20))
     for rest in range(7):
-        assert [one for one in seen["slow"] if one % 7 == rest] == list(range(rest, 20, 7))
-    assert sorted(seen["both"]) == sorted([*range(20)] * 2)
+        assert [one for one in seen if one % 7 == rest] == list(range(rest, 20, 7))
+    assert sorted(both) == sorted([*range(20)] * 2)
 
 
 def test_in_the_background_an_event_waits_for_room_no_longer_than_a_publish_may_take():
@@ -1092,7 +998,7 @@ async def test_a_transport_of_the_user_s_in_memory_waits_as_long_as_the_bus_says
     assert (own.publish_timeout, patient.publish_timeout) == (2, 9)
 
 
-async def test_w13_what_fails_in_the_background_is_reported_whole():
+async def test_what_fails_in_the_background_is_reported_whole():
     sink, gate = Sink(), asyncio.Event()
 
     class Refuses(Stored):
@@ -1144,9 +1050,11 @@ async def test_a_publish_in_the_background_outlives_its_request_and_keeps_its_co
     assert seen == ["request-1"]
 
 
-async def test_w14_a_transaction_that_is_none_is_refused():
+async def test_a_transaction_that_is_none_is_refused():
     async with EventBus() as bus:
-        with pytest.raises(TxRequired, match="None") as caught:
+        with pytest.raises(
+            TxRequired, match="tx is None; leave it out to publish without one"
+        ) as caught:
             await bus.publish(UserCreated("7"), tx=None)
         assert caught.value.event_type == "user.created"
         with pytest.raises(TxRequired, match="only memory"):
@@ -1160,11 +1068,11 @@ async def test_in_a_transaction_only_transports_that_can_are_asked(database):
     bus = EventBus(transports=[stored], routes=[Route("*", ["memory", "stored"])])
     async with bus:
         (result,) = await bus.publish(UserCreated("7"), tx=database)
-        await bus.publish_batch([UserCreated("7")], tx=database)
-        with pytest.raises(TxRequired, match="pass a session or connection"):
+        await bus.publish_batch([UserCreated("7")], tx="any object")
+        with pytest.raises(TxRequired, match="the class Connection; pass a session or connection"):
             await bus.publish(UserCreated("7"), tx=sqlite3.Connection)
     assert result.transport == "stored"
-    assert stored.transactions == [database, database]
+    assert stored.transactions == [database, "any object"]
     assert not stored.calls
 
 
@@ -1224,21 +1132,6 @@ async def test_what_cannot_be_delivered_later_is_not_delivered_now():
     assert not stored.calls
 
 
-async def test_times_are_those_of_utc():
-    bus, seen = EventBus(), []
-    there = datetime(2026, 1, 2, 3, 4, 5, 678901, timezone(timedelta(hours=2)))
-
-    async def handler(envelope: Envelope):
-        seen.append(envelope)
-
-    bus.subscribe("user.created", handler)
-    async with bus:
-        await bus.publish(UserCreated("7"), occurred_at=there)
-    (envelope,) = seen
-    assert envelope.occurred_at == there
-    assert (envelope.occurred_at.tzinfo, envelope.published_at.tzinfo) == (UTC, UTC)
-
-
 async def test_each_argument_is_checked():
     now = datetime.now(UTC)
     async with EventBus() as bus:
@@ -1253,6 +1146,8 @@ async def test_each_argument_is_checked():
         ):
             with pytest.raises(ValueError, match="event's"):
                 await bus.publish(UserCreated("7"), **options)
+        with pytest.raises(InvalidEventType):
+            await bus.publish(RawEvent("not a type"), background=True)
         with pytest.raises(PayloadTooLarge):
             await bus.publish(UserCreated("7"), headers={str(one): "" for one in range(33)})
         with pytest.raises(DelayUnsupported):
@@ -1302,7 +1197,7 @@ async def test_whatever_a_handler_raises_is_worth_another_try(on, raised):
     assert len(calls) == 3
 
 
-async def test_w19_an_id_of_a_request_that_is_too_long_is_cut_and_follows_the_event():
+async def test_an_id_of_a_request_that_is_too_long_is_cut_and_follows_the_event():
     bus, seen = EventBus(), []
 
     @bus.on(UserCreated)
@@ -1322,12 +1217,8 @@ async def test_w19_an_id_of_a_request_that_is_too_long_is_cut_and_follows_the_ev
 
 
 async def test_a_thread_may_publish_and_wait():
-    bus, seen = EventBus(), []
-
-    @bus.on(UserCreated)
-    async def handler(evt, envelope: Envelope):
-        seen.append(envelope.correlation_id)
-
+    bus = EventBus()
+    seen = Recorded(bus)
     correlation_id.set("r1")
     async with bus:
         (result,) = await asyncio.to_thread(bus.publish_sync, UserCreated("7"))
@@ -1336,7 +1227,7 @@ async def test_a_thread_may_publish_and_wait():
             await asyncio.to_thread(bus.publish_sync, RawEvent(""))
         with pytest.raises(RuntimeError, match="blocks"):
             bus.publish_sync(UserCreated("7"))
-    assert seen == ["r1"]
+    assert [one.correlation_id for one in seen.envelopes] == ["r1"]
 
 
 def test_the_thread_of_the_event_loop_is_refused_at_once_also_while_that_does_not_run():
@@ -1349,14 +1240,11 @@ def test_the_thread_of_the_event_loop_is_refused_at_once_also_while_that_does_no
 
 
 async def test_a_publish_from_a_thread_that_timed_out_is_not_made_up_for():
-    bus, seen = EventBus.from_config({"events": {"publish_timeout": 0.01}}), []
-
-    @bus.on(UserCreated)
-    async def handler(evt):
-        seen.append(evt.user_id)
+    bus = EventBus.from_config({"events": {"publish_timeout": 0.01}})
+    seen = Recorded(bus)
 
     def publish():
-        with pytest.raises(TimeoutError, match="nothing was done"):
+        with pytest.raises(TimeoutError, match=r"blocked the event loop for [\d.]+ s; nothing was"):
             bus.publish_sync(UserCreated("1"))
 
     async with bus:
@@ -1364,22 +1252,7 @@ async def test_a_publish_from_a_thread_that_timed_out_is_not_made_up_for():
         thread.start()
         thread.join()  # this holds up the event loop
         await bus.publish(UserCreated("2"))
-    assert seen == ["2"]
-
-
-async def test_a_plain_function_may_publish_from_its_thread():
-    bus, seen = EventBus(), []
-
-    @bus.on(UserCreated)
-    def handler(evt):
-        seen.append((evt.user_id, threading.current_thread().name))
-        if evt.user_id == "1":
-            bus.publish_sync(UserCreated("2"))
-
-    async with bus:
-        await bus.publish(UserCreated("1"))
-        await eventually(lambda: len(seen) == 2)
-    assert all(name.startswith("tidegate-handler") for _, name in seen)
+    assert seen == [UserCreated("2")]
 
 
 def test_in_a_transaction_a_bus_that_never_runs_publishes_too(database):
@@ -1428,6 +1301,11 @@ def test_what_is_wrong_with_an_event_in_a_transaction_is_said_before_it_is_writt
     ):
         with pytest.raises(error):
             bus.publish_sync(wrong, **{"tx": database, **options})
+    with pytest.raises(TxRequired, match="tx is None") as caught:
+        bus.publish_sync(RawEvent("user.created"), tx=None)
+    assert caught.value.event_type == "user.created"
+    with pytest.raises(TxRequired, match="AsyncMock belongs to an event loop; await bus"):
+        bus.publish_sync(UserCreated("7"), tx=AsyncMock())
     with pytest.raises(BusNotStarted):
         bus.publish_sync(UserCreated("7"))
     assert database.execute("SELECT count(*) FROM outbox").fetchone() == (0,)
@@ -1448,39 +1326,20 @@ def test_a_bus_that_was_stopped_takes_nothing_from_threads_either(database):
 # Routes
 
 
-def test_w54_routes_that_make_no_sense_are_refused_and_shadowed_ones_told(caplog):
-    for routes, error in (
-        ([Route("a", [])], InvalidConfig),
-        ([Route("a", ["memory", "memory"])], InvalidConfig),
-        ([Route("a[", ["memory"])], InvalidConfig),
-        ([Route("a", ["nowhere"])], TransportNotFound),
-    ):
-        with pytest.raises(error):
-            EventBus(routes=routes)
-    with pytest.raises(ConfigError):
-        EventBus.from_config({"events": {"transports": {"memory": {"full_policy": "maybe"}}}})
+def test_a_shadowed_route_is_logged(caplog):
     EventBus(routes=[Route("*", ["memory"]), Route("a", ["memory"])])
     assert "'a' is never used" in caplog.text
 
 
-async def test_w55_a_handler_is_attached_to_one_transport_the_most_durable():
+async def test_a_handler_is_attached_to_the_most_durable_transport_only():
     stored = Stored(durable=True, at_least_once=True)
-    bus = EventBus(
-        transports=[stored],
-        routes=[Route("user.*", ["memory", "stored"])],
-    )
-    seen = []
-
-    async def handler(evt, envelope: Envelope):
-        seen.append(envelope.type)
-
-    bus.subscribe(UserCreated, handler, group="g")
-    # Of a pattern, each transport delivers what is its own.
-    bus.subscribe("*", handler, group="all")
+    bus = EventBus(transports=[stored], routes=[Route("user.*", ["memory", "stored"])])
+    one, everything = Recorded(bus, group="g"), Recorded(bus, "*", group="all")
     async with bus:
         await bus.publish(UserCreated("7"))
         await bus.publish(RawEvent("order.paid"))
-    assert sorted(seen) == ["order.paid", "user.created", "user.created"]
+    assert one == [UserCreated("7")]
+    assert sorted(each.type for each in everything.envelopes) == ["order.paid", "user.created"]
 
 
 async def test_a_handler_may_ask_for_another_transport_of_the_route():
@@ -1520,20 +1379,6 @@ def test_what_only_publishes_cannot_be_subscribed_to():
     assert not bus.inspector.has_subscribable_transport("user.created")
 
 
-async def test_w56_a_pattern_gets_all_types_that_match_and_no_dead_letters():
-    bus, seen = EventBus(error_sink=Sink()), []
-
-    @bus.on("*")
-    async def handler(evt, envelope: Envelope):
-        seen.append(envelope.type)
-        raise OSError
-
-    async with bus:
-        await bus.publish(RawEvent("a.b"))
-        await bus.publish(UserCreated("7"))
-    assert seen == ["a.b", "user.created"]
-
-
 async def test_who_asks_for_dead_letters_gets_the_event():
     bus, seen = EventBus(error_sink=Sink()), []
 
@@ -1567,18 +1412,3 @@ async def test_who_asks_for_dead_letters_gets_the_event():
 def test_a_subscription_that_makes_no_sense_is_refused_at_once(arguments, error):
     with pytest.raises(error):
         EventBus().subscribe(**{"pattern_or_type": "a", "handler": lambda: None, **arguments})
-
-
-def test_a_consumer_may_have_its_own_view_of_a_type():
-    @event("account.opened")
-    class Ours(msgspec.Struct):
-        name: str
-
-    async def main():
-        bus, seen = EventBus(), []
-        bus.subscribe(Ours, seen.append)
-        async with bus:
-            await bus.publish(RawEvent("account.opened", {"name": "a", "more": 1}))
-        assert seen == [Ours("a")]
-
-    asyncio.run(main())

@@ -24,16 +24,6 @@ def dispatcher(handler, *, concurrency=1, retry=AGAIN):
     return Dispatcher("h", handler, concurrency=concurrency, retry=retry, on_failure=undone), undone
 
 
-async def test_frames_are_handled_in_the_order_in_which_they_came():
-    handler = Handled()
-    subject, _ = dispatcher(handler)
-    for number in range(200):
-        subject.put(frame(number, key=str(number % 3)))
-    await finish([subject], 5)
-    assert handler.data == list(range(200))
-    assert handler.most == 1
-
-
 async def test_keys_are_handled_side_by_side_and_each_in_order():
     begun, order = [], []
 
@@ -51,17 +41,18 @@ async def test_keys_are_handled_side_by_side_and_each_in_order():
         assert [number for number in order if number % 3 == rest] == list(range(rest, 60, 3))
 
 
-async def test_no_more_run_at_once_than_there_may():
+@pytest.mark.parametrize("concurrency", [1, 4])
+async def test_concurrency_is_limited_and_one_worker_keeps_the_order_across_keys(concurrency):
     handler = Handled()
     handler.gate.clear()
-    subject, _ = dispatcher(handler, concurrency=4)
-    for number in range(20):
-        subject.put(frame(number))
-    await eventually(lambda: handler.running == 4)
+    subject, _ = dispatcher(handler, concurrency=concurrency)
+    for number in range(200):
+        subject.put(frame(number, key=str(number % 3) if concurrency == 1 else None))
+    await eventually(lambda: handler.running == concurrency)
     handler.gate.set()
     await finish([subject], 5)
-    assert handler.most == 4
-    assert sorted(handler.data) == list(range(20))
+    assert handler.most == concurrency
+    assert (handler.data if concurrency == 1 else sorted(handler.data)) == list(range(200))
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
@@ -224,25 +215,18 @@ async def test_a_handler_that_ignores_its_cancellation_holds_nothing_up():
     assert subject.size == 0
 
 
-async def test_an_end_does_not_wait_for_attempts_that_come_too_late():
+@pytest.mark.parametrize("fails_before", [True, False])
+async def test_an_end_does_not_wait_for_attempts_that_come_too_late(fails_before):
     handler = Handled()
     handler.errors = [OSError()]
     subject, undone = dispatcher(handler, retry=LATER)
     subject.put(frame(0, key="a"))
-    await eventually(lambda: not handler.errors)
+    if fails_before:
+        await eventually(lambda: not handler.errors)
     subject.put(frame(1, key="a"))
     await finish([subject], 60)
     assert undone == [("OSError", 0, 1)]
     assert handler.data == [1]
-
-
-async def test_a_failure_during_the_end_is_not_tried_again_too_late():
-    handler = Handled()
-    handler.errors = [OSError()]
-    subject, undone = dispatcher(handler, retry=LATER)
-    subject.put(frame(0))
-    await finish([subject], 60)
-    assert undone == [("OSError", 0, 1)]
 
 
 async def test_closed_it_begins_no_call_and_gives_up_what_waits():

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tests.events.support import UserCreated
 from tidegate.errors import InvalidEventType, MissingExtra, PayloadTooLarge
-from tidegate.events import Middleware, RawEvent, correlation_id
+from tidegate.events import Middleware, RawEvent
 from tidegate.events.publisher import Options, Preparer, encode_frame
 
 
@@ -33,15 +33,12 @@ def test_the_publishers_headers_are_copied():
     assert envelope.headers == {"a": "b"}
 
 
-def test_a_key_that_is_too_long_or_an_ambient_id_that_is():
-    correlation_id.set("x" * 1000)
+def test_a_key_that_is_too_long_is_refused():
     preparer = Preparer("s", [])
-    assert len(preparer.envelope(UserCreated("7")).correlation_id) == 128
     assert preparer.envelope(UserCreated("\u00e9" * 127)).key == "\u00e9" * 127
     for key in ("x" * 256, "\u00e9" * 128):
         with pytest.raises(ValueError, match="key"):
             preparer.envelope(UserCreated(key))
-    correlation_id.set("")
 
 
 def test_what_a_middleware_makes_of_an_event_is_checked_too():

@@ -7,7 +7,7 @@ import pytest
 from tests.events.support import frame
 from tidegate.errors import EventBusError
 from tidegate.events import Middleware
-from tidegate.events.publisher import NO_TX, Senders
+from tidegate.events.publisher import Senders
 
 
 class Transport:
@@ -86,7 +86,3 @@ def test_what_waits_cannot_be_asked_without_an_event_loop():
 
     with pytest.raises(RuntimeError, match=r"needs an event loop to publish user\.created"):
         senders(Waits("one")).send_here(frame(1), ["one"], object())
-
-
-def test_no_transaction_says_what_it_is():
-    assert repr(NO_TX) == "<no transaction>"

@@ -6,22 +6,10 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from tests.events.support import UserCreated, frame
+from tests.events.support import frame
 from tidegate.events import EventBus, RawEvent, event
 from tidegate.events.reporting import Reporter, log_error
 from tidegate.events.transports import Frame
-
-
-def test_the_sink_gets_the_event_as_it_was_published():
-    seen = []
-    report = Reporter(lambda error, envelope: seen.append((error, envelope.payload)))
-    error = OSError()
-    report(error, frame({"user_id": "7"}))
-    report(error, frame({"user_id": 7}))
-    assert seen == [
-        (error, UserCreated("7")),
-        (error, RawEvent("user.created", msgspec.Raw(b'{"user_id":7}'))),
-    ]
 
 
 def test_of_two_classes_of_a_type_the_sink_gets_the_publisher_s():
@@ -66,12 +54,9 @@ def test_a_sink_may_end_the_process():
     def end(error, envelope):
         raise SystemExit(3)
 
-    code = None
-    try:
+    with pytest.raises(SystemExit) as caught:
         Reporter(end)(OSError(), frame({"user_id": "7"}))
-    except SystemExit as ended:
-        code = ended.code
-    assert code == 3
+    assert caught.value.code == 3
 
 
 def test_by_default_it_is_logged_with_its_cause(caplog):

@@ -45,7 +45,7 @@ def test_types_that_are_made_up_without_end_are_not_all_remembered():
 # -- an outbox sends once, and everywhere ------------------------------------------------
 
 
-def test_w12_behind_an_outbox_everything_else_is_relayed_to():
+def test_behind_an_outbox_everything_else_is_relayed_to():
     made = router(("*", ["memory", "outbox", "live"]))
     way = made.way("user.created")
     assert made.for_publish("user.created") == ("outbox",)
@@ -78,6 +78,8 @@ def test_a_sink_that_delivers_nothing_is_refused(sink):
     ("rules", "rest", "where"),
     [
         ([("user.*", ["memory", "kafka"])], {}, "the route of 'user.*'"),
+        ([("*", ["memory"]), ("user.*", ["kafka"])], {}, "the route of 'user.*'"),
+        ([("*", ["memory"])], {"default": "kafka"}, "default_transport"),
         ([], {"default": "kafka"}, "default_transport"),
         ([], {"default": "outbox", "sink": "kafka"}, "the sink of outbox"),
     ],
@@ -86,6 +88,7 @@ def test_what_names_a_transport_that_there_is_not_is_told(rules, rest, where):
     with pytest.raises(TransportNotFound, match="there is no transport 'kafka'") as caught:
         router(*rules, **rest)
     assert caught.value.where == where
+    assert caught.value.known == ("database", "live", "memory", "outbox", "redis_stream")
 
 
 def test_two_that_relay_are_refused():
@@ -97,7 +100,7 @@ def test_two_that_relay_are_refused():
 # -- subscribers are attached once -------------------------------------------------------
 
 
-def test_w55_of_several_transports_the_most_durable_delivers():
+def test_of_several_transports_the_most_durable_delivers():
     made = router(("a", ["memory", "redis_stream"]), ("b", ["memory", "database"]))
     assert made.for_subscribe("a") == ("redis_stream",)
     assert made.for_subscribe("b") == ("memory",)
@@ -121,6 +124,8 @@ def test_a_pattern_is_attached_to_all_transports_that_deliver_some_of_it():
     assert made.for_subscribe("mail.*") == ("memory",)
     with pytest.raises(InvalidConfig):
         made.for_subscribe("user.[")
+    with pytest.raises(InvalidConfig):
+        router(("user.[", ["memory"]))
 
 
 # -- what makes no sense is told ---------------------------------------------------------
@@ -134,26 +139,13 @@ def test_a_pattern_is_attached_to_all_transports_that_deliver_some_of_it():
         ("memory", "transports must be a list of names"),
     ],
 )
-def test_w54_a_rule_without_or_with_double_transports_is_refused(transports, problem):
+def test_a_rule_without_or_with_double_transports_is_refused(transports, problem):
     with pytest.raises(InvalidConfig) as caught:
         router(("user.*", transports))
     assert problem in str(caught.value)
 
 
-def test_w54_a_malformed_pattern_is_refused():
-    with pytest.raises(InvalidConfig):
-        router(("user.[", ["memory"]))
-
-
-def test_an_unknown_transport_is_refused_also_where_it_is_never_used():
-    with pytest.raises(TransportNotFound) as caught:
-        router(("*", ["memory"]), ("user.*", ["kafka"]))
-    assert caught.value.known == ("database", "live", "memory", "outbox", "redis_stream")
-    with pytest.raises(TransportNotFound):
-        router(("*", ["memory"]), default="kafka")
-
-
-def test_w54_a_rule_that_is_never_used_is_warned_about():
+def test_a_rule_that_is_never_used_is_warned_about():
     made = router(("user.*", ["memory"]), ("order.*", ["memory"]), ("user.created", ["live"]))
     (warning,) = made.warnings
     assert warning.startswith("the route of 'user.created' is never used: 'user.*' precedes it")

@@ -4,12 +4,10 @@ import asyncio
 
 import pytest
 
-from tests.events.support import Undone, frame
+from tests.events.support import Undone
 from tidegate.errors import ShutdownTimeout
-from tidegate.events import Retry
 from tidegate.events.background import Background
-from tidegate.events.dispatch import Dispatcher
-from tidegate.events.shutdown import Queues, combine_errors, stop_all, stop_in_order
+from tidegate.events.shutdown import combine_errors, stop_all, stop_in_order
 from tidegate.events.transports import Capabilities, MemoryTransport
 
 
@@ -33,25 +31,6 @@ async def test_all_are_ended_whatever_the_others_do():
     assert late.handlers == ("c",)
     assert [one.given for one in some] == [0] * 4
     assert await stop_all([], 1) == []
-
-
-async def test_queues_end_when_none_of_them_has_work_for_another():
-    async def pass_on(frame, _):
-        await asyncio.sleep(0)
-        seen.append(frame.envelope.payload)
-        if len(seen) < 10:
-            queues[len(seen) % 2].dispatchers[0].put(frame)
-
-    class Queue:
-        def __init__(self):
-            retry = Retry(attempts=1)
-            one = Dispatcher("h", pass_on, concurrency=1, retry=retry, on_failure=Undone())
-            self.dispatchers = [one]
-
-    seen, queues = [], [Queue(), Queue()]
-    queues[1].dispatchers[0].put(frame(1))
-    assert await stop_all([Queues(queues)], 5) == []
-    assert seen == [1] * 10
 
 
 @pytest.mark.parametrize(

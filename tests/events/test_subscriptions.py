@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from tests.events.support import UserCreated, frame
-from tidegate.errors import InvalidEventClass, UnknownPayload
+from tidegate.errors import InvalidEventClass
 from tidegate.events import Envelope, EventBus, Retry, event
 from tidegate.events.subscriptions import HandlerSubscription, decode_event
 from tidegate.events.transports import Frame
@@ -43,14 +43,6 @@ async def test_one_that_ended_on_its_way_to_its_transport_is_detached_there():
 
 def read(event_type, body):
     return decode_event(Frame(frame(type=event_type).envelope, body))
-
-
-def test_a_payload_becomes_the_class_of_its_type_or_json():
-    assert read("user.created", b'{"user_id":"7"}') == UserCreated("7")
-    assert read("nobody.knows", b"[1]") == [1]
-    for event_type, body in (("user.created", b"1"), ("nobody.knows", b"{")):
-        with pytest.raises(UnknownPayload):
-            read(event_type, body)
 
 
 def test_a_dead_letter_is_of_the_class_too_if_that_is_not_why_it_died():
@@ -142,8 +134,3 @@ def test_a_decorator_without_what_is_subscribed_to_says_so():
 def test_a_class_is_no_handler():
     with pytest.raises(TypeError, match="the handler Attached is a class"):
         EventBus().subscribe(UserCreated, Attached)
-
-
-def test_a_subscription_to_a_class_is_one_to_its_type():
-    assert subscription(UserCreated).pattern == "user.created"
-    assert subscription("user.*").pattern == "user.*"

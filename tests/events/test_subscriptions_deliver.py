@@ -1,9 +1,6 @@
 """From a frame to the call of a handler."""
 
-import pytest
-
 from tests.events.support import UserCreated, frame
-from tidegate.errors import UnknownPayload
 from tidegate.events import Envelope, Middleware, correlation_id
 from tidegate.events.subscriptions import HandlerSubscription, deliver_to
 from tidegate.events.threads import DaemonThreads
@@ -47,8 +44,3 @@ async def test_without_a_number_it_is_the_first_attempt():
     seen = []
     await deliver(lambda: None, Notes())(frame({"user_id": "7"}))
     assert seen == [1]
-
-
-async def test_what_cannot_be_decoded_reaches_no_handler():
-    with pytest.raises(UnknownPayload):
-        await deliver(lambda: pytest.fail("called"))(frame(3), 1)

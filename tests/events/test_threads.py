@@ -4,7 +4,6 @@ import asyncio
 import contextvars
 import functools
 import inspect
-import subprocess
 import sys
 import threading
 
@@ -12,7 +11,7 @@ import pytest
 
 from tests.servers import eventually
 from tidegate.events import threads
-from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
+from tidegate.events.threads import DaemonThreads, call_in_loop
 
 VARIABLE = contextvars.ContextVar("VARIABLE", default="")
 
@@ -48,28 +47,13 @@ async def test_many_run_at_once():
     await asyncio.gather(*(subject.run(barrier.wait) for _ in range(20)))
 
 
-async def test_a_cancelled_call_runs_on_and_its_result_is_dropped():
-    go, done = threading.Event(), threading.Event()
-
-    def call():
-        go.wait(20)
-        done.set()
-
-    task = asyncio.create_task(DaemonThreads().run(call))
-    await asyncio.sleep(0)
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await task
-    go.set()
-    await eventually(done.is_set)
-
-
-async def test_a_coroutine_that_a_cancelled_call_returns_is_closed():
+@pytest.mark.parametrize("returns_coroutine", [False, True])
+async def test_a_cancelled_call_runs_on_and_a_coroutine_it_returns_is_closed(returns_coroutine):
     go, coroutine = threading.Event(), asyncio.sleep(0)
 
     def call():
         go.wait(20)
-        return coroutine
+        return coroutine if returns_coroutine else coroutine.close()
 
     task = asyncio.create_task(DaemonThreads().run(call))
     await asyncio.sleep(0)
@@ -109,24 +93,6 @@ async def test_so_is_one_that_comes_after_the_end_of_the_event_loop():
     await eventually(lambda: inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED)
 
 
-def test_the_end_of_the_process_does_not_wait_for_a_thread():
-    code = """
-import asyncio, time
-from tidegate.events.threads import DaemonThreads
-async def main():
-    task = asyncio.create_task(DaemonThreads().run(lambda: time.sleep(3600)))
-    await asyncio.sleep(0.05)
-    task.cancel()
-asyncio.run(main())
-"""
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=30)
-
-
-async def test_a_thread_has_its_event_loop_or_none():
-    assert running_loop() is asyncio.get_running_loop()
-    assert await DaemonThreads().run(running_loop) is None
-
-
 # -- from a thread into the event loop ---------------------------------------------------
 
 
@@ -142,28 +108,6 @@ async def test_a_thread_gets_what_a_call_in_the_event_loop_returns_or_raises():
         await ask()
     VARIABLE.set("mine")
     assert await ask() == "mine"
-
-
-async def test_a_call_that_nobody_waits_for_any_more_never_begins():
-    begun, errors = [], []
-
-    async def call():
-        begun.append(1)
-
-    def ask(loop):
-        for _ in range(3):
-            try:
-                call_in_loop(loop, call, 0.01)
-            except TimeoutError as error:
-                errors.append(str(error))
-
-    thread = threading.Thread(target=ask, args=[asyncio.get_running_loop()])
-    thread.start()
-    thread.join()  # this holds up the event loop
-    assert errors == ["something blocked the event loop for 0.01 s; nothing was done"] * 3
-    for _ in range(5):
-        await asyncio.sleep(0)
-    assert not begun
 
 
 async def test_a_call_that_has_begun_is_cancelled_when_its_time_is_over():

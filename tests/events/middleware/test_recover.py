@@ -47,13 +47,3 @@ async def test_a_cancellation_from_outside_passes():
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-
-
-async def test_success_passes():
-    seen = []
-
-    async def handle(delivery):
-        seen.append(delivery)
-
-    await Recover().around_handle(DELIVERY, handle)
-    assert seen == [DELIVERY]

@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from tests.events.support import UserCreated
 from tests.servers import eventually
 from tidegate.events import Envelope, EventBus
-from tidegate.events.middleware import Tracing, tracing
+from tidegate.events.middleware import Tracing
 from tidegate.events.middleware.tracing import TraceContext, current_trace, untrusted_trace
 
 FORGED = TraceContext("a" * 32, "b" * 16)
@@ -57,7 +57,7 @@ async def chain(bus, publish):
 
 
 @pytest.mark.usefixtures("library")
-async def test_w18_what_a_handler_publishes_stays_in_the_trace_with_a_span_of_its_own():
+async def test_what_a_handler_publishes_stays_in_the_trace_with_a_span_of_its_own():
     bus = EventBus(middlewares=[Tracing()])
     first, second = await chain(bus, lambda bus: bus.publish(UserCreated("1")))
     assert len(first.trace_id) == 32
@@ -67,7 +67,7 @@ async def test_w18_what_a_handler_publishes_stays_in_the_trace_with_a_span_of_it
 
 
 @pytest.mark.usefixtures("library")
-async def test_w9_each_event_of_a_batch_has_its_own_span_in_its_own_headers():
+async def test_each_event_of_a_batch_has_its_own_span_in_its_own_headers():
     bus, seen = EventBus(middlewares=[Tracing()]), []
 
     @bus.on(UserCreated)
@@ -80,6 +80,7 @@ async def test_w9_each_event_of_a_batch_has_its_own_span_in_its_own_headers():
     assert headers == {"a": "b"}
     one, two = seen
     assert one.span_id != two.span_id
+    assert one.trace_id != two.trace_id
     for envelope in seen:
         assert envelope.headers["traceparent"].split("-")[1:3] == [
             envelope.trace_id,
@@ -98,7 +99,7 @@ async def test_a_trace_that_the_publisher_gives_is_kept():
 
 
 @pytest.mark.usefixtures("library")
-async def test_w18_a_strict_one_takes_the_trace_away_and_keeps_it_aside():
+async def test_a_strict_one_takes_the_trace_away_and_keeps_it_aside():
     bus = EventBus.from_config({"events": {"middleware": {"tracing_strict": True}}})
     seen = []
 
@@ -175,10 +176,6 @@ def test_what_is_no_traceparent_is_none(header):
 
 def test_a_later_version_of_the_header_is_understood():
     assert TraceContext.of({"traceparent": f"cc-{'a' * 32}-{'b' * 16}-01-more"}) == FORGED
-
-
-def test_a_span_without_a_parent_begins_a_trace():
-    assert tracing._child(None).trace_id != tracing._child(None).trace_id
 
 
 @pytest.mark.parametrize(

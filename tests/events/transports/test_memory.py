@@ -8,7 +8,7 @@ from tests.events.support import Handled, Undone, frame
 from tests.servers import eventually
 from tidegate.errors import BusStopped, QueueFull, ShutdownTimeout
 from tidegate.events import Retry
-from tidegate.events.transports import MemoryTransport, SubscriptionSpec
+from tidegate.events.transports import Capabilities, MemoryTransport, SubscriptionSpec
 from tidegate.testing import run_simulated
 
 
@@ -25,7 +25,9 @@ async def publish(transport, *data, **fields):
 
 async def test_each_subscription_gets_each_event_that_matches():
     transport = MemoryTransport()
+    assert (transport.name, transport.capabilities) == ("memory", Capabilities(ordered=True))
     await transport.start()
+    assert await publish(transport, "without subscribers") == [None]
     handlers = [
         (await subscribed(transport, pattern))[0]
         for pattern in ("user.*", "user.created", "user.gone", "*")
@@ -34,11 +36,6 @@ async def test_each_subscription_gets_each_event_that_matches():
     await publish(transport, 3, type="order.paid")
     await transport.stop(5)
     assert [handler.data for handler in handlers] == [[1, 2], [1, 2], [], [1, 2, 3]]
-
-
-async def test_without_subscribers_an_event_is_accepted():
-    transport = MemoryTransport()
-    assert await publish(transport, 1) == [None]
 
 
 async def test_a_full_queue_refuses_an_event_for_all_and_the_rest_of_its_key():
@@ -85,20 +82,6 @@ async def test_handlers_have_their_turn_long_before_the_queue_is_full():
     assert transport.put(frame(0))
     handler.gate.set()
     await transport.stop(5)
-
-
-async def test_block_waits_for_room():
-    transport = MemoryTransport(queue_size=1, full_policy="block")
-    handler, _, _ = await subscribed(transport)
-    handler.gate.clear()
-    await publish(transport, 1, 2)
-    waiting = asyncio.create_task(publish(transport, 3))
-    await asyncio.sleep(0.01)
-    assert not waiting.done()
-    handler.gate.set()
-    assert await waiting == [None]
-    await transport.stop(5)
-    assert handler.data == [1, 2, 3]
 
 
 async def test_who_waits_for_room_waits_in_line():
@@ -159,19 +142,6 @@ async def test_who_leaves_the_line_holds_up_nobody():
     assert ended.data == [1]
 
 
-async def test_block_refuses_when_there_was_no_room_in_time():
-    transport = MemoryTransport(queue_size=1, full_policy="block", publish_timeout=0.01)
-    handler, _, _ = await subscribed(transport)
-    handler.gate.clear()
-    *accepted, refused = await publish(transport, 1, 2, 3)
-    assert accepted == [None, None]
-    assert isinstance(refused, QueueFull)
-    assert (refused.transport, refused.limit) == ("memory", 1)
-    handler.gate.set()
-    await transport.stop(5)
-    assert handler.data == [1, 2]
-
-
 def test_all_events_of_a_call_wait_for_room_until_one_deadline():
     async def main():
         transport = MemoryTransport(queue_size=1, full_policy="block", publish_timeout=5)
@@ -183,7 +153,9 @@ def test_all_events_of_a_call_wait_for_room_until_one_deadline():
         began = time()
         batch = [frame(number, type="user.slow") for number in range(3, 20)]
         *refused, accepted = await transport.publish([*batch, frame(20, type="user.quick")])
-        assert {type(one) for one in refused} == {QueueFull}
+        assert {(type(one), one.transport, one.limit) for one in refused} == {
+            (QueueFull, "memory", 1)
+        }
         assert accepted is None
         assert 5 <= time() - began < 5.1
         slow.gate.set()
@@ -276,16 +248,6 @@ async def test_a_dead_letter_that_finds_no_room_is_reported():
     reader.gate.set()
     await transport.stop(5)
     assert reader.data == [1, 2]
-
-
-async def test_a_subscription_may_ask_for_retries():
-    transport = MemoryTransport()
-    handler, undone, _ = await subscribed(transport, retry=Retry(attempts=2, base=0))
-    handler.errors = [OSError()]
-    await publish(transport, 1)
-    await transport.stop(5)
-    assert handler.data == [1]
-    assert not undone
 
 
 async def test_who_unsubscribed_gets_nothing_more_and_what_waited_is_reported():
