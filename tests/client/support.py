@@ -175,6 +175,22 @@ def scripted(script: Callable[[Peer], None], port: int = 0) -> Iterator[Scripted
         server.close()
 
 
+def in_turn(*scripts: Callable[[Peer], Any]) -> Callable[[Peer], None]:
+    """Each request gets the next script, and the last one for good."""
+    remaining = list(scripts)
+
+    def script(peer: Peer) -> None:
+        (remaining.pop(0) if len(remaining) > 1 else remaining[0])(peer)
+
+    return script
+
+
+def steady(peer: Peer) -> None:
+    """A stream of two events that then says nothing."""
+    peer.stream(b"retry: 0\n\n", frame(1), frame(2))
+    peer.wait_gone()
+
+
 class Cutter:
     """A session of ``events`` events; each stream of it is cut at a random byte, ``cuts`` times."""
 

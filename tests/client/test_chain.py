@@ -50,30 +50,6 @@ def test_a_gap_is_an_error_that_says_what_is_missing(chains):
     assert (told.channel, told.expected, told.got, told.event) == ("a", "p1", "p2", late)
 
 
-def test_a_stream_that_begins_beyond_its_first_event_is_a_gap(chains):
-    with pytest.raises(ChainBroken):
-        chains.take(event("p2", "p1"))
-
-
-def test_a_gap_is_told_once_and_the_next_connection_puts_the_chain_down_anew(chains):
-    with pytest.raises(ChainBroken):
-        chains.take(event("p2", "p1"))
-    chains.take(opened("p5"))
-    assert chains.take(event("p6", "p5"))
-
-
-def test_an_event_that_comes_again_is_not_new(chains):
-    assert chains.take(event("p1", "p0"))
-    assert not chains.take(event("p1", "p0"))
-    assert chains.take(event("p2", "p1"))
-
-
-def test_another_connection_goes_on_with_what_is_held(chains):
-    chains.take(event("p1", "p0"))
-    chains.take(opened("p1"))
-    assert chains.take(event("p2", "p1"))
-
-
 def test_another_connection_that_begins_elsewhere_without_a_word_is_a_gap(chains):
     chains.take(event("p1", "p0"))
     chains.take(opened("p7"))
@@ -82,76 +58,10 @@ def test_another_connection_that_begins_elsewhere_without_a_word_is_a_gap(chains
     assert raised.value.expected == "p1"
 
 
-def test_a_resync_puts_the_chain_down_where_it_says(chains):
-    chains.take(resync(epoch="e1", position="p8"))
-    with pytest.raises(ChainBroken):
-        chains.take(event("pB", "pA"))
-    chains.take(resync(epoch="e1", position="p8"))
-    assert chains.take(event("p9", "p8"))
-
-
-def test_a_resync_that_does_not_say_where_begins_with_what_comes(chains):
-    chains.take(resync())
-    assert chains.take(event("p9", "p8"))
-    with pytest.raises(ChainBroken):
-        chains.take(event("pB", "pA"))
-
-
-def test_a_resync_of_no_channel_is_one_of_all(chains):
-    chains.take(StreamEvent(None, None, None, "state_resync_required", {"reason": "x"}))
-    assert chains.take(event("p9", "p8"))
-
-
-def test_a_resync_of_another_channel_is_none(chains):
-    chains.take(resync("b"))
-    with pytest.raises(ChainBroken):
-        chains.take(event("p9", "p8"))
-
-
-def test_a_replay_budget_loses_nothing(chains):
-    chains.take(resync(reason="replay_budget_exceeded"))
-    with pytest.raises(ChainBroken):
-        chains.take(event("p9", "p8"))
-
-
-def test_a_snapshot_puts_the_chain_down(chains):
-    chains.take(control("channel_snapshot", channel="a", epoch="e1", position="p5", state=1))
-    assert chains.take(event("p6", "p5"))
-
-
-def test_a_new_epoch_begins_with_its_first_event(chains):
-    assert chains.take(event("q1", "", epoch="e2"))
-    assert chains.take(event("q2", "q1", epoch="e2"))
-
-
 def test_a_new_epoch_whose_first_events_are_missing_is_a_gap(chains):
     with pytest.raises(ChainBroken) as raised:
         chains.take(event("q2", "q1", epoch="e2"))
     assert raised.value.expected == ""
-
-
-def test_a_connection_in_a_new_epoch_puts_the_chain_down(chains):
-    chains.take(opened("q4", epoch="e2"))
-    assert chains.take(event("q5", "q4", epoch="e2"))
-
-
-def test_where_the_server_skips_on_purpose_nothing_is_checked_but_what_comes_again(chains):
-    chains.take(opened(linked=False))
-    assert chains.take(event("p5", "p4"))
-    assert not chains.take(event("p5", "p4"))
-    assert chains.take(event("p9", "p8"))
-
-
-def test_channels_are_checked_each_for_itself(chains):
-    chains.take(opened("r0", channel="b"))
-    assert chains.take(event("r1", "r0", channel="b"))
-    assert chains.take(event("p1", "p0"))
-    assert chains.take(event("r2", "r1", channel="b"))
-
-
-def test_a_channel_that_the_server_has_not_spoken_of_is_not_checked(chains):
-    assert chains.take(event("x5", "x4", channel="x"))
-    assert chains.take(event("x9", "x8", channel="x"))
 
 
 def test_what_is_forgotten_is_not_missed(chains):
@@ -169,6 +79,42 @@ def test_a_control_frame_of_another_form_changes_nothing(chains, data):
         assert chains.take(StreamEvent(None, None, None, kind, data))
     with pytest.raises(ChainBroken):
         chains.take(event("p9", "p8"))
+
+
+NEW, REPEAT, GAP = "new", "repeat", "gap"
+AT_P8 = resync(epoch="e1", position="p8")
+SCRIPTS = {
+    "a gap is reported once": [(GAP, "p2", "p1"), opened("p5"), (NEW, "p6", "p5")],
+    "a repeat": [(NEW, "p1", "p0"), (REPEAT, "p1", "p0"), (NEW, "p2", "p1")],
+    "a reconnect": [(NEW, "p1", "p0"), opened("p1"), (NEW, "p2", "p1")],
+    "a resync with a position": [AT_P8, (GAP, "pB", "pA"), AT_P8, (NEW, "p9", "p8")],
+    "a resync without a position": [resync(), (NEW, "p9", "p8"), (GAP, "pB", "pA")],
+    "a resync of all channels": [control("state_resync_required", reason="x"), (NEW, "p9", "p8")],
+    "a resync of another channel": [resync("b"), (GAP, "p9", "p8")],
+    "a replay budget": [resync(reason="replay_budget_exceeded"), (GAP, "p9", "p8")],
+    "a snapshot": [
+        control("channel_snapshot", channel="a", epoch="e1", position="p5", state=1),
+        (NEW, "p6", "p5"),
+    ],
+    "a new epoch": [(NEW, "q1", "", "a", "e2"), (NEW, "q2", "q1", "a", "e2")],
+    "a reconnect in a new epoch": [opened("q4", epoch="e2"), (NEW, "q5", "q4", "a", "e2")],
+    "unlinked": [opened(linked=False), (NEW, "p5", "p4"), (REPEAT, "p5", "p4"), (NEW, "p9", "p8")],
+    "two": [opened("r0", "b"), (NEW, "r1", "r0", "b"), (NEW, "p1", "p0"), (NEW, "r2", "r1", "b")],
+    "an unannounced channel": [(NEW, "x5", "x4", "x"), (NEW, "x9", "x8", "x")],
+}
+"""A step is a control frame, or the expected outcome and the arguments of `event`."""
+
+
+@pytest.mark.parametrize("steps", SCRIPTS.values(), ids=SCRIPTS)
+def test_each_event_is_new_a_repeat_or_a_gap(chains, steps):
+    for step in steps:
+        if isinstance(step, StreamEvent):
+            chains.take(step)
+        elif step[0] == GAP:
+            with pytest.raises(ChainBroken):
+                chains.take(event(*step[1:]))
+        else:
+            assert chains.take(event(*step[1:])) is (step[0] == NEW)
 
 
 def test_events_of_sessions_are_let_through(chains):

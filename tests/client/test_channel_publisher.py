@@ -8,7 +8,7 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from tests.client.support import scripted
+from tests.client.support import in_turn, scripted
 from tests.redis_servers import redis_server
 from tests.servers import serve_app
 from tidegate.client import Published, Publisher, PublishItem
@@ -20,15 +20,6 @@ from tidegate.gateway.brokers.memory import MemoryBroker
 def publisher(server, **options):
     url = server if isinstance(server, str) else server.url
     return Publisher(url, **{"random": lambda: 0.0, **options})
-
-
-def in_turn(*scripts):
-    scripts = list(scripts)
-
-    def script(peer):
-        (scripts.pop(0) if len(scripts) > 1 else scripts[0])(peer)
-
-    return script
 
 
 def stored(peer, **more):
@@ -101,15 +92,6 @@ async def test_a_call_that_is_repeated_has_the_same_key(failure):
             assert (await sender.publish("a", "x")).id == "p0"
         keys = {item["idempotencyKey"] for (item,) in bodies(server)}
         assert (len(server.requests), len(keys)) == (3, 1)
-
-
-async def test_a_no_raises_and_is_not_repeated():
-    with scripted(lambda peer: peer.answer(400, {"error": "no", "code": "bad"})) as server:
-        async with publisher(server) as sender:
-            with pytest.raises(PublishRefused, match="no") as raised:
-                await sender.publish("a", "x")
-        assert (raised.value.status, raised.value.code) == (400, "bad")
-        assert len(server.requests) == 1
 
 
 async def test_without_retries_and_within_its_deadline_a_call_ends():

@@ -461,16 +461,6 @@ async def test_a_fresh_view_loads_and_follows_from_there():
         await eventually(lambda: not server.open)
 
 
-async def test_where_nothing_is_stored_a_view_begins_at_the_beginning():
-    channel = Channel(events=3)
-    with scripted(channel) as server:
-        view = make(lambda name: load_channel(server.url, name))
-        async with asyncio.timeout(20), view.follow(server.url, channels=["a"]) as states:
-            assert (await all_of(states, 3))[-1] == [1, 2, 3]
-        assert view.complete
-        assert channel.asked == [(None, "beginning")]
-
-
 def test_the_same_without_a_loop():
     channel = Channel(events=3)
     with scripted(channel) as server:
@@ -518,7 +508,7 @@ async def test_a_view_goes_on_where_it_stopped():
                 await all_of(states, 3)
             async with view.follow(server.url, channels=["a"]) as states:
                 assert (await all_of(states, 6))[-1] == [1, 2, 3, 4, 5, 6]
-        assert channel.loads == 1
+        assert (channel.loads, view.complete) == (1, True)
         assert channel.asked == [(None, "beginning"), ("c.p03", None)]
 
 

@@ -37,6 +37,14 @@ def test_a_reserved_type_is_none(value):
     assert not names.is_event_type(value)
 
 
+def test_an_unserializable_event_tells_its_type():
+    payload = msgspec.convert({"type": "odd"}, CONTROL_PAYLOADS["event_unserializable"])
+    assert payload.type == "odd"
+
+
+PLACE = gateway_frames.ChannelPosition("NNNNEEEE", "e1", "p" * 16)
+
+
 @pytest.mark.parametrize(
     "frame",
     [
@@ -72,26 +80,6 @@ def test_a_reserved_type_is_none(value):
             event_bytes=5000,
         ),
         frames.stream_error(0, kind="draining", error="bye"),
-    ],
-    ids=lambda frame: frame.type,
-)
-def test_each_frame_of_the_channel_has_its_struct_with_every_field(frame):
-    payload = msgspec.convert(frame.data, CONTROL_PAYLOADS[frame.type])
-    there = {key: value for key, value in msgspec.to_builtins(payload).items() if value is not None}
-    assert there == frame.data
-
-
-def test_an_unserializable_event_tells_its_type():
-    payload = msgspec.convert({"type": "odd"}, CONTROL_PAYLOADS["event_unserializable"])
-    assert payload.type == "odd"
-
-
-PLACE = gateway_frames.ChannelPosition("NNNNEEEE", "e1", "p" * 16)
-
-
-@pytest.mark.parametrize(
-    "frame",
-    [
         gateway_frames.stream_open(
             0,
             stream_id="s",
@@ -128,7 +116,7 @@ PLACE = gateway_frames.ChannelPosition("NNNNEEEE", "e1", "p" * 16)
     ],
     ids=lambda frame: frame.type,
 )
-def test_each_frame_of_the_gateway_has_its_struct_with_every_field(frame):
+def test_each_frame_of_the_server_has_its_struct_with_every_field(frame):
     payload = msgspec.convert(frame.data, CONTROL_PAYLOADS[frame.type])
     there = {key: value for key, value in msgspec.to_builtins(payload).items() if value is not None}
     assert there == frame.data

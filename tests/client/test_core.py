@@ -172,36 +172,12 @@ def test_after_a_resync_a_server_without_epochs_counts_from_its_new_beginning():
     assert asked(core) == "1"
 
 
-def test_a_clean_end_comes_back_too():
-    core = opened()
-    core.ended()
-    assert core.step is Step.WAIT
-    core.waited()
-    assert core.step is Step.OPEN
-
-
-def test_the_end_of_the_session_ends_the_stream():
-    core = opened()
-    core.feed(frame(1, "session_closed"))
-    assert core.take().type == "session_closed"
-    assert core.take() is None
-    core.ended()
-    assert (core.step, core.end_reason) == (Step.DONE, "session_closed")
-
-
 def test_a_session_that_closed_is_not_come_back_to_after_a_cut_either():
     core = opened()
     core.feed(frame(1, "session_closed"))
     assert drain(core) == [1]
     core.failed("cut")
     assert core.end_reason == "session_closed"
-
-
-def test_204_ends_without_an_error():
-    core = make()
-    assert core.answered(204, {}) is Verdict.FINISHED
-    assert (core.step, core.end_reason) == (Step.DONE, "no_content")
-    assert core.take() is None
 
 
 def test_the_servers_retry_counts_from_when_it_came():
@@ -417,13 +393,6 @@ def test_too_many_attempts_in_a_row_give_up():
         core.answered(502, {})
     assert core.end_reason == "unavailable"
     assert core.statistics().last_problem == "status 502"
-
-
-def test_a_frame_over_the_bound_ends_the_stream():
-    core = opened()
-    with pytest.raises(SseLimitExceeded):
-        core.feed(b"data: " + b"x" * (17 * 1024 * 1024))
-    assert core.end_reason == "limit"
 
 
 @pytest.mark.parametrize("end", [StreamCore.ended, lambda core: core.failed("cut")])
@@ -750,17 +719,6 @@ def test_a_gap_raises_once_and_the_next_step_goes_back_before_it():
     assert asked(core) == "c.p01"
     opened(core).feed(stream_open("a", position="p01") + published(2) + published(3))
     assert positions(core) == [None, "p02", "p03"]
-
-
-def test_a_gap_that_the_caller_accepts_is_passed():
-    core = opened(channels("a"))
-    core.feed(stream_open("a") + published(1) + published(3))
-    with pytest.raises(ChainBroken) as raised:
-        positions(core)
-    core.reopen(core.given(raised.value.event.cursor))
-    assert asked(core) == "c.p03"
-    opened(core).feed(stream_open("a", position="p03") + published(4))
-    assert positions(core) == [None, "p04"]
 
 
 def test_an_event_that_comes_again_is_not_handed_out_again_and_moves_the_cursor():

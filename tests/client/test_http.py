@@ -22,23 +22,6 @@ def run(code):
     assert done.returncode == 0, done.stderr
 
 
-def test_without_httpx_the_import_names_the_extra():
-    run(
-        """
-import sys
-sys.modules["httpx"] = None
-try:
-    import tidegate.client
-except ImportError as error:
-    assert type(error).__name__ == "MissingExtra", type(error)
-    assert str(error) == "httpx is not installed; run: pip install 'tidegate[client]'", error
-else:
-    raise AssertionError("it was imported")
-import tidegate
-"""
-    )
-
-
 def test_a_broken_httpx_is_not_called_missing(tmp_path):
     (tmp_path / "httpx.py").write_text("import not_there_at_all\n", encoding="utf-8")
     run(
@@ -148,12 +131,5 @@ async def test_no_more_of_a_body_is_read_than_its_bound(size):
     with scripted(lambda peer: peer.answer(200, b"x" * size)) as server:
         async with httpx.AsyncClient() as client, client.stream("GET", server.url) as response:
             assert await http.read_body(response, 5000) == b"x" * min(size, 5000)
-
-
-@pytest.mark.parametrize("size", [0, 10, 100_000])
-def test_no_more_of_a_body_is_read_than_its_bound_without_a_loop(size):
-    with (
-        scripted(lambda peer: peer.answer(200, b"x" * size)) as server,
-        httpx.stream("GET", server.url) as response,
-    ):
-        assert http.read_body_sync(response, 5000) == b"x" * min(size, 5000)
+        with httpx.stream("GET", server.url) as response:
+            assert http.read_body_sync(response, 5000) == b"x" * min(size, 5000)

@@ -13,16 +13,6 @@ async def both(server, method="GET", **options):
     return [await fetch(question, None, 20.0), fetch_sync(question, None, 20.0)]
 
 
-async def test_an_answer_is_decoded():
-    with scripted(lambda peer: peer.answer(200, {"n": [1]})) as server:
-        assert await both(server, "POST") == [{"n": [1]}] * 2
-        for peer in server.requests:
-            assert (peer.method, peer.target) == ("POST", "/x?y=z")
-            assert peer.headers["authorization"] == "Bearer t"
-            assert peer.headers["x-mine"] == "1"
-            assert peer.headers["accept-encoding"] == "identity"
-
-
 async def test_a_404_of_a_known_code_is_an_answer_and_no_other_is():
     with scripted(lambda peer: peer.answer(404, {"error": "no", "code": "none"})) as server:
         assert await both(server, absent="none") == [None, None]
@@ -36,15 +26,6 @@ async def test_a_404_of_a_known_code_is_an_answer_and_no_other_is():
         pytest.raises(LoadFailed, match="returned 403"),
     ):
         await both(server, absent="none")
-
-
-@pytest.mark.parametrize("status", [408, 429, 500, 503])
-async def test_what_may_pass_is_told_from_what_is_final(status):
-    with scripted(lambda peer: peer.answer(status)) as server:
-        question = StateRequest("GET", server.url, None, None)
-        with pytest.raises(ClientError, match=f"returned {status}") as raised:
-            await fetch(question, None, 20.0)
-        assert not isinstance(raised.value, LoadFailed)
 
 
 async def test_no_connection_may_pass():

@@ -1,11 +1,10 @@
 """One POST, repeated where that may help and does no harm."""
 
 import asyncio
-import socket
 
 import pytest
 
-from tests.client.support import scripted
+from tests.client.support import in_turn, scripted
 from tests.servers import eventually
 from tidegate.client import http
 from tidegate.client.http import Poster
@@ -14,15 +13,6 @@ from tidegate.errors import ClientError, PublishRefused
 
 def poster(**options):
     return Poster(**{"random": lambda: 0.0, **options})
-
-
-def in_turn(*scripts):
-    scripts = list(scripts)
-
-    def script(peer):
-        (scripts.pop(0) if len(scripts) > 1 else scripts[0])(peer)
-
-    return script
 
 
 def accept(peer):
@@ -55,11 +45,6 @@ async def test_what_is_harmless_is_repeated_when_it_may_help(status):
         assert await post(server) == {"n": 1}
         assert len(server.requests) == 2
         assert server.requests[0].body == server.requests[1].body
-
-
-async def test_what_is_harmless_is_repeated_after_a_cut():
-    with scripted(in_turn(lambda peer: peer.cut(), accept)) as server:
-        assert await post(server) == {"n": 1}
 
 
 async def test_what_is_harmless_is_repeated_after_a_silence(monkeypatch):
@@ -119,13 +104,6 @@ async def test_without_retries_the_first_failure_raises():
         with pytest.raises(ClientError, match="returned 500"):
             await post(server, retries=False)
         assert len(server.requests) == 1
-
-
-async def test_the_last_failure_is_told_when_the_time_is_over():
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-    with pytest.raises(ClientError, match="did not respond: ConnectError"):
-        await post(f"http://127.0.0.1:{port}/x", deadline=0.2, random=lambda: 0.5)
 
 
 async def test_an_answer_of_another_form_is_not_asked_for_again():

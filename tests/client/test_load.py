@@ -177,9 +177,6 @@ async def test_a_callers_client_is_used_and_left_open():
         async with httpx.AsyncClient() as client:
             assert await load_session(server.session, client=client) == LOADED
             assert not client.is_closed
-
-
-def test_a_callers_client_is_used_and_left_open_without_a_loop():
-    with scripted(lambda peer: peer.answer(200, ANSWER)) as server, httpx.Client() as client:
-        assert load_session_sync(server.session, client=client) == LOADED
-        assert not client.is_closed
+        with httpx.Client() as client:
+            assert load_session_sync(server.session, client=client) == LOADED
+            assert not client.is_closed

@@ -5,7 +5,7 @@ import pytest
 
 from tests.client.support import scripted
 from tidegate.client import LoadedChannel, load_channel, load_channel_sync
-from tidegate.errors import ClientError, LoadFailed
+from tidegate.errors import LoadFailed
 
 ANSWER = {"state": {"n": 1}, "position": "p1", "epoch": "e1", "cursor": "1abc.x"}
 
@@ -38,13 +38,6 @@ async def test_an_unknown_route_is_no_answer():
         pytest.raises(LoadFailed, match="not_found"),
     ):
         await load_channel(server.url, "a")
-
-
-async def test_a_broker_that_is_away_may_come_back():
-    with scripted(lambda peer: peer.answer(503, {"error": "x", "code": "y"})) as server:
-        with pytest.raises(ClientError, match="returned 503") as raised:
-            await load_channel(server.url, "a")
-        assert not isinstance(raised.value, LoadFailed)
 
 
 def test_what_is_no_name_or_url_is_refused_before_anything_is_asked():

@@ -8,7 +8,7 @@ import socket
 import httpx
 import pytest
 
-from tests.client.support import scripted
+from tests.client.support import in_turn, scripted
 from tests.integration.support import serve_sessions
 from tests.servers import eventually
 from tidegate.client import SessionInfo, SessionPublisher, connect
@@ -23,15 +23,6 @@ def publisher(server, **options):
     return SessionPublisher(
         server if isinstance(server, str) else server.url, random=lambda: 0.0, **options
     )
-
-
-def in_turn(*scripts):
-    scripts = list(scripts)
-
-    def script(peer):
-        (scripts.pop(0) if len(scripts) > 1 else scripts[0])(peer)
-
-    return script
 
 
 def accept(peer):

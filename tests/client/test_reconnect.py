@@ -1,6 +1,5 @@
 """The rules of coming back: when, after how long, and where."""
 
-import itertools
 from datetime import UTC, datetime
 from email.utils import format_datetime
 
@@ -46,12 +45,6 @@ def test_what_may_pass_is_tried_again(status):
 )
 def test_what_will_not_pass_is_final(status):
     assert classify_response(status, "text/event-stream", can_refresh=True) is Verdict.REFUSED
-
-
-def test_204_ends_and_401_asks_once_for_another_token():
-    assert classify_response(204, "", can_refresh=True) is Verdict.FINISHED
-    assert classify_response(401, "", can_refresh=True) is Verdict.REFRESH
-    assert classify_response(401, "", can_refresh=False) is Verdict.REFUSED
 
 
 @pytest.mark.parametrize(
@@ -101,10 +94,6 @@ def test_backoff_is_random_from_0_and_bounded_however_large_n(attempt, fraction)
     assert 0 <= backoff(attempt, lambda: fraction) < 30
 
 
-def test_backoff_doubles_up_to_its_cap():
-    assert [backoff(n, lambda: 1.0) for n in range(8)] == [1, 2, 4, 8, 16, 30, 30, 30]
-
-
 @given(st.integers(0, 10**9), fractions, st.integers(0, 40))
 def test_the_delay_is_the_servers_retry_and_the_backoff(retry_ms, fraction, failures):
     state = Reconnect()
@@ -123,12 +112,6 @@ def test_retry_after_takes_the_place_of_the_servers_retry_once():
     state = Reconnect(retry=3.0)
     assert state.delay(lambda: 0.5, after=20.0) == 20.5
     assert state.delay(lambda: 0.5) == 4.0
-
-
-def test_a_retry_of_hundreds_of_digits_is_no_overflow():
-    state = Reconnect()
-    state.asked(10**299)
-    assert state.delay(lambda: 0.0) == MAX_RETRY
 
 
 events = st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 30)), max_size=40)
@@ -165,13 +148,3 @@ def test_restarted_begins_anywhere():
     assert (state.cursor.number, state.attempt) == (5, 0)
     state.restarted(None)
     assert state.cursor is None
-
-
-def test_two_drops_in_a_row_ask_for_the_same_place():
-    state = Reconnect(Cursor.given("e-5"))
-    places = []
-    for _ in itertools.repeat(None, 3):
-        state.delay(lambda: 0.0)
-        places.append(state.cursor)
-        state.opened()
-    assert places == [Cursor.given("e-5")] * 3

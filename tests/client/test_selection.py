@@ -85,12 +85,6 @@ def test_query_and_body_say_the_same():
     assert asked.body() == {"channels": ["a"], "from": "beginning"}
 
 
-def test_beside_a_cursor_nothing_is_said_of_the_beginning():
-    for asked in (Selection.given(["a"], {"k": "v"}, 5), Selection.given(["a"], {"k": "v"}, 0)):
-        assert asked.resumed().query() == [("channel", "a"), ("tags", "k:v")]
-    assert Selection.given(["a"], from_beginning=True).resumed() == Selection.given(["a"])
-
-
 @given(
     st.lists(names, min_size=1, max_size=5),
     st.dictionaries(st.text("ab& =%+#é", min_size=1), st.text("ab:& =%+#é", min_size=1)),

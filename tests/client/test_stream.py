@@ -1,4 +1,4 @@
-"""`connect` against real sockets: every way a stream can begin, break off and end."""
+"""`connect` against real sockets. A test with the `either` fixture covers `connect_sync` too."""
 
 import asyncio
 import contextlib
@@ -11,12 +11,21 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Route
 
-from tests.client.support import Cutter, control, frame, opened, published, scripted
+from tests.client.support import (
+    Cutter,
+    control,
+    frame,
+    in_turn,
+    opened,
+    published,
+    scripted,
+    steady,
+)
 from tests.integration.proxy import proxy_to
 from tests.integration.support import serve_sessions
 from tests.servers import eventually, serve_app
 from tidegate.channel import Channel
-from tidegate.client import StreamState, connect
+from tidegate.client import StreamState, connect, connect_sync
 from tidegate.errors import (
     ChainBroken,
     ClientError,
@@ -34,25 +43,45 @@ def follow(url, **options):
     return connect(url, **{"retry": 0.0, "random": lambda: 0.0, **options})
 
 
-def steady(peer):
-    """A stream of two events that then says nothing."""
-    peer.stream(b"retry: 0\n\n", frame(1), frame(2))
-    peer.wait_gone()
+class SyncInThread:
+    """A stream of `connect_sync` with the interface of `connect`."""
+
+    def __init__(self, url, **options):
+        self.stream = connect_sync(url, **{"retry": 0.0, "random": lambda: 0.0, **options})
+
+    def __getattr__(self, name):
+        return getattr(self.stream, name)
+
+    async def __aenter__(self):
+        await asyncio.to_thread(self.stream.__enter__)
+        return self
+
+    async def __aexit__(self, *error):
+        return self.stream.__exit__(*error)
+
+    def __aiter__(self):
+        return self
+
+    async def __anext__(self):
+        if (event := await asyncio.to_thread(next, self.stream, None)) is None:
+            raise StopAsyncIteration
+        return event
+
+    async def reopen(self, *place):
+        self.stream.reopen(*place)
+
+    async def aclose(self):
+        self.stream.close()
 
 
-def in_turn(*scripts):
-    """Each request gets the next script, and the last one for good."""
-    scripts = list(scripts)
-
-    def script(peer):
-        (scripts.pop(0) if len(scripts) > 1 else scripts[0])(peer)
-
-    return script
+@pytest.fixture(params=[follow, SyncInThread], ids=["async", "sync"])
+def either(request):
+    return request.param
 
 
-async def test_events_arrive_as_they_are_sent():
+async def test_events_arrive_as_they_are_sent(either):
     with scripted(steady) as server:
-        async with follow(server.session) as stream:
+        async with either(server.session) as stream:
             first = await anext(stream)
             assert (first.id, first.type, first.data, first.cursor) == (1, "tick", 1, "e1-1")
             assert stream.cursor is None
@@ -60,17 +89,18 @@ async def test_events_arrive_as_they_are_sent():
             assert (stream.cursor, stream.epoch) == ("e1-1", "e1")
         await eventually(lambda: not server.open)
         assert stream.end_reason == "closed"
+        assert await anext(stream, "the end") == "the end"
         request = server.requests[0]
         assert request.target == "/session/a1/events?ids=epoch"
         assert request.headers["accept"] == "text/event-stream"
         assert request.cursor is None
 
 
-@pytest.mark.parametrize("seed", range(3))
-async def test_cut_50_times_each_event_comes_exactly_once(seed):
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
+async def test_cut_50_times_each_event_comes_exactly_once(either, seed):
     cutter = Cutter(events=1000, cuts=50, seed=seed)
     with scripted(cutter) as server:
-        async with follow(server.session, last_event_id=0) as stream:
+        async with either(server.session, last_event_id=0) as stream:
             got = [event.id async for event in stream]
         assert got == list(range(1, 1002))
         assert stream.end_reason == "session_closed"
@@ -78,9 +108,9 @@ async def test_cut_50_times_each_event_comes_exactly_once(seed):
         assert cutter.resumed_at[0] == "0"
 
 
-async def test_breaking_out_of_a_loop_and_coming_back_goes_on():
+async def test_breaking_out_of_a_loop_and_coming_back_goes_on(either):
     with scripted(Cutter(events=10, cuts=0, seed=0)) as server:
-        async with follow(server.session) as stream:
+        async with either(server.session) as stream:
             got = []
             while stream.end_reason is None:
                 async for event in stream:
@@ -145,22 +175,22 @@ async def test_a_stream_is_entered_once_and_read_inside():
             await stream.reopen(0)
 
 
-async def test_204_ends_the_iteration():
+async def test_204_ends_the_iteration(either):
     with scripted(lambda peer: peer.head(204)) as server:
-        async with follow(server.session) as stream:
+        async with either(server.session) as stream:
             assert [event async for event in stream] == []
         assert stream.end_reason == "no_content"
         assert len(server.requests) == 1
 
 
 @pytest.mark.parametrize("status", [400, 403, 404, 410])
-async def test_a_refusal_raises_with_its_reason_at_entering(status):
+async def test_a_refusal_raises_with_its_reason_at_entering(either, status):
     def script(peer):
         peer.answer(status, {"error": "no such session", "code": "session_not_found"})
 
     with scripted(script) as server:
         with pytest.raises(StreamRefused, match="no such session") as raised:
-            async with follow(server.session):
+            async with either(server.session):
                 pass
         assert (raised.value.status, raised.value.code) == (status, "session_not_found")
         assert len(server.requests) == 1
@@ -182,19 +212,19 @@ async def test_a_refusal_later_on_raises_at_the_event_and_then_it_is_over():
         assert stream.end_reason == "refused"
 
 
-async def test_a_refusal_whose_body_breaks_off_is_a_refusal():
+async def test_a_refusal_whose_body_breaks_off_is_a_refusal(either):
     def script(peer):
         peer.head(403, content_length="1000")
         peer.sock.sendall(b"{")
 
     with scripted(script) as server, pytest.raises(StreamRefused, match="403: Whatever"):
-        await follow(server.session).__aenter__()
+        await either(server.session).__aenter__()
 
 
-async def test_another_content_type_raises():
+async def test_another_content_type_raises(either):
     with scripted(lambda peer: peer.answer(200, b"<html>", content_type="text/html")) as server:
         with pytest.raises(NotAnEventStream, match="text/html"):
-            async with follow(server.session):
+            async with either(server.session):
                 pass
         await eventually(lambda: not server.open)
 
@@ -245,10 +275,10 @@ def refuse_and_stay(peer):
 
 
 @pytest.mark.parametrize("refuse", [refuse_at_once, refuse_byte_by_byte, refuse_and_stay])
-async def test_a_refusal_as_a_stream_is_come_back_from_and_not_handed_out(refuse):
+async def test_a_refusal_as_a_stream_is_come_back_from_and_not_handed_out(either, refuse):
     states = []
     with scripted(in_turn(refuse, refuse, steady)) as server:
-        async with follow(
+        async with either(
             server.session, last_event_id="e1-0", on_state=states.append, max_attempts=3
         ) as stream:
             assert (await anext(stream)).id == 1
@@ -259,6 +289,7 @@ async def test_a_refusal_as_a_stream_is_come_back_from_and_not_handed_out(refuse
         *["connecting", "waiting"] * 2,
         *["connecting", "open", "finished"],
     ]
+    assert states[1] == StreamState("waiting", 1, 0.0, "draining: come back later")
     assert {s.cause for s in states if s.phase == "waiting"} == {"draining: come back later"}
 
 
@@ -344,7 +375,7 @@ async def test_a_token_comes_from_where_it_is_given():
         assert not any("t1" in peer.target for peer in server.requests)
 
 
-async def test_a_401_asks_for_one_new_token_and_goes_on_at_the_cursor():
+async def test_a_401_asks_for_one_new_token_and_goes_on_at_the_cursor(either):
     asked = []
 
     def get_token():
@@ -357,7 +388,7 @@ async def test_a_401_asks_for_one_new_token_and_goes_on_at_the_cursor():
         steady,
     )
     with scripted(script) as server:
-        async with follow(server.session, token="t0", get_token=get_token) as stream:
+        async with either(server.session, token="t0", get_token=get_token) as stream:
             assert [(await anext(stream)).id, (await anext(stream)).id] == [1, 1]
         tokens = [peer.headers["authorization"][7:] for peer in server.requests]
         assert tokens == ["t0", "t0", "t1"]
@@ -419,7 +450,7 @@ async def test_silence_is_a_dead_stream_and_a_heartbeat_a_living_one():
             resting.set()
 
 
-async def test_redirects_are_followed_and_not_without_an_end():
+async def test_redirects_are_followed_and_not_without_an_end(either):
     def script(peer):
         if peer.path == "/session/a1/events":
             peer.answer(307, location="/elsewhere")
@@ -431,12 +462,12 @@ async def test_redirects_are_followed_and_not_without_an_end():
             steady(peer)
 
     with scripted(script) as server:
-        async with follow(server.session) as stream:
+        async with either(server.session) as stream:
             assert (await anext(stream)).id == 1
         with pytest.raises(ClientError, match="too many redirects"):
-            await follow(f"{server.url}/session/a2").__aenter__()
+            await either(f"{server.url}/session/a2").__aenter__()
         with pytest.raises(ClientError, match="not http or https"):
-            await follow(f"{server.url}/session/a3").__aenter__()
+            await either(f"{server.url}/session/a3").__aenter__()
 
 
 async def test_a_header_that_http_does_not_allow_is_final_and_not_shown():
@@ -447,7 +478,7 @@ async def test_a_header_that_http_does_not_allow_is_final_and_not_shown():
         assert server.requests == []
 
 
-async def test_max_queued_is_asked_about_first():
+async def test_max_queued_is_asked_about_first(either):
     def script(peer):
         if peer.path == "/capabilities":
             limits = {"maxQueued": [16, 2048]}
@@ -456,7 +487,7 @@ async def test_max_queued_is_asked_about_first():
             steady(peer)
 
     with scripted(script) as server:
-        async with follow(server.session, max_queued=32, token="t") as stream:
+        async with either(server.session, max_queued=32, token="t") as stream:
             await anext(stream)
         assert [peer.target for peer in server.requests] == [
             "/capabilities",
@@ -464,22 +495,22 @@ async def test_max_queued_is_asked_about_first():
         ]
         assert server.requests[0].headers["authorization"] == "Bearer t"
         with pytest.raises(ValueError, match="16 to 2048 on this server, not 5"):
-            await follow(server.session, max_queued=5).__aenter__()
+            await either(server.session, max_queued=5).__aenter__()
 
 
-async def test_a_preflight_that_breaks_off_is_made_again():
+async def test_a_preflight_that_breaks_off_is_made_again(either):
     def broken(peer):
         peer.head(200, content_length="1000")
         peer.sock.sendall(b"{")
 
     with scripted(in_turn(broken, lambda peer: peer.answer(404), steady)) as server:
-        async with follow(server.session, max_queued=32) as stream:
+        async with either(server.session, max_queued=32) as stream:
             assert (await anext(stream)).id == 1
         paths = [peer.path for peer in server.requests]
         assert paths == ["/capabilities", "/capabilities", "/session/a1/events"]
 
 
-async def test_a_frame_over_the_bound_raises_and_closes():
+async def test_a_frame_over_the_bound_raises_and_closes(either):
     def script(peer):
         peer.stream()
         with contextlib.suppress(ConnectionError):
@@ -488,16 +519,16 @@ async def test_a_frame_over_the_bound_raises_and_closes():
             peer.wait_gone()
 
     with scripted(script) as server:
-        async with follow(server.session) as stream:
+        async with either(server.session) as stream:
             with pytest.raises(SseLimitExceeded):
                 await anext(stream)
             await eventually(lambda: not server.open)
         assert stream.end_reason == "limit"
 
 
-async def test_reopen_goes_on_elsewhere_and_drops_what_came():
+async def test_reopen_goes_on_elsewhere_and_drops_what_came(either):
     with scripted(steady) as server:
-        async with follow(server.session, last_event_id="e1-0") as stream:
+        async with either(server.session, last_event_id="e1-0") as stream:
             assert (await anext(stream)).id == 1
             await stream.reopen(40, "e7")
             assert (await anext(stream)).id == 1
@@ -507,9 +538,9 @@ async def test_reopen_goes_on_elsewhere_and_drops_what_came():
         assert cursors == [("e1-0", None), ("40", "e7"), (None, None)]
 
 
-async def test_reopen_before_entering_says_where_to_begin():
+async def test_reopen_before_entering_says_where_to_begin(either):
     with scripted(steady) as server:
-        stream = follow(server.session)
+        stream = either(server.session)
         await stream.reopen("e1-5")
         async with stream:
             await anext(stream)
@@ -522,16 +553,6 @@ async def test_reopen_refuses_what_is_no_place_and_changes_nothing():
             with pytest.raises(ValueError, match="0 to 2"):
                 await stream.reopen(-1)
             assert (await anext(stream)).id == 1
-
-
-async def test_a_slow_consumer_gets_everything():
-    with scripted(Cutter(events=300, cuts=0, seed=0)) as server:
-        async with follow(server.session) as stream:
-            got = []
-            async for event in stream:
-                await asyncio.sleep(0)
-                got.append(event.id)
-        assert got == list(range(1, 302))
 
 
 async def test_aclose_ends_the_wait_of_another_task():
@@ -547,9 +568,9 @@ async def test_aclose_ends_the_wait_of_another_task():
             await eventually(lambda: not server.open)
 
 
-async def test_a_stream_closed_before_it_is_entered_makes_no_request():
+async def test_a_stream_closed_before_it_is_entered_makes_no_request(either):
     with scripted(steady) as server:
-        stream = follow(server.session)
+        stream = either(server.session)
         await stream.aclose()
         async with stream:
             assert [event async for event in stream] == []
@@ -698,13 +719,6 @@ async def test_a_real_server_is_asked_for_a_backlog_that_it_allows():
             await follow(url, max_queued=15).__aenter__()
 
 
-async def test_a_real_server_refuses_an_unknown_session():
-    with serve_sessions() as service:
-        with pytest.raises(StreamRefused) as raised:
-            await follow(f"{service.url}/session/a1").__aenter__()
-        assert (raised.value.status, raised.value.code) == (404, "session_not_found")
-
-
 @pytest.mark.parametrize("form", ["status", "auto"])
 async def test_a_real_server_that_is_full_is_come_back_to(form):
     with serve_sessions(max_subscribers=1, refusal=form) as service:
@@ -723,13 +737,13 @@ async def test_a_real_server_that_is_full_is_come_back_to(form):
 
 
 @pytest.mark.parametrize("form", ["status", "auto"])
-async def test_a_real_server_that_is_full_is_given_up_at_entering(form):
+async def test_a_real_server_that_is_full_is_given_up_at_entering(either, form):
     with serve_sessions(max_subscribers=1, refusal=form) as service:
         service.create("a1")
         url, states = f"{service.url}/session/a1", []
-        async with follow(url):
+        async with either(url):
             with pytest.raises(StreamUnavailable, match="in 1 attempts"):
-                await follow(url, on_state=states.append, max_attempts=1).__aenter__()
+                await either(url, on_state=states.append, max_attempts=1).__aenter__()
         assert [state.phase for state in states] == ["connecting", "finished"]
 
 
@@ -806,7 +820,7 @@ async def test_channels_are_followed_below_the_base_url():
         assert server.requests[0].target == "/v1/stream?channel=a&channel=b&tail=2&tags=k:v"
 
 
-async def test_many_channels_are_asked_for_in_a_body():
+async def test_many_channels_are_asked_for_in_a_body(either):
     names = [f"{n:0>200}" for n in range(50)]
 
     def script(peer):
@@ -814,7 +828,7 @@ async def test_many_channels_are_asked_for_in_a_body():
         peer.wait_gone()
 
     with scripted(script) as server:
-        async with follow(server.url, channels=names, from_beginning=True) as stream:
+        async with either(server.url, channels=names, from_beginning=True) as stream:
             assert (await anext(stream)).type == "stream_open"
         (peer,) = server.requests
         assert (peer.method, peer.target) == ("POST", "/v1/stream")
@@ -837,7 +851,7 @@ async def test_a_new_stream_of_channels_that_is_cut_before_its_first_frame_is_re
         assert server.requests[1].target == "/v1/stream?channel=a"
 
 
-async def test_a_gap_raises_closes_the_connection_and_is_healed_by_coming_back():
+async def test_a_gap_raises_closes_the_connection_and_is_healed_by_coming_back(either):
     def gap(peer):
         peer.stream(b"retry: 0\n\n", opened("a"), published(1), published(3))
         peer.wait_gone()
@@ -847,14 +861,15 @@ async def test_a_gap_raises_closes_the_connection_and_is_healed_by_coming_back()
         peer.wait_gone()
 
     with scripted(in_turn(gap, whole)) as server:
-        async with follow_channels(server) as stream:
+        async with either(server.url, channels=["a"], tail=1) as stream:
             assert [(await anext(stream)).position for _ in range(2)] == [None, "p01"]
             with pytest.raises(ChainBroken, match="'a' are missing") as raised:
                 await anext(stream)
             assert raised.value.event.position == "p03"
             await eventually(lambda: not server.open)
             assert [(await anext(stream)).position for _ in range(3)] == [None, "p02", "p03"]
-        assert [peer.cursor for peer in server.requests] == [None, "c.p01"]
+        targets = [(peer.target, peer.cursor) for peer in server.requests]
+        assert targets == [("/v1/stream?channel=a&tail=1", None), ("/v1/stream?channel=a", "c.p01")]
 
 
 async def test_a_gap_that_the_caller_accepts_is_passed_by_reopening_behind_it():

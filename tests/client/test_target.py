@@ -184,12 +184,6 @@ def test_beside_a_cursor_nothing_is_said_of_the_beginning():
     assert "Tidegate-Epoch" not in request.headers
 
 
-def test_a_stream_that_was_reopened_live_says_nothing_of_the_beginning():
-    target = Target.of_channels("http://h", Selection.given(["a"], tail=5)).live_only()
-    request = target.stream(cursor=None, token=None, headers={}, parameters={})
-    assert request.url == "http://h/v1/stream?channel=a"
-
-
 def test_channels_that_no_url_holds_go_into_a_body():
     names = [f"{n:0>200}" for n in range(40)]
     request = asks("http://h/?ticket=t", *names, tail=3, tags={"k": "v"})

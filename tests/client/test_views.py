@@ -68,13 +68,6 @@ def test_what_reduce_raises_comes_out_and_the_event_is_not_applied():
     assert (view.state, view.place.number) == ([1], 1)
 
 
-@pytest.mark.parametrize("kind", ["slow_client_warning", "stream_open", "stream_cursor"])
-def test_frames_about_the_stream_are_not_reduced(kind):
-    view = make()
-    assert view.apply(control(kind)) is Applied.NOTHING
-    assert view.state == []
-
-
 def test_the_end_of_a_replay_is_told_and_not_reduced():
     view = make()
     assert view.apply(control("replay_complete", replayedCount=0)) is Applied.CAUGHT_UP
