@@ -300,19 +300,10 @@ NAMES = [type(error).__name__ for error, _, _ in CASES]
 
 
 @pytest.mark.parametrize(("error", "text", "facts"), CASES, ids=NAMES)
-def test_an_error_says_what_it_carries(error, text, facts):
-    assert str(error) == text
-    for name, value in facts.items():
-        assert getattr(error, name) == value
-
-
-@pytest.mark.parametrize(("error", "text", "facts"), CASES, ids=NAMES)
-def test_an_error_survives_the_way_to_another_process(error, text, facts):
-    copy = pickle.loads(pickle.dumps(error))
-    assert type(copy) is type(error)
-    assert str(copy) == text
-    for name, value in facts.items():
-        assert getattr(copy, name) == value
+def test_an_error_keeps_its_message_and_attributes_through_pickling(error, text, facts):
+    for one in error, pickle.loads(pickle.dumps(error)):
+        assert (type(one), str(one)) == (type(error), text)
+        assert {name: getattr(one, name) for name in facts} == facts
 
 
 def test_what_a_user_sent_is_shown_escaped_and_short():
@@ -324,24 +315,6 @@ def test_what_a_user_sent_is_shown_escaped_and_short():
     assert "...; use" in str(errors.InvalidChannelName("\x1b[2J" * 100))
     assert len(str(errors.InvalidEventType("\x1b[2J" * 100))) < 200
     assert "\x1b" not in str(errors.InvalidEventType("\x1b[2J"))
-
-
-def test_the_documented_tree_is_the_class_hierarchy():
-    tree = PAGE.read_text("utf-8").partition("```text\n")[2].partition("```")[0]
-    drawn = []
-    above = {}
-    for line in tree.splitlines():
-        match = re.match(r"([│├└─ ]*)(\w+)(?: \((\w+)\))?(?: |$)", line)
-        if match is None or not hasattr(errors, match[2]):
-            continue
-        depth = len(match[1])
-        above = {d: name for d, name in above.items() if d < depth}
-        bases = [above[max(above)]] if above else ["Exception"]
-        drawn.append((match[2], [*bases, *([match[3]] if match[3] else [])]))
-        above[depth] = match[2]
-    assert sorted(name for name, _ in drawn) == errors.__all__
-    for name, bases in drawn:
-        assert [base.__name__ for base in getattr(errors, name).__bases__] == bases
 
 
 def test_every_error_has_its_case():

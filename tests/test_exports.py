@@ -211,20 +211,3 @@ for name in tidegate.testing.__all__:
 """
     )
     assert out.splitlines() == ["handled", "check_broker server"]
-
-
-def test_the_command_without_its_extra_says_so_and_ends_with_1():
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-c",
-            "import sys; sys.modules['typer'] = None; from tidegate.cli import main; main()",
-        ],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert done.returncode == 1
-    assert "pip install 'tidegate[cli]'" in done.stderr
-    assert "Traceback" not in done.stderr

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -12,12 +13,13 @@ from starlette.responses import HTMLResponse
 from starlette.routing import Route
 
 from tests.servers import open_stream, serve_app
+from tidegate.config import load_config
+from tidegate.server import ServerSettings, create_app
 from tidegate.sessions import Sessions
 from tidegate.sse import Decoder
 
 if TYPE_CHECKING:
     import concurrent.futures
-    import socket
     from collections.abc import Callable, Coroutine, Iterator
 
     from tests.servers import ServedApp
@@ -76,6 +78,19 @@ def serve_sessions(**options: Any) -> Iterator[Service]:
     app = Starlette(routes=[Route("/", page), *sessions.routes], lifespan=lifespan)
     with serve_app(app) as served:
         yield Service(served, sessions)
+
+
+@contextmanager
+def serve_in_thread(port: int = 0, **gateway: Any) -> Iterator[ServedApp]:
+    """Run the application of ``tidegate serve --dev``, and drain it when the block ends.
+
+    This costs far less than a process. ``gateway`` holds settings of ``[gateway]``.
+    """
+    config = load_config(environ={}, overrides={"gateway": {"retry_ms": 100, **gateway}})
+    app = create_app(ServerSettings.from_config(config, port=port, dev=True, drain_seconds=0))
+    with serve_app(app, listener=socket.create_server(("127.0.0.1", port))) as served:
+        yield served
+        served.call(app.state.drain.drain)
 
 
 def numbered(first: int, last: int, **data: Any) -> list[dict[str, Any]]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import ExitStack
+from functools import partial
 from itertools import pairwise
 
 import httpx
@@ -19,6 +21,7 @@ from tests.integration.followers import (
     npm_eventsource,
 )
 from tests.integration.proxy import cursors, proxy_to
+from tests.integration.support import serve_in_thread
 from tests.servers import eventually, serve_process
 
 pytestmark = pytest.mark.server
@@ -91,21 +94,21 @@ async def test_cut_streams_of_three_channels_are_resumed_exactly(server, make):
 @pytest.mark.parametrize("make", [npm_eventsource, fetch_event_source], ids=lambda m: m.__name__)
 async def test_an_end_in_good_order_is_come_back_from(make, tmp_path):
     """A server that stops says so; its successor is asked for what follows."""
-    arguments = ("--dev", "--data", str(tmp_path))
-    env = {"TIDEGATE__GATEWAY__RETRY_MS": "500"}
+    serve = partial(serve_in_thread, data=str(tmp_path), retry_ms=500)
 
     def publish(server, first, last):
         events = [{"channel": ROOMS[n % 3], "type": "tick", "data": n} for n in range(first, last)]
         httpx.post(f"{server}/v1/publish", json=events, trust_env=False).raise_for_status()
 
     async with asyncio.timeout(50):
-        with serve_process(*arguments, env=env) as first_life:
+        with ExitStack() as life:
+            first_life = life.enter_context(serve())
             port = first_life.address[1]
             async with following(make, str(first_life)) as (follower, task):
                 publish(first_life, 0, 30)
                 await eventually(lambda: len(follower.ticks) >= 30 or task.done())
-                assert await asyncio.to_thread(first_life.terminate) == 0
-                with serve_process(*arguments, port=port, env=env) as second_life:
+                await asyncio.to_thread(life.close)
+                with serve(port) as second_life:
                     publish(second_life, 30, 60)
                     await eventually(lambda: len(follower.ticks) >= 60 or task.done())
     for number, channel in enumerate(ROOMS):

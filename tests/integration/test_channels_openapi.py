@@ -24,7 +24,7 @@ NOT_OURS = "positive_data_acceptance,use_after_free"
 
 @pytest.mark.parametrize(
     ("phases", "min_cases"),
-    [("fuzzing", 50), pytest.param("coverage,fuzzing,stateful", 200, marks=pytest.mark.long)],
+    [("coverage", 400), pytest.param("coverage,fuzzing,stateful", 400, marks=pytest.mark.long)],
 )
 @pytest.mark.timeout(450)
 def test_no_input_that_it_thinks_of_is_a_failure_of_the_server(tmp_path, phases, min_cases):

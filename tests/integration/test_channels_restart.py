@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import signal
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 
 import httpx
 import pytest
@@ -19,58 +18,13 @@ from tests.integration.followers import (
     python_client,
 )
 from tests.integration.proxy import proxy_to
+from tests.integration.support import serve_in_thread
 from tests.servers import eventually, serve_process
 
 pytestmark = pytest.mark.server
 
 CLIENTS = (python_client, python_client, httpx_sse, httpx_sse, curl, npm_eventsource)
-KILLS = 3
-EVENTS = 320  # of each channel
 BATCH = 5
-
-
-class Server:
-    """One life after the other of a server whose channels are in a folder, on one port."""
-
-    def __init__(self, folder):
-        self.folder = folder
-        self._life = None
-        self._served = None
-        self._port = None
-
-    @property
-    def url(self):
-        return str(self._served)
-
-    @property
-    def address(self):
-        return self._served.address
-
-    async def start(self):
-        life = serve_process(
-            "--dev",
-            "--data",
-            str(self.folder),
-            port=self._port,
-            env={"TIDEGATE__GATEWAY__RETRY_MS": "200"},
-        )
-        self._served = await asyncio.to_thread(life.__enter__)
-        self._life = life
-        self._port = self._served.address[1]
-
-    async def end(self, how=signal.SIGTERM):
-        life, self._life = self._life, None
-        if life is not None:
-            self._served.process.send_signal(how)
-            await asyncio.to_thread(self._served.process.wait, 20)
-            await asyncio.to_thread(life.__exit__, None, None, None)
-
-    async def __aenter__(self):
-        await self.start()
-        return self
-
-    async def __aexit__(self, *_):
-        await self.end()
 
 
 class Burst:
@@ -86,8 +40,8 @@ class Burst:
         self.acknowledged = {}
         self.failures = 0
 
-    async def publish(self, channel):
-        for first in range(1, EVENTS + 1, BATCH):
+    async def publish(self, channel, events):
+        for first in range(1, events + 1, BATCH):
             numbers = range(first, first + BATCH)
             batch = [
                 {"channel": channel, "type": "tick", "data": n, "idempotencyKey": f"key-{n}"}
@@ -123,14 +77,25 @@ async def history_of(http, channel):
         after = events[-1]["id"]
 
 
-async def test_kills_in_a_burst_of_publishes_lose_nothing_that_was_acknowledged(tmp_path):
+@pytest.mark.parametrize(
+    ("kills", "events"), [(1, 200), pytest.param(3, 320, marks=pytest.mark.long)]
+)
+async def test_kills_in_a_burst_of_publishes_lose_nothing_that_was_acknowledged(
+    tmp_path, kills, events
+):
+    def start(port=None):
+        env = {"TIDEGATE__GATEWAY__RETRY_MS": "200"}
+        return stack.enter_context(serve_process("--dev", "--data", tmp_path, port=port, env=env))
+
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(asyncio.timeout(55))
-        server = await stack.enter_async_context(Server(tmp_path))
+        server = start()
         http = await stack.enter_async_context(
-            httpx.AsyncClient(base_url=server.url, timeout=20, trust_env=False)
+            httpx.AsyncClient(base_url=str(server), timeout=20, trust_env=False)
         )
-        clients = [await stack.enter_async_context(following(make, server.url)) for make in CLIENTS]
+        clients = [
+            await stack.enter_async_context(following(make, str(server))) for make in CLIENTS
+        ]
 
         def running():
             return not any(task.done() for _, task in clients)
@@ -138,22 +103,23 @@ async def test_kills_in_a_burst_of_publishes_lose_nothing_that_was_acknowledged(
         await eventually(lambda: all(follower.events for follower, _ in clients) or not running())
         burst = Burst(http)
         async with asyncio.TaskGroup() as group:
-            publishers = [group.create_task(burst.publish(channel)) for channel in ROOMS]
-            for kill in range(1, KILLS + 1):
-                goal = kill * len(ROOMS) * EVENTS // (KILLS + 1)
+            publishers = [group.create_task(burst.publish(channel, events)) for channel in ROOMS]
+            for kill in range(1, kills + 1):
+                goal = kill * len(ROOMS) * events // (kills + 1)
                 await eventually(lambda goal=goal: len(burst.acknowledged) >= goal)
                 assert not any(publisher.done() for publisher in publishers)
-                await server.end(signal.SIGKILL)
-                await server.start()
-        assert burst.failures >= KILLS
+                server.process.kill()
+                server.process.wait(20)
+                server = await asyncio.to_thread(start, server.address[1])
+        assert burst.failures >= kills
         stored = {channel: await history_of(http, channel) for channel in ROOMS}
         for channel in ROOMS:
             # Each once, in order, in one life, where it was said to be.
-            assert [data for _, _, data in stored[channel]] == [*range(1, EVENTS + 1)]
+            assert [data for _, _, data in stored[channel]] == [*range(1, events + 1)]
             assert len({epoch for _, epoch, _ in stored[channel]}) == 1
             for position, epoch, n in stored[channel]:
                 assert burst.acknowledged[channel, n] == (position, epoch)
-        everything = len(ROOMS) * EVENTS
+        everything = len(ROOMS) * events
         await eventually(
             lambda: (
                 all(len(follower.ticks) >= everything for follower, _ in clients) or not running()
@@ -172,10 +138,11 @@ async def test_an_older_copy_of_the_file_is_noticed(tmp_path, more):
 
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(asyncio.timeout(50))
-        server = await stack.enter_async_context(Server(folder))
+        life = stack.enter_context(ExitStack())
+        server = life.enter_context(serve_in_thread(data=str(folder)))
         proxy = stack.enter_context(proxy_to(server.address))
         http = await stack.enter_async_context(
-            httpx.AsyncClient(base_url=server.url, timeout=20, trust_env=False)
+            httpx.AsyncClient(base_url=str(server), timeout=20, trust_env=False)
         )
 
         async def publish(first, count):
@@ -205,16 +172,16 @@ async def test_an_older_copy_of_the_file_is_noticed(tmp_path, more):
 
         await publish(1, 20)
         await all_have({20})
-        await server.end()
+        life.close()
         shutil.copytree(folder, copy)
-        await server.start()
+        life.enter_context(serve_in_thread(server.address[1], data=str(folder)))
         await publish(21, 20)
         await all_have({40})
         proxy.down()
-        await server.end(signal.SIGKILL)
+        life.close()
         shutil.rmtree(folder)
         shutil.copytree(copy, folder)
-        await server.start()
+        life.enter_context(serve_in_thread(server.address[1], data=str(folder)))
         await publish(101, more)
         proxy.up()
         await eventually(

@@ -39,9 +39,8 @@ SERVERS = {
 }
 
 
-def parametrize_servers(servers):
-    """Keep uvicorn, with and without DetachProtocol, in the default tier."""
-    default = {"uvicorn", "uvicorn's own protocol"}
+def parametrize_servers(servers, default=("uvicorn", "uvicorn's own protocol")):
+    """Keep the `default` servers in the default tier."""
     return [
         pytest.param(arguments, id=name, marks=() if name in default else pytest.mark.backends)
         for name, arguments in servers.items()
@@ -73,9 +72,10 @@ def open_streams(url, paths=BOTH):
         yield streams
 
 
+@pytest.mark.parametrize("seconds", [pytest.param("0", marks=pytest.mark.backends), "1"])
 @pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
-def test_streams_get_their_farewell_and_the_process_ends(arguments):
-    with serve(arguments) as url, open_streams(url) as streams:
+def test_streams_get_their_farewell_and_the_process_ends(arguments, seconds):
+    with serve(arguments, DRAIN_SECONDS=seconds) as url, open_streams(url) as streams:
         url.process.terminate()
         for stream in streams:
             rest = read_to_end(stream)
@@ -85,6 +85,10 @@ def test_streams_get_their_farewell_and_the_process_ends(arguments):
         # uvicorn ends by the signal that it obeyed, the others with 0.
         assert url.process.wait(20) in {0, -15}
         assert "Traceback" not in url.output
+
+
+def count_subscribers(url):
+    return httpx.get(f"{url}/healthz", trust_env=False).json()
 
 
 def refusal(url):
@@ -105,19 +109,13 @@ def is_over(stream):
 
 
 @pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
-def test_a_drain_takes_its_time_and_each_stream_gets_its_farewell(arguments):
-    with serve(arguments, DRAIN_SECONDS="1") as url, open_streams(url) as streams:
-        url.process.terminate()
-        for stream in streams:
-            assert b'"errorKind":"draining"' in read_to_end(stream)
-            stream.close()
-        assert url.process.wait(20) in {0, -15}
-        assert "Traceback" not in url.output
-
-
-@pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
 def test_during_a_long_drain_new_streams_are_refused_and_open_ones_go_on(arguments):
     with serve(arguments, DRAIN_SECONDS="1000") as url, open_streams(url) as streams:
+        if "--workers" not in arguments:  # otherwise another worker could answer /healthz
+            # Clients that leave an idle stream are released.
+            with open_streams(url):
+                assert count_subscribers(url) == {"bare": 6, "session": 6}
+            wait_until(lambda: count_subscribers(url) == {"bare": 3, "session": 3})
         url.process.terminate()
         wait_until(lambda: refusal(url) == "draining")
         # The first stream of each process ends at once, and no other for minutes.
@@ -129,7 +127,7 @@ def test_during_a_long_drain_new_streams_are_refused_and_open_ones_go_on(argumen
         assert "Traceback" not in url.output
 
 
-@pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
+@pytest.mark.parametrize("arguments", parametrize_servers(SERVERS, default=["uvicorn"]))
 def test_a_second_signal_ends_a_long_drain_at_once(arguments):
     with serve(arguments, DRAIN_SECONDS="1000") as url, open_streams(url) as streams:
         url.process.terminate()
@@ -147,22 +145,6 @@ def test_a_second_signal_ends_a_long_drain_at_once(arguments):
             with contextlib.suppress(ConnectionResetError):
                 read_to_end(stream)
             stream.close()
-
-
-# With several workers the one that answers need not be the one that streamed.
-ONE_PROCESS = {
-    name: arguments for name, arguments in SERVERS.items() if "--workers" not in arguments
-}
-
-
-@pytest.mark.parametrize("arguments", parametrize_servers(ONE_PROCESS))
-def test_a_client_that_leaves_an_idle_stream_is_released(arguments):
-    with serve(arguments) as url, open_streams(url) as streams:
-        for stream in streams:
-            stream.close()
-        wait_until(
-            lambda: httpx.get(f"{url}/healthz", trust_env=False).json() == {"bare": 0, "session": 0}
-        )
 
 
 @pytest.mark.parametrize("app", [APP, WRAPPED])

@@ -222,15 +222,17 @@ async def test_a_new_epoch_is_a_resync_for_all_of_a_group(engine, add):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 3))]
+    ("seed", "steps"), [(0, 150), *(pytest.param(n, 400, marks=pytest.mark.long) for n in range(3))]
 )
-async def test_whoever_comes_goes_and_stalls_gets_each_event_once_in_order(engine, add, seed):
+async def test_whoever_comes_goes_and_stalls_gets_each_event_once_in_order(
+    engine, add, seed, steps
+):
     rng = random.Random(seed)
     names = ("a", "b", "c")
     async with hub() as h:
         clients = []
         published = dict.fromkeys(names, 0)
-        for _ in range(400):
+        for _ in range(steps):
             draw = rng.random()
             if draw < 0.15 or not clients:
                 small = 4096 if rng.random() < 0.3 else None

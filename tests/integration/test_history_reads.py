@@ -248,9 +248,10 @@ async def test_a_client_that_takes_its_time_costs_a_page_and_no_more(tmp_path):
         assert len(broker.reads) <= 20
 
 
+@pytest.mark.parametrize("behind", [5000, pytest.param(20_000, marks=pytest.mark.long)])
 @pytest.mark.server
 @pytest.mark.timeout(120)
-def test_a_client_on_a_slow_link_catches_up_with_20000_events(tmp_path):
+def test_a_client_on_a_slow_link_catches_up_with_many_pages(tmp_path, behind):
     command = [sys.executable, "-m", "tests.integration.counted_gateway"]
     options = ["--broker", f"sqlite:///{tmp_path}/history.sqlite3?synchronous=normal"]
     with (
@@ -260,15 +261,15 @@ def test_a_client_on_a_slow_link_catches_up_with_20000_events(tmp_path):
         publisher = Publisher(client, ROOM)
         publisher.send()
         cursor = publisher.cursor()
-        publisher.send(20_000)
+        publisher.send(behind)
         before = memory(url.process.pid)
         with SlowLink(
-            url.address, ROOM, cursor, last=publisher.last - 20_000, bytes_a_second=4_000_000
+            url.address, ROOM, cursor, last=publisher.last - behind, bytes_a_second=4_000_000
         ) as link:
             due = 200
             while link.last < publisher.last:
                 link.read()
-                if link.last >= due and link.last < 20_000:
+                if link.last >= due and link.last < behind:
                     due += 200
                     publisher.send()
             # It is live now: what is published comes without a further question.

@@ -12,8 +12,8 @@ import pytest
 from httpx_sse import aconnect_sse
 
 from tests.integration.proxy import proxy_to
-from tests.integration.support import numbered, serve_sessions
-from tests.servers import eventually, serve_process
+from tests.integration.support import numbered, serve_in_thread, serve_sessions
+from tests.servers import eventually
 
 pytestmark = pytest.mark.server
 
@@ -76,7 +76,7 @@ class Reader:
         return [envelope for kind, _, envelope in self.events if kind == wanted]
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
 @pytest.mark.parametrize("ids", ["", "?ids=epoch"])
 async def test_a_cut_stream_is_resumed_exactly(ids, seed):
     rng = random.Random(seed)
@@ -110,7 +110,7 @@ async def test_a_restart_is_seen_as_a_new_epoch():
         asyncio.timeout(50),
         httpx.AsyncClient(timeout=20, trust_env=False) as http,
     ):
-        with serve_process() as first_life:
+        with serve_in_thread() as first_life:
             port = first_life.address[1]
             url = f"{first_life}/session/life"
             await http.post(f"{first_life}/session", json={"sessionId": "life"})
@@ -126,9 +126,8 @@ async def test_a_restart_is_seen_as_a_new_epoch():
             # They came back, and are reading, when the server is told to stop.
             farewells = [asyncio.ensure_future(r.until("stream_error")) for r in readers]
             await eventually(lambda: all(r.of_type("replay_complete") for r in readers))
-            assert await asyncio.to_thread(first_life.terminate) == 0
-            await asyncio.gather(*farewells)
-        with serve_process(port=port) as second_life:
+        await asyncio.gather(*farewells)
+        with serve_in_thread(port) as second_life:
             assert str(second_life) == str(first_life)
             await http.post(f"{second_life}/session", json={"sessionId": "life"})
             # More than the old life had: a number alone would pass for one of this life.

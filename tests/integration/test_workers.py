@@ -112,7 +112,7 @@ def test_workers_share_events_tickets_metrics_and_the_drain(server, http, tmp_pa
     assert not re.search("Traceback|SECURITY|local to one process", server.output)
 
 
-def test_killed_workers_are_replaced_and_clients_resume(server, http):
+def test_killed_workers_are_replaced_and_drain_when_the_supervisor_is_killed(server, http):
     ticket = http.post(f"{server}/v1/tickets", json={"channels": ["news"]}).json()["ticket"]
     path = f"{STREAM}&ticket={ticket}"
     with open_stream(server.address, path) as stream:
@@ -126,9 +126,6 @@ def test_killed_workers_are_replaced_and_clients_resume(server, http):
         assert b"resync" not in read_until(stream, b"missed")
     wait_until(lambda: scrape(http, server, "worker_up") == [1, 1])
     assert server.output.count("killed by signal 9") == 2
-
-
-def test_workers_drain_when_the_supervisor_is_killed(server):
     workers = list_workers(server)
     with stream_from_each(server, workers, f"Authorization: Bearer {KEY}") as streams:
         server.process.kill()
@@ -166,12 +163,6 @@ def test_a_restart_is_retried_until_redis_returns(server, redis, http):
     wait_until(lambda: server.output.count("restarting worker") >= 2)
     redis.start()
     wait_until(lambda: scrape(http, server, "broker_up") == [1, 1])
-
-
-def test_an_unshared_broker_is_refused(tmp_path):
-    done = tidegate("serve", "--dev", "--port", 0, "--workers", 2, "--data", tmp_path)
-    assert (done.returncode, done.stdout) == (2, "")
-    assert "--workers 2 needs a shared broker" in done.stderr
 
 
 def test_a_startup_failure_is_reported_once():

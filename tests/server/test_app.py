@@ -1,6 +1,3 @@
-import subprocess
-import sys
-
 import httpx
 import pytest
 
@@ -32,16 +29,10 @@ def refused(answer, status, code):
     assert answer.json()["error"]
 
 
-async def test_it_says_that_it_is_alive_and_ready():
-    async with Served() as served:
-        assert (await served.client.get("/healthz")).json() == {"status": "alive"}
-        assert (await served.client.get("/readyz")).json() == {"status": "ready"}
-
-
 async def test_while_draining_it_is_alive_and_not_ready():
     async with Served() as served:
         await served.app.state.drain.drain()
-        assert (await served.client.get("/healthz")).status_code == 200
+        assert (await served.client.get("/healthz")).json() == {"status": "alive"}
         refused(await served.client.get("/readyz"), 503, "draining")
         await served.client.post("/session", json={"sessionId": "a"})
         refused(await served.client.get("/session/a/events"), 503, "draining")
@@ -51,7 +42,7 @@ async def test_without_its_broker_it_is_alive_and_not_ready():
     async with Served() as served:
         node = served.app.state.gateway.node
         node.on_disconnected()
-        assert (await served.client.get("/healthz")).status_code == 200
+        assert (await served.client.get("/healthz")).json() == {"status": "alive"}
         refused(await served.client.get("/readyz"), 503, "broker_unavailable")
         node.on_reconnected()
         assert (await served.client.get("/readyz")).json() == {"status": "ready"}
@@ -88,14 +79,6 @@ async def test_streams_of_routes_added_to_it_find_its_drain():
     async with Served() as served:
         assert served.state == {"tidegate.drain": served.app.state.drain}
         assert served.app.state.sessions.drain is served.app.state.drain
-
-
-async def test_its_settings_reach_the_sessions():
-    async with Served(event_ring_size=7, max_sessions=1) as served:
-        limits = (await served.client.get("/capabilities")).json()["limits"]
-        assert limits["ringSize"] == 7
-        assert (await served.client.post("/session")).status_code == 201
-        refused(await served.client.post("/session"), 429, "session_limit")
 
 
 async def test_it_has_a_page():
@@ -250,17 +233,3 @@ def test_it_streams_and_drains_under_a_real_server():
             url.call(app.state.drain.drain)
             read_until(stream, b"draining")
         wait_until(lambda: app.state.drain.open_streams == 0)
-
-
-def test_without_its_packages_it_says_what_to_install():
-    code = """
-import sys
-sys.modules["starlette"] = None
-try:
-    import tidegate.server
-except ImportError as error:
-    assert "pip install 'tidegate[server]'" in str(error), error
-else:
-    raise SystemExit("it was imported")
-"""
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

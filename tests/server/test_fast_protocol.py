@@ -234,9 +234,9 @@ async def test_what_comes_during_a_call_waits_for_its_answer(served):
     await reader.readuntil(b'"channel":"behind"')
 
 
-async def test_who_sends_on_and_on_meanwhile_is_not_read_any_more(served):
+@pytest.mark.parametrize("many", [2000, pytest.param(20_000, marks=pytest.mark.long)])
+async def test_who_sends_on_and_on_meanwhile_is_not_read_any_more(served, many):
     slow, reader, writer = await held_up(served)
-    many = 20_000
     writer.write(request("/healthz") * many)
     (connection,) = [one for one in served.server.server_state.connections if one._answering]
     await eventually(lambda: not connection.transport.is_reading())

@@ -8,7 +8,6 @@ from tests.server.h2_client import H2Client
 from tests.servers import serve_process, wait_until
 
 pytestmark = pytest.mark.server
-own_node = pytest.mark.parametrize("node", ["own"], indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -103,22 +102,18 @@ def test_a_long_answer_comes_as_its_reader_gives_credit(client, http):
     assert client.data[stream].endswith(b"}")
 
 
-@own_node
-def test_who_speaks_http_1_1_is_served_too(http, node):
+@pytest.mark.parametrize("node", ["own"], indirect=True)
+def test_a_stop_ends_the_streams_of_both_http_versions_gracefully(client, http, node):
+    streams = [follow(client, "a") for _ in range(3)]
     with http.stream("GET", "/v1/stream?channel=a") as response:
         assert response.http_version == "HTTP/1.1"
         pieces = response.iter_text()
         assert next(pieces).startswith("retry: ")
         node.process.terminate()
         assert '"errorKind":"draining"' in "".join(pieces)
-
-
-@own_node
-def test_a_stop_ends_all_streams_in_good_order(client, node):
-    streams = [follow(client, "a") for _ in range(3)]
-    node.process.terminate()
     client.until(lambda: len(client.ended) == 3)
     assert all(client.ended.values())
     assert all(b'"errorKind":"draining"' in client.data[stream] for stream in streams)
     client.close()
+    http.close()
     assert node.process.wait(20) == 0

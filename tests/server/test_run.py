@@ -1,8 +1,11 @@
 import asyncio
+import errno
+import os
 import signal
 import socket
 import sys
 import threading
+from contextlib import asynccontextmanager
 
 import httpx
 import pytest
@@ -12,13 +15,6 @@ from tests.servers import open_stream, read_to_end, read_until, serve_process, w
 from tidegate.errors import BrokerUnavailable, MissingExtra, ServeError
 from tidegate.server import ServerSettings, serve
 from tidegate.server.run import _bind, _QuietApp
-
-
-@pytest.fixture
-def taken():
-    """A port that something listens on."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        yield listener.getsockname()[1]
 
 
 class Visitor:
@@ -92,20 +88,6 @@ def test_a_line_that_cannot_be_said_ends_it_in_good_order(caplog):
     assert caplog.records == []
 
 
-def test_streams_get_their_farewell():
-    streams = []
-
-    def visit(url):
-        host, port = url.removeprefix("http://").split(":")
-        httpx.post(f"{url}/session", json={"sessionId": "a"}, trust_env=False)
-        streams.append(open_stream((host, int(port)), "/session/a/events"))
-        read_until(streams[0], b"retry: ")
-
-    assert Visitor(visit).serve() == 0
-    with streams[0] as stream:
-        assert b'"errorKind":"draining"' in read_to_end(stream)
-
-
 @pytest.mark.parametrize("host", ["::1", "localhost"])
 def test_other_names_of_loopback_are_served(host):
     visitor = Visitor(lambda url: httpx.get(f"{url}/healthz", trust_env=False).raise_for_status())
@@ -130,27 +112,29 @@ def _accepted(listener):
     return listener.accept()[0]
 
 
-def test_a_port_in_use_is_named_with_advice(taken):
-    with pytest.raises(ServeError, match=f"port {taken} of 127.0.0.1 is in use; .* --port"):
-        serve(ServerSettings(port=taken))
+def test_a_name_that_means_nothing_is_refused(monkeypatch):
+    def resolve(*args, **options):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-
-def test_an_address_of_another_machine_is_refused_with_advice():
-    with pytest.raises(ServeError, match=r"192\.0\.2\.1 port 0 cannot be bound: .* --host"):
-        serve(ServerSettings(host="192.0.2.1", port=0, token="t"))
-
-
-def test_a_name_that_means_nothing_is_refused():
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
     with pytest.raises(ServeError, match=r"--host 'no\.such\.invalid' cannot be resolved"):
         serve(ServerSettings(host="no.such.invalid", token="t"))
 
 
-def test_a_privileged_port_is_refused_with_advice(monkeypatch):
+@pytest.mark.parametrize(
+    ("code", "advice"),
+    [
+        (errno.EACCES, "port 80 needs privileges; .* --port"),
+        (errno.EADDRINUSE, "port 80 of 127.0.0.1 is in use; .* --port"),
+        (errno.EADDRNOTAVAIL, "127.0.0.1 port 80 cannot be bound: .* --host"),
+    ],
+)
+def test_an_address_that_cannot_be_bound_is_refused_with_advice(monkeypatch, code, advice):
     def bind(self, address):
-        raise PermissionError(13, "Permission denied")
+        raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(socket.socket, "bind", bind)
-    with pytest.raises(ServeError, match=r"port 80 needs privileges; .* --port"):
+    with pytest.raises(ServeError, match=advice):
         serve(ServerSettings(port=80))
 
 
@@ -160,17 +144,18 @@ def test_without_uvloop_it_says_what_to_install(monkeypatch):
         serve(ServerSettings(port=0))
 
 
+def fail_lifespan(monkeypatch, error, *, at_start):
+    @asynccontextmanager
+    async def lifespan(_):
+        if not at_start:
+            yield
+        raise error
+
+    monkeypatch.setattr("tidegate.server.run.create_app", lambda _: Starlette(lifespan=lifespan))
+
+
 def test_an_application_that_does_not_start_ends_with_its_code(monkeypatch, caplog):
-    class Broken:
-        async def __aenter__(self):
-            raise RuntimeError("of the lifespan")
-
-        async def __aexit__(self, *args):
-            pass
-
-    monkeypatch.setattr(
-        "tidegate.server.run.create_app", lambda settings: Starlette(lifespan=lambda app: Broken())
-    )
+    fail_lifespan(monkeypatch, RuntimeError("of the lifespan"), at_start=True)
     announced = []
     assert serve(ServerSettings(port=0), announce=announced.append) == 3
     assert announced == []
@@ -178,16 +163,7 @@ def test_an_application_that_does_not_start_ends_with_its_code(monkeypatch, capl
 
 
 def test_a_start_that_is_the_users_to_mend_is_raised_and_not_logged(monkeypatch, caplog):
-    class Locked:
-        async def __aenter__(self):
-            raise BrokerUnavailable("the file is locked")
-
-        async def __aexit__(self, *args):
-            pass
-
-    monkeypatch.setattr(
-        "tidegate.server.run.create_app", lambda settings: Starlette(lifespan=lambda app: Locked())
-    )
+    fail_lifespan(monkeypatch, BrokerUnavailable("the file is locked"), at_start=True)
     announced = []
     with pytest.raises(BrokerUnavailable, match="the file is locked"):
         serve(ServerSettings(port=0), announce=announced.append)
@@ -196,17 +172,7 @@ def test_a_start_that_is_the_users_to_mend_is_raised_and_not_logged(monkeypatch,
 
 
 def test_an_end_that_fails_for_such_a_reason_is_logged(monkeypatch, caplog):
-    class Unstoppable:
-        async def __aenter__(self):
-            pass
-
-        async def __aexit__(self, *args):
-            raise BrokerUnavailable("the file is gone")
-
-    monkeypatch.setattr(
-        "tidegate.server.run.create_app",
-        lambda settings: Starlette(lifespan=lambda app: Unstoppable()),
-    )
+    fail_lifespan(monkeypatch, BrokerUnavailable("the file is gone"), at_start=False)
     assert Visitor().serve() == 0
     assert "the file is gone" in caplog.text
 
@@ -253,7 +219,9 @@ def test_in_another_thread_it_touches_no_signals(monkeypatch):
 
 
 @pytest.mark.server
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize(
+    "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
+)
 def test_a_signal_ends_a_hundred_streams_one_of_them_stalled(number):
     with serve_process() as url, httpx.Client(base_url=url, trust_env=False) as client:
         client.post("/session", json={"sessionId": "busy"})
@@ -299,7 +267,9 @@ def test_ctrl_c_twice_ends_it_without_a_traceback():
 
 
 @pytest.mark.server
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize(
+    "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
+)
 def test_with_data_a_restart_keeps_histories_snapshots_and_epochs(tmp_path, number):
     def look(client):
         return [
@@ -329,16 +299,6 @@ def test_with_data_a_restart_keeps_histories_snapshots_and_epochs(tmp_path, numb
             "/v1/channels/room:1/history", params={"after": before[0]["position"]}
         ).json()["events"]
         assert (last["id"], last["prev"]) == (result["id"], before[0]["position"])
-
-
-@pytest.mark.server
-def test_streams_of_channels_get_their_farewell():
-    with serve_process("--dev") as url:
-        with open_stream(url.address, "/v1/stream?channel=room:1") as stream:
-            read_until(stream, b"event: stream_open")
-            assert url.terminate() == 0
-            assert b'"errorKind":"draining"' in read_to_end(stream)
-        assert "Traceback" not in url.output
 
 
 async def test_a_request_that_outlives_the_shutdown_is_answered_without_a_traceback(caplog):
