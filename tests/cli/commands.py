@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from tests import servers
+from tests.redis_servers import free_port
 
 COMMAND = [sys.executable, "-m", "tidegate"]
 
@@ -17,6 +18,11 @@ SECONDS = 50
 
 wait_until = partial(servers.wait_until, seconds=SECONDS)
 eventually = partial(servers.eventually, seconds=SECONDS)
+
+
+def nowhere():
+    """Return the URL of a port that nobody listens on."""
+    return f"http://127.0.0.1:{free_port()}"
 
 
 def environment(url=None, **more):

@@ -118,16 +118,16 @@ class Done:
 
 @pytest.fixture
 def cli(capfd, monkeypatch, tmp_path):
-    """Run a command line in this process: what a process of its own does, but at once."""
+    """Run a command line in this process. ``stdin=None`` is a closed standard input."""
 
     def tidegate(*arguments, url=None, stdin=b"", **env):
         with monkeypatch.context() as patch:
             for name, value in {**env, **({} if url is None else {"TIDEGATE_URL": url})}.items():
                 patch.setenv(name, value)
             input_path = tmp_path / "stdin"
-            input_path.write_bytes(stdin)
+            input_path.write_bytes(stdin or b"")
             with input_path.open("rb") as file:
-                patch.setattr(sys, "stdin", file)
+                patch.setattr(sys, "stdin", None if stdin is None else file)
                 capfd.readouterr()
                 status = run([str(argument) for argument in arguments])
         return Done(status, *capfd.readouterr())

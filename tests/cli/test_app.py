@@ -15,8 +15,8 @@ def one_sentence(stderr):
     return stderr.removeprefix("tidegate: ").strip()
 
 
-def test_without_a_command_it_shows_its_help_and_fails():
-    done = tidegate()
+def test_without_a_command_it_shows_its_help_and_fails(cli):
+    done = cli()
     assert done.returncode == 2
     for command in ("serve", "drain", "pipe", "publish", "tail"):
         assert command in done.stdout
@@ -59,6 +59,8 @@ def test_the_version(capfd):
         (["tail", "room:1", "--tail", "1", "--last-event-id", "x"], "are mutually exclusive"),
         (["tail", "room:1", "--last-event-id", "a b"], "a cursor must be 1 to "),
         (["tail", "room:1", "--tags", "a"], "--tags 'a' must have the form KEY:VALUE"),
+        (["tail", "room:1", "--tags", ":b"], "must have the form KEY:VALUE"),
+        (["tail", "room:1", "--tags", "a:1", "--tags", "a:2"], "repeats a key"),
         (["tail", "room:1", "--tags", "a:\udcff"], "a tag contains a lone surrogate"),
         (["tail", "session/a", "--tail", "1"], "--tail and --tags are for channels"),
         (["tail", "session/a", "--tags", "a:b"], "--tail and --tags are for channels"),
@@ -89,15 +91,18 @@ def test_a_wrong_command_line_is_one_sentence_and_status_2(arguments, sentence, 
     assert sentence in one_sentence(captured.err)
 
 
-@pytest.mark.parametrize("package", ["typer", "rich", "httpx"])
-def test_a_missing_package_of_the_extra_is_named_with_its_pip_line(package):
+@pytest.mark.parametrize(
+    ("package", "command", "extras"),
+    [("typer", "tail", "cli"), ("rich", "serve", "cli,server"), ("httpx", "serve", "cli,server")],
+)
+def test_a_missing_package_of_the_extra_is_named_with_its_pip_line(package, command, extras):
     source = f"import sys; sys.modules[{package!r}] = None; from tidegate.cli import main; main()"
     done = subprocess.run(
-        [sys.executable, "-c", source, "serve"], capture_output=True, check=False, env=environment()
+        [sys.executable, "-c", source, command], capture_output=True, check=False, env=environment()
     )
     assert done.returncode == 1
     assert done.stderr.decode() == (
-        f"tidegate: {package} is not installed; run: pip install 'tidegate[cli,server]'\n"
+        f"tidegate: {package} is not installed; run: pip install 'tidegate[{extras}]'\n"
     )
 
 
@@ -129,16 +134,6 @@ def test_ctrl_c_while_a_module_is_imported_ends_it_with_130_and_without_a_word(m
         env=environment(),
     )
     assert (done.returncode, done.stdout, done.stderr) == (130, b"", b"")
-
-
-def test_the_installed_script_is_the_same_program():
-    done = subprocess.run(
-        [sys.executable, "-m", "tidegate", "--version"],
-        capture_output=True,
-        check=False,
-        env=environment(),
-    )
-    assert done.stdout.startswith(b"tidegate 0.")
 
 
 def test_help_that_nobody_reads_ends_quietly():

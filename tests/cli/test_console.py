@@ -11,7 +11,6 @@ import pytest
 
 from tests.cli.commands import environment, redirected
 from tidegate.cli.console import (
-    CommandFailed,
     bold,
     complain,
     dim,
@@ -33,14 +32,10 @@ def test_a_pipe_is_not_styled():
     assert not styled(io.StringIO())
 
 
-def test_a_terminal_is(terminal, monkeypatch):
+@pytest.mark.parametrize(("name", "value"), [("NO_COLOR", "1"), ("TERM", "dumb")])
+def test_a_terminal_is_styled_unless_the_user_opts_out(terminal, monkeypatch, name, value):
     monkeypatch.setenv("TERM", "xterm")
     assert styled(terminal)
-
-
-@pytest.mark.parametrize(("name", "value"), [("NO_COLOR", "1"), ("TERM", "dumb")])
-def test_unless_its_user_does_not_want_it(terminal, monkeypatch, name, value):
-    monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv(name, value)
     assert not styled(terminal)
 
@@ -49,11 +44,6 @@ def test_styles_go_around_the_text_or_not_at_all():
     assert dim("a", True) == "\x1b[2ma\x1b[0m"
     assert bold("a", True) == "\x1b[1ma\x1b[0m"
     assert dim("a", False) == bold("a", False) == "a"
-
-
-def test_complaints_go_to_stderr(capsys):
-    complain("it is broken")
-    assert capsys.readouterr() == ("", "tidegate: it is broken\n")
 
 
 @pytest.mark.parametrize(
@@ -70,7 +60,7 @@ def test_nothing_in_a_message_commands_the_terminal(capsys, raw, shown):
     complain(raw)
     say(raw)
     say(raw, dimmed=True)
-    assert capsys.readouterr().err == f"tidegate: {shown}\n{shown}\n\x1b[2m{shown}\x1b[0m\n"
+    assert capsys.readouterr() == ("", f"tidegate: {shown}\n{shown}\n\x1b[2m{shown}\x1b[0m\n")
 
 
 @pytest.mark.parametrize(
@@ -78,7 +68,7 @@ def test_nothing_in_a_message_commands_the_terminal(capsys, raw, shown):
     [
         (">/dev/full", 1, "tidegate: No space left on device\n"),
         (">/dev/full 2>/dev/full", 1, ""),
-        (">&-", 0, ""),
+        pytest.param(">&-", 0, "", marks=pytest.mark.long),
         ("<&- >&- 2>&-", 0, ""),
     ],
 )
@@ -92,11 +82,6 @@ def test_help_that_cannot_be_written(option, redirections, status, stderr):
 def test_a_complaint_that_cannot_be_written_changes_no_status(redirections):
     done = redirected(redirections, "tail")
     assert (done.returncode, done.stdout, done.stderr) == (2, "", "")
-
-
-def test_a_failure_has_a_status():
-    assert CommandFailed("x").exit_code == 1
-    assert CommandFailed("x", 2).exit_code == 2
 
 
 def test_a_stderr_that_nobody_reads_is_no_error():

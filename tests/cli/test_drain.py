@@ -31,6 +31,7 @@ def test_it_ends_the_streams_and_then_the_server(cli):
         assert b'"errorKind":"draining"' in read_to_end(stream)
         stream.close()
         assert url.process.wait(20) == 0
+        assert "Traceback" not in url.output
         again = cli("drain", "--port", url.address[1])
         assert again.returncode == 1
         assert f"no running server found on port {url.address[1]}" in again.stderr

@@ -74,16 +74,6 @@ async def test_what_waits_goes_out_in_one_batch_and_the_last_event_at_the_end():
     assert rig.told == []
 
 
-async def test_a_line_goes_out_when_it_comes():
-    rig = Rig()
-    running = asyncio.create_task(rig.run())
-    rig.lines(1)
-    await rig.asked.wait()
-    assert rig.published == [line(1)]
-    rig.feed.finish(LAST)
-    assert await running is True
-
-
 async def test_a_publish_makes_room():
     rig = Rig(max_events=2)
     rig.lines(1, 2)

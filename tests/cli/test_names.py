@@ -11,6 +11,7 @@ from tidegate.cli.names import (
     parse_base_url,
     parse_target,
 )
+from tidegate.cli.options import parse_tags
 
 
 @pytest.mark.parametrize("session_id", ["a1", "build", "A-Z_0.9~", "x" * 128, "session"])
@@ -110,3 +111,7 @@ def test_a_base_url_loses_only_its_last_slashes(text, url):
 def test_a_base_url_that_is_none_says_why(text, why):
     with pytest.raises(BadName, match=why):
         parse_base_url(text)
+
+
+def test_a_tag_is_split_at_its_first_colon():
+    assert parse_tags(["a:b", "c:", "d:e:f"]) == {"a": "b", "c": "", "d": "e:f"}

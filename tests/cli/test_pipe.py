@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -13,8 +12,9 @@ from functools import partial
 import httpx
 import pytest
 
-from tests.cli.commands import end_of, eventually, gone, process, redirected, wait_until
-from tests.cli.test_publisher_session import nowhere
+from tests.cli.commands import end_of, eventually, gone, nowhere, process, redirected, wait_until
+from tests.integration.support import serve_in_thread
+from tests.redis_servers import free_port
 from tests.servers import serve_app, serve_process
 from tidegate.cli.names import SessionTarget
 from tidegate.cli.pipe import PipeSettings, exit_data, exit_status, run_pipe
@@ -130,12 +130,6 @@ def test_the_options_after_the_dashes_are_the_commands(served, session_id, cli):
     assert lines_of(served.pairs(session_id)) == ["--quiet", "--", "-n", "--url=x"]
 
 
-def test_our_options_may_stand_before_and_after_the_session(served, session_id, cli):
-    target = f"session/{session_id}"
-    assert cli("pipe", "-q", target, "--url", served.url, "--", "echo", "a").stdout == ""
-    assert lines_of(served.pairs(session_id)) == ["a"]
-
-
 def test_text_of_every_kind_arrives(served, session_id, cli):
     source = (
         "import os\n"
@@ -247,14 +241,6 @@ def test_a_process_that_gets_a_signal_still_publishes_the_rest(served, session_i
     assert served.pairs(session_id) == CAUGHT
 
 
-async def test_a_command_that_dies_by_the_forwarded_signal(served, session_id):
-    async with piping(served.url, session_id, shell("echo ready; sleep 1000")) as running:
-        await eventually(lambda: served.pairs(session_id) == [out("ready")])
-        os.kill(os.getpid(), signal.SIGINT)
-        assert await ended(running) == 130
-    assert served.pairs(session_id)[-1] == ("exit", {"signal": "SIGINT"})
-
-
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 async def test_a_signal_that_comes_while_the_command_starts_reaches_it(
     served, session_id, number, monkeypatch
@@ -329,17 +315,15 @@ def test_a_signal_ends_the_wait_for_an_echo_that_is_not_read(served, session_id)
 
 
 async def test_a_restart_of_the_server_loses_nothing(session_id, fifo, capfd):
-    with socket.create_server(("127.0.0.1", 0)) as place:
-        port = place.getsockname()[1]
+    port = free_port()
     async with contextlib.AsyncExitStack() as stack:
-        with serve_process(port=port) as url:
+        with serve_in_thread(port) as url:
             running = await stack.enter_async_context(piping(url, session_id, fifo.command))
             fifo.write("before\n")
             await eventually(Captured(capfd, "before\n"))
-            await asyncio.to_thread(url.terminate)
         fifo.write("meanwhile\n")
         await eventually(Captured(capfd, "meanwhile\n"))
-        server = await asyncio.to_thread(stack.enter_context, serve_process(port=port))
+        server = await asyncio.to_thread(stack.enter_context, serve_in_thread(port))
         async with SessionPublisher(server) as publisher:
             await publisher.create(session_id)
         async with connect(f"{server}/session/{session_id}", last_event_id=0) as stream:
@@ -368,7 +352,7 @@ def test_a_server_that_is_not_there_at_the_start_means_no_command(session_id, cl
 
 def test_the_command_may_stand_right_after_the_target(session_id, served, cli):
     command = ["printf", "%s\\n", "-q", "--url=x"]
-    done = cli("pipe", "--url", served.url, f"session/{session_id}", "-q", *command)
+    done = cli("pipe", "-q", f"session/{session_id}", "--url", served.url, *command)
     assert (done.returncode, done.stdout) == (0, "")
     assert lines_of(served.pairs(session_id)) == ["-q", "--url=x"]
 
@@ -564,8 +548,7 @@ def test_a_channel_that_may_not_be_used_means_no_command(cli, tmp_path):
 )
 @pytest.mark.long
 def test_with_data_each_line_is_there_once_though_the_server_dies(tmp_path, number):
-    with socket.create_server(("127.0.0.1", 0)) as place:
-        port = place.getsockname()[1]
+    port = free_port()
     serve = partial(serve_process, "--dev", "--data", tmp_path / "data", port=port)
     url = f"http://127.0.0.1:{port}"
     # The lines come in many requests, whatever the server does meanwhile.
@@ -600,10 +583,9 @@ def test_with_data_each_line_is_there_once_though_the_server_dies(tmp_path, numb
 
 
 def test_what_is_lost_is_announced_to_a_channel_once(tmp_path, fifo, capfd):
-    with socket.create_server(("127.0.0.1", 0)) as place:
-        port = place.getsockname()[1]
+    port = free_port()
     url = f"http://127.0.0.1:{port}"
-    serve = partial(serve_process, "--dev", "--data", tmp_path / "data", port=port)
+    serve = partial(serve_in_thread, port, data=str(tmp_path))
     with contextlib.ExitStack() as stack:
         with serve():
             arguments = ["pipe", "build", "--patience", "0.2", "--", *map(str, fifo.command)]

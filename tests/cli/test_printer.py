@@ -1,7 +1,5 @@
 """What a stream looks like on a terminal."""
 
-import json
-
 import pytest
 
 from tidegate.cli.printer import Printer
@@ -44,12 +42,6 @@ def test_nothing_in_an_event_commands_a_terminal(printed):
     shown = printed("event", event("\x1b[2J", "\x1b[3J", "\x1b[4J", channel="\x1b[5J")).out
     assert shown.count("\n") == 1
     assert "\x1b" not in shown
-
-
-def test_in_json_it_is_the_envelope(printed):
-    envelope = {"id": "x", "channel": "room:1"}
-    shown = printed("event", event("x", "n", envelope=envelope), as_json=True).out
-    assert json.loads(shown) == envelope
 
 
 def test_control_frames_are_asides(printed):

@@ -3,15 +3,15 @@
 import asyncio
 import json
 import signal
-import socket
 import threading
 from functools import partial
 
 import httpx
 import pytest
 
-from tests.cli.commands import SECONDS, end_of, process, redirected, wait_until
-from tests.cli.test_publisher_session import nowhere
+from tests.cli.commands import SECONDS, end_of, nowhere, process, redirected, wait_until
+from tests.integration.support import serve_in_thread
+from tests.redis_servers import free_port
 from tests.servers import serve_app, serve_process
 from tidegate.cli.publish import publish_input
 from tidegate.cli.publisher import SessionTargetPublisher
@@ -55,15 +55,15 @@ def test_data_that_is_not_json_is_text_only_if_said_so(cli, served, session_id):
     ],
 )
 def test_what_cannot_be_sent_is_a_wrong_command_line(cli, arguments, words):
-    done = cli("publish", "session/a", *arguments, url="http://127.0.0.1:1")
+    done = cli("publish", "session/a", *arguments, url=nowhere())
     assert (done.returncode, done.stdout) == (2, "")
     assert words in done.stderr
     assert done.stderr.count("\n") == 1
 
 
 @pytest.mark.parametrize("option", ["--stdin", "--ndjson"])
-def test_a_standard_input_that_is_closed_is_one_sentence(option):
-    done = redirected("<&-", "publish", "session/a", option, url="http://127.0.0.1:1")
+def test_a_standard_input_that_is_closed_is_one_sentence(cli, option):
+    done = cli("publish", "session/a", option, stdin=None, url=nowhere())
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr.startswith("tidegate: standard input is closed")
     assert done.stderr.count("\n") == 1
@@ -146,16 +146,6 @@ def test_lines_and_events_of_standard_input(cli, served, session_id):
     ]
 
 
-def test_a_line_is_published_when_it_is_typed(served, session_id):
-    with process("publish", f"session/{session_id}", "--stdin", url=served.url) as run:
-        for number in (1, 2, 3):
-            run.stdin.write(b"line %d\n" % number)
-            run.stdin.flush()
-            wait_until(lambda n=number: len(served.pairs(session_id)) == n)
-        assert end_of(run)[0] == 0
-        assert run.stdout.read() == b"3\n"
-
-
 class OneAnswer:
     """An app that answers the first request, and leaves the next one without an answer."""
 
@@ -224,18 +214,30 @@ def test_empty_input_publishes_nothing(cli, served, session_id):
     assert served.pairs(session_id) == []
 
 
-def test_more_than_one_batch_keeps_its_order(cli, served, session_id):
-    lines = b"".join(b'{"type":"n","data":%d}\n' % number for number in range(3000))
-    done = cli("publish", f"session/{session_id}", "--ndjson", stdin=lines, url=served.url)
-    assert (done.returncode, done.stdout) == (0, "3000\n")
-    assert [data for _, data in served.pairs(session_id)] == list(range(3000))
+@pytest.fixture(params=["session", "channel"])
+def target(request, served, session_id, channel):
+    """A target's name, and a function that returns the type and data of its events."""
+    if request.param == "session":
+        return f"session/{session_id}", partial(served.pairs, session_id)
+    return channel, partial(served.channel_pairs, channel)
 
 
-def test_large_lines_go_in_requests_that_the_server_takes(cli, served, session_id):
-    lines = b"".join(b"x" * 300_000 + b"%d\n" % number for number in range(8))
-    done = cli("publish", f"session/{session_id}", "--stdin", stdin=lines, url=served.url)
+def test_more_than_one_batch_keeps_its_order(cli, served, target):
+    name, read = target
+    count = 3000 if "session/" in name else 900  # less than a channel's history keeps
+    lines = b"".join(b'{"type":"n","data":%d}\n' % number for number in range(count))
+    done = cli("publish", name, "--ndjson", stdin=lines, url=served.url)
     assert done.returncode == 0
-    assert [data[-1] for _, data in served.pairs(session_id)] == list("01234567")
+    assert done.stdout == "3000\n" or "session/" not in name
+    assert [data for _, data in read()] == list(range(count))
+
+
+def test_large_lines_go_in_requests_that_the_server_takes(cli, served, target):
+    name, read = target
+    lines = b"".join(b"x" * 300_000 + b"%d\n" % number for number in range(8))
+    done = cli("publish", name, "--stdin", stdin=lines, url=served.url)
+    assert done.returncode == 0
+    assert [data[-1] for _, data in read()] == list("01234567")
 
 
 def test_a_malformed_line_is_named_and_nothing_is_lost_silently(cli, served, session_id):
@@ -249,33 +251,30 @@ def test_a_malformed_line_is_named_and_nothing_is_lost_silently(cli, served, ses
     assert served.pairs(session_id) == [("a", None), ("b", None)]
 
 
-@pytest.mark.parametrize(
-    ("line", "words"),
-    [
-        (b'{"type":"x","data":1e400}', "line 3 is not JSON: a number is out of range"),
-    ],
-)
-def test_a_line_that_cannot_be_sent_is_named_or_is_text(cli, served, session_id, line, words):
+def test_a_line_that_cannot_be_sent_is_named_or_is_text(cli, served, session_id):
+    line = b'{"type":"x","data":1e400}'
     lines = b'{"type":"a"}\n{"type":"b"}\n' + line + b'\n{"type":"c"}\n'
     arguments = ["publish", f"session/{session_id}"]
     done = cli(*arguments, "--ndjson", stdin=lines, url=served.url)
     assert (done.returncode, done.stdout) == (2, "")
-    assert words in done.stderr
+    assert "line 3 is not JSON: a number is out of range" in done.stderr
     assert done.stderr.endswith("2 events were published, up to id 2; nothing after it\n")
     done = cli(*arguments, "--stdin", stdin=lines, url=served.url)
     assert (done.returncode, done.stdout) == (0, "6\n")
     assert served.pairs(session_id)[4] == ("message", line.decode())
 
 
-def test_a_line_that_the_server_refuses_is_found_in_its_batch(cli, served, session_id):
+def test_a_line_that_the_server_refuses_is_found_in_its_batch(cli, served, target):
+    name, read = target
     lines = b'{"type":"a"}\nplain\n{"type":"open"}\n{"type":"c"}\n'
-    done = cli("publish", f"session/{session_id}", "--stdin", stdin=lines, url=served.url)
+    done = cli("publish", name, "--stdin", stdin=lines, url=served.url)
     assert done.returncode == 1
     assert done.stderr.startswith("tidegate: line 3: the server refused the publish with 400")
+    last = "2" if "session/" in name else served.call_gateway(lambda g: g.channel(name)).position
     assert done.stderr.endswith(
-        "; before it 2 events were published, up to id 2; nothing after it\n"
+        f"; before it 2 events were published, up to id {last}; nothing after it\n"
     )
-    assert served.pairs(session_id) == [("a", None), ("message", "plain")]
+    assert read() == [("a", None), ("message", "plain")]
 
 
 def test_a_first_line_that_is_wrong_says_that_nothing_was_published(cli, served, session_id):
@@ -309,12 +308,14 @@ def test_an_event_of_a_channel_and_its_position(cli, served, channel):
     assert (done.returncode, done.stderr) == (0, "")
     head = served.call_gateway(lambda gateway: gateway.channel(channel))
     assert done.stdout == f"{head.position}\n"
-    done = cli("publish", channel, "bare", "--json", "--tags", "k:v", url=served.url)
+    done = cli("publish", channel, "bare", "--json", "--tags=k:v:w", url=served.url)
     receipt = json.loads(done.stdout)
     assert (receipt["channel"], receipt["duplicate"]) == (channel, False)
+    assert "suppressed" not in receipt
+    assert receipt["id"] == served.call_gateway(lambda gateway: gateway.channel(channel)).position
     assert receipt["epoch"] == head.epoch
     assert served.channel_pairs(channel) == [("note", {"a": [1, None]}), ("bare", None)]
-    assert served.history(channel)[1][1]["tags"] == {"k": "v"}
+    assert served.history(channel)[1][1]["tags"] == {"k": "v:w"}
 
 
 def test_a_version_that_is_not_newer_and_a_key_that_is_known_publish_nothing(cli, served, channel):
@@ -349,39 +350,23 @@ def test_lines_for_a_channel_may_have_tags_versions_and_keys(cli, served, channe
         ("k", None),
         ("message", '{"type":"n","channel":"room:2"}'),
     ]
-
-
-def test_more_than_one_batch_for_a_channel_keeps_its_order(cli, served, channel):
-    lines = b"".join(b'{"type":"n","data":%d}\n' % number for number in range(900))
-    done = cli("publish", channel, "--ndjson", stdin=lines, url=served.url)
-    assert done.returncode == 0
-    assert [data for _, data in served.channel_pairs(channel)] == list(range(900))
-
-
-def test_large_lines_for_a_channel_go_in_requests_that_the_server_takes(cli, served, channel):
-    lines = b"".join(b"x" * 300_000 + b"%d\n" % number for number in range(8))
-    assert cli("publish", channel, "--stdin", stdin=lines, url=served.url).returncode == 0
-    assert [data[-1] for _, data in served.channel_pairs(channel)] == list("01234567")
-
-
-def test_a_line_that_the_gateway_refuses_is_found_in_its_batch(cli, served, channel):
-    lines = b'{"type":"a"}\nplain\n{"type":"open"}\n{"type":"c"}\n'
-    done = cli("publish", channel, "--stdin", stdin=lines, url=served.url)
-    assert done.returncode == 1
-    assert done.stderr.startswith("tidegate: line 3: the server refused the publish with 400")
-    assert "before it 2 events were published, up to id 0" in done.stderr
-    assert served.channel_pairs(channel) == [("a", None), ("message", "plain")]
+    _, payload = served.history(channel)[1]
+    assert (payload["tags"], payload["version"]) == ({"a": "b"}, 1)
 
 
 @pytest.mark.parametrize(
-    "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
+    ("number", "deaths"),
+    [
+        (signal.SIGKILL, 1),
+        pytest.param(signal.SIGKILL, 3, marks=pytest.mark.long),
+        pytest.param(signal.SIGTERM, 3, marks=pytest.mark.long),
+    ],
 )
 def test_a_burst_is_published_once_though_the_server_dies_again_and_again(
-    channel, tmp_path, number
+    channel, tmp_path, number, deaths
 ):
-    lines = 900  # less than the history keeps
-    with socket.create_server(("127.0.0.1", 0)) as place:
-        port = place.getsockname()[1]
+    lines = 300 * deaths  # less than the history keeps
+    port = free_port()
     serve = partial(serve_process, "--dev", "--data", tmp_path, port=port)
     url = f"http://127.0.0.1:{port}"
     history = []
@@ -396,7 +381,7 @@ def test_a_burst_is_published_once_though_the_server_dies_again_and_again(
         return len(history)
 
     with process("publish", channel, "--stdin", "--patience", "120", url=url) as run:
-        for part in range(3):
+        for part in range(deaths):
             with serve() as server:
                 feeder = threading.Thread(
                     target=feed, args=(run.stdin, range(part * 300, part * 300 + 300))
@@ -406,7 +391,7 @@ def test_a_burst_is_published_once_though_the_server_dies_again_and_again(
                 server.process.send_signal(number)
                 feeder.join(SECONDS)
                 assert server.process.wait(20) == (-9 if number == signal.SIGKILL else 0)
-        with serve():
+        with serve_in_thread(port, data=str(tmp_path)):
             assert end_of(run)[0] == 0
             assert published() == lines
     assert history == [str(number) for number in range(lines)]

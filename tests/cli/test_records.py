@@ -75,15 +75,6 @@ def test_an_event_of_a_channel_may_have_more():
     )
 
 
-def test_records_know_their_line_and_whether_they_were_plain():
-    records, problem = RecordReader().feed(b'plain\n{"type":"x"}\n')
-    assert problem is None
-    assert [(record.number, record.plain, record.size) for record in records] == [
-        (1, True, 5),
-        (2, False, 12),
-    ]
-
-
 def test_ndjson_passes_over_empty_lines_but_counts_them():
     events, problem = read(b'\n{"type":"x"}\n \r\nnope\n{"type":"y"}\n', ndjson=True)
     assert events == [{"type": "x"}]

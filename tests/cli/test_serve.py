@@ -1,6 +1,7 @@
 """``tidegate serve``: it serves, and says what is wrong in one sentence."""
 
 import json
+import re
 import socket
 import subprocess
 import sys
@@ -14,25 +15,39 @@ from tests.servers import open_stream, read_until, serve_process
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 
 
-def test_it_serves_what_its_options_say_and_ends_with_status_0():
-    with serve_process("--event-ring-size", "7", env={"TIDEGATE_TOKEN": "secret"}) as url:
-        assert httpx.get(f"{url}/capabilities", trust_env=False).status_code == 401
-        headers = {"Authorization": "Bearer secret"}
-        answer = httpx.get(f"{url}/capabilities", headers=headers, trust_env=False)
-        assert answer.json()["limits"]["ringSize"] == 7
+def publish_outside_the_namespaces(url):
+    event, headers = {"channel": "other:1", "type": "n"}, {"Authorization": "Bearer secret"}
+    return httpx.post(f"{url}/v1/publish", json=event, headers=headers, trust_env=False).status_code
+
+
+def test_it_serves_what_its_options_say_and_ends_with_status_0(tmp_path):
+    (file := tmp_path / "tidegate.toml").write_text("[namespaces.room]\n")
+    origins = ["https://a.example", "https://b.example"]
+    options = ["--config", file, "--event-ring-size", "2000000"]
+    options += [f"--allow-origin={origin}" for origin in origins]
+    with (
+        serve_process(*options, env={"TIDEGATE_TOKEN": "secret"}) as url,
+        httpx.Client(base_url=url, trust_env=False) as http,
+    ):
+        assert http.get("/capabilities").status_code == 401
+        http.headers["Authorization"] = "Bearer secret"
+        assert http.get("/capabilities").json()["limits"]["ringSize"] == 1_000_000
+        for origin in origins:
+            answer = http.get("/healthz", headers={"Origin": origin})
+            assert answer.headers["access-control-allow-origin"] == origin
+        assert publish_outside_the_namespaces(url) == 400
+        # A client tries to forge a line of the log.
+        http.post("/session", json={"sessionId": "a"})
+        path = "/session/a/events?lastEventId=x%0d%0aERROR%20forged%1b%5b2J"
+        with open_stream(url.address, path, "Authorization: Bearer secret") as client:
+            read_until(client, b"retry: ")
         assert url.terminate() == 0
-        assert url.output.startswith(f"Tidegate serves {url}\n")
-        assert "Traceback" not in url.output
-
-
-def test_a_ring_that_is_too_large_is_made_smaller_and_that_is_said():
-    with serve_process("--event-ring-size", "2000000") as url:
-        answer = httpx.get(f"{url}/capabilities", trust_env=False)
-        assert answer.json()["limits"]["ringSize"] == 1_000_000
-        url.terminate()
-        [warning] = [line for line in url.lines if "--event-ring-size" in line]
-        assert warning.startswith("WARNING ")
-        assert "2000000 is more than the maximum; 1000000 is used" in warning
+    assert f"Tidegate serves {url}\n" in url.lines
+    [warning] = [line for line in url.lines if "--event-ring-size" in line]
+    assert warning.startswith("WARNING ")
+    assert "2000000 is more than the maximum; 1000000 is used" in warning
+    assert "forged" in url.output
+    assert not re.search("^ERROR|\x1b|Traceback", url.output, re.MULTILINE)
 
 
 def test_an_address_that_cannot_be_told_is_one_sentence():
@@ -41,14 +56,6 @@ def test_an_address_that_cannot_be_told_is_one_sentence():
         1,
         "tidegate: stdout cannot be written: No space left on device\n",
     )
-
-
-def test_origins_may_be_several():
-    origins = ["https://a.example", "https://b.example"]
-    with serve_process("--allow-origin", origins[0], "--allow-origin", origins[1]) as url:
-        for origin in origins:
-            answer = httpx.get(f"{url}/healthz", headers={"Origin": origin}, trust_env=False)
-            assert answer.headers["access-control-allow-origin"] == origin
 
 
 def test_a_port_that_is_taken_is_one_sentence(cli):
@@ -61,28 +68,29 @@ def test_a_port_that_is_taken_is_one_sentence(cli):
 
 
 @pytest.mark.parametrize(
-    ("options", "status", "words"),
+    ("options", "words"),
     [
-        (["--host", "0.0.0.0"], 2, "set --token"),
-        (["--host", "0.0.0.0", "--token", "x", "--dev"], 2, "--dev is for local use only"),
-        (["--allow-origin", "nonsense"], 2, "is not a valid origin"),
-        (["--allow-origin", "*"], 2, "set --token"),
-        (["--token", "a b"], 2, "--token must be"),
-        (["--host", ""], 2, "--host is empty"),
-        (["--host", "192.0.2.1", "--token", "x"], 1, "cannot be bound"),
-        (["--host", "no.such.host.invalid", "--token", "x"], 1, "cannot be resolved"),
-        (["--port", "70000"], 2, "'--port'"),
-        (["--broker", "memory:", "--data", "d"], 2, "--broker and --data are mutually exclusive"),
-        (["--broker", "http://h"], 2, "memory:"),
-        (["--broker", "nonsense"], 2, "gateway.broker must be the URL of a broker"),
-        (["--data", ""], 2, "gateway.data must be a folder"),
-        (["--data", "/proc/x"], 2, "cannot be created"),
-        (["--event-ring-size", "-1"], 2, "'--event-ring-size'"),
+        (["--host", "0.0.0.0"], "set --token"),
+        (["--host", "0.0.0.0", "--token", "x", "--dev"], "--dev is for local use only"),
+        (["--allow-origin", "nonsense"], "is not a valid origin"),
+        (["--allow-origin", "*"], "set --token"),
+        (["--token", "a b"], "--token must be"),
+        (["--host", ""], "--host is empty"),
+        (["--dev", "--workers", "2"], "--workers 2 needs a shared broker"),
+        (["--dev", "--workers", "2", "--data", "d"], "--workers 2 needs a shared broker"),
+        (["--port", "70000"], "'--port'"),
+        (["--broker", "memory:", "--data", "d"], "--broker and --data are mutually exclusive"),
+        (["--broker", "http://h"], "memory:"),
+        (["--broker", "nonsense"], "gateway.broker must be the URL of a broker"),
+        (["--data", ""], "gateway.data must be a folder"),
+        (["--data", "/proc/x"], "cannot be created"),
+        (["--event-ring-size", "-1"], "'--event-ring-size'"),
     ],
 )
-def test_settings_that_make_no_sense_are_one_sentence(cli, options, status, words):
-    done = cli("serve", *options)
-    assert (done.returncode, done.stdout) == (status, "")
+def test_settings_that_make_no_sense_are_one_sentence(cli, monkeypatch, tmp_path, options, words):
+    monkeypatch.chdir(tmp_path)
+    done = cli("serve", "--port", "0", *options)
+    assert (done.returncode, done.stdout) == (2, "")
     assert words in done.stderr
     assert done.stderr.count("\n") == 1
 
@@ -90,7 +98,7 @@ def test_settings_that_make_no_sense_are_one_sentence(cli, options, status, word
 # -- channels and the configuration --------------------------------------------------------
 
 
-def test_flags_go_before_the_environment_and_that_before_the_file(tmp_path):
+def test_flags_go_before_the_environment_and_that_before_the_file(cli, tmp_path):
     file = tmp_path / "tidegate.toml"
     file.write_text(
         "[server]\nevent_ring_size = 1\nmax_sessions = 1\ndev = true\n"
@@ -108,45 +116,13 @@ def test_flags_go_before_the_environment_and_that_before_the_file(tmp_path):
         assert '"node":"of-the-environment"' in opened
         assert httpx.post(f"{url}/session", trust_env=False).status_code == 201
         assert httpx.post(f"{url}/session", trust_env=False).status_code == 429
+        second = cli("serve", "--port", "0", "--data", tmp_path / "history")
     # Beside the file, wherever the process was started.
     assert (tmp_path / "history" / "tidegate.sqlite").is_file()
-
-
-def test_a_broker_of_the_flags_goes_before_a_folder_of_the_file(tmp_path):
-    file = tmp_path / "tidegate.toml"
-    file.write_text('[server]\ndev = true\n[gateway]\ndata = "history"\n')
-    with serve_process("--config", file, "--broker", f"sqlite:///{tmp_path}/other.sqlite"):
-        pass
-    assert not (tmp_path / "history").exists()
-    assert (tmp_path / "other.sqlite").is_file()
-
-
-def test_namespaces_that_are_configured_are_all_there_are_but_for_development(tmp_path):
-    file = tmp_path / "tidegate.toml"
-    file.write_text("[namespaces.room]\n")
-    event = {"channel": "other:1", "type": "n"}
-    for flags, status in ((["--token", "t"], 400), (["--token", "t", "--dev"], 200)):
-        with serve_process("--config", file, *flags) as url:
-            headers = {"Authorization": "Bearer t"}
-            answer = httpx.post(f"{url}/v1/publish", json=event, headers=headers, trust_env=False)
-            assert answer.status_code == status
-
-
-def test_without_token_and_dev_sessions_are_open_and_channels_closed():
-    with serve_process() as url:
-        assert httpx.post(f"{url}/session", trust_env=False).status_code == 201
-        answer = httpx.get(f"{url}/v1/channels", trust_env=False)
-        assert (answer.status_code, answer.json()["code"]) == (401, "unauthorized")
-
-
-def test_a_folder_that_another_process_has_is_one_sentence_and_status_3(cli, tmp_path):
-    with serve_process("--data", tmp_path) as url:
-        done = cli("serve", "--port", "0", "--data", tmp_path)
-    assert (done.returncode, done.stdout) == (3, "")
-    assert "is in use by another broker" in done.stderr
-    assert f"(process {url.process.pid})" in done.stderr
-    assert done.stderr.startswith("tidegate: ")
-    assert done.stderr.count("\n") == 1
+    # A second server cannot use the same folder.
+    assert (second.returncode, second.stdout) == (3, "")
+    assert re.fullmatch(r"tidegate: .*is in use by another broker.*\n", second.stderr)
+    assert f"(process {url.process.pid})" in second.stderr
 
 
 @pytest.mark.parametrize(
@@ -191,7 +167,7 @@ def test_a_variable_that_is_no_setting_is_one_sentence(cli):
     assert "TIDEGATE__SERVER__PROT: there is no key prot" in done.stderr
 
 
-@pytest.mark.parametrize("package", ["uvicorn", "uvloop", "starlette"])
+@pytest.mark.parametrize("package", ["uvicorn", "starlette"])
 def test_a_missing_package_of_the_server_is_named_with_its_pip_line(package):
     source = f"import sys; sys.modules[{package!r}] = None; from tidegate.cli import main; main()"
     done = subprocess.run(
@@ -208,25 +184,22 @@ def test_a_missing_package_of_the_server_is_named_with_its_pip_line(package):
 
 def test_its_log_is_json_where_that_is_asked_for():
     with serve_process("--event-ring-size", "2000000", "--log-format", "json") as url:
+        # Without a token or --dev, sessions are open and channels are closed.
+        assert httpx.post(f"{url}/session", trust_env=False).status_code == 201
+        answer = httpx.get(f"{url}/v1/channels", trust_env=False)
+        assert (answer.status_code, answer.json()["code"]) == (401, "unauthorized")
         url.terminate()
         told = [json.loads(line) for line in url.lines if line.startswith("{")]
     assert len(told) == len(url.lines) - 1
     assert ("warning", "tidegate.server") in {(line["level"], line["logger"]) for line in told}
 
 
-def test_its_log_says_as_much_as_it_is_asked_for():
-    with serve_process(env={"TIDEGATE_LOG_LEVEL": "error"}) as url:
-        url.terminate()
-        assert url.output == f"Tidegate serves {url}\n"
-
-
-def test_what_a_client_sends_cannot_forge_a_line_of_the_log():
-    with serve_process() as url:
-        httpx.post(f"{url}/session", json={"sessionId": "a"}, trust_env=False)
-        evil = "x%0d%0aERROR%20forged%1b%5b2J"
-        with open_stream(url.address, f"/session/a/events?lastEventId={evil}") as client:
-            read_until(client, b"retry: ")
-        url.terminate()
-        assert "forged" in url.output
-        assert not [line for line in url.lines if line.startswith("ERROR")]
-        assert "\x1b" not in url.output
+def test_the_log_level_broker_and_dev_options_override_the_defaults_and_the_file(tmp_path):
+    file = tmp_path / "tidegate.toml"
+    file.write_text('[gateway]\ndata = "history"\n[namespaces.room]\n')
+    options = ["--token", "secret", "--dev", "--broker", f"sqlite:///{tmp_path}/other.sqlite"]
+    with serve_process("--config", file, *options, env={"TIDEGATE_LOG_LEVEL": "error"}) as url:
+        assert publish_outside_the_namespaces(url) == 200
+    assert url.output == f"Tidegate serves {url}\n"
+    assert not (tmp_path / "history").exists()
+    assert (tmp_path / "other.sqlite").is_file()

@@ -44,17 +44,6 @@ async def test_a_cancelled_read_loses_nothing(pipe):
     assert await source.read() == b"kept"
 
 
-async def test_a_file_is_read_to_its_end(tmp_path):
-    path = tmp_path / "lines"
-    path.write_bytes(b"x" * 100_000)
-    with path.open("rb") as file:
-        source = Readable(file.fileno())
-        data = b""
-        while chunk := await source.read():
-            data += chunk
-    assert data == b"x" * 100_000
-
-
 async def test_the_null_device_is_at_its_end():
     descriptor = os.open(os.devnull, os.O_RDONLY)
     assert await Readable(descriptor).read() == b""

@@ -6,13 +6,16 @@ import json
 import signal
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 
-from tests.cli.commands import end_of, process, redirected, tidegate, wait_until
+from tests.cli.commands import end_of, nowhere, process, redirected, tidegate, wait_until
 from tests.cli.conftest import Served
+from tests.redis_servers import free_port
 from tests.servers import serve_app
+from tidegate.config import GatewayConfig
 from tidegate.server import ServerSettings, create_app
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
@@ -29,6 +32,15 @@ def subscribers(served, session_id):
 
 def following(served, session_id):
     wait_until(lambda: subscribers(served, session_id) == 1)
+
+
+@contextmanager
+def meanwhile(function):
+    """Run a function in a thread while the block runs a command."""
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(function)
+        yield
+        running.result()
 
 
 def test_events_from_the_start_with_id_time_type_and_data(cli, served, session_id):
@@ -93,7 +105,7 @@ def test_an_old_epoch_is_told_on_stderr(cli, served, session_id):
     ],
 )
 def test_a_wrong_place_to_begin_is_a_wrong_command_line(cli, options):
-    assert cli("tail", "session/a", *options, url="http://127.0.0.1:1").returncode == 2
+    assert cli("tail", "session/a", *options, url=nowhere()).returncode == 2
 
 
 def test_without_a_place_it_begins_now_and_ends_with_the_session(served, session_id):
@@ -114,22 +126,22 @@ def test_a_session_that_is_not_there_is_one_sentence_unless_it_is_to_be_made(
     assert done.returncode == 1
     assert done.stderr.count("\n") == 1
     assert "session_not_found" in done.stderr
-    with process("tail", f"session/{session_id}", "--create", "-n1", url=served.url) as run:
+
+    def publish():
         following(served, session_id)
         served.publish(session_id, ("first", None))
-        assert end_of(run)[0] == 0
+
+    with meanwhile(publish):
+        assert (
+            cli("tail", f"session/{session_id}", "--create", "-n1", url=served.url).returncode == 0
+        )
 
 
 @contextmanager
 def server_on(port):
-    app = create_app(ServerSettings(port=port))
+    app = create_app(ServerSettings(port=port, gateway=GatewayConfig(retry_ms=100)))
     with serve_app(app, listener=socket.create_server(("127.0.0.1", port))) as url:
         yield Served(url, app)
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 def test_a_session_that_a_restart_took_is_waited_for(session_id):
@@ -157,7 +169,7 @@ def test_a_session_that_a_restart_took_is_waited_for(session_id):
 
 @contextmanager
 def first_server(port, session_id):
-    app = create_app(ServerSettings(port=port))
+    app = create_app(ServerSettings(port=port, gateway=GatewayConfig(retry_ms=100)))
     ready = threading.Event()
 
     async def once_ready(scope, receive, send):
@@ -173,52 +185,55 @@ def first_server(port, session_id):
         yield served
 
 
-def test_it_is_made_again_on_demand(session_id):
+def tail_over_a_restart(cli, session_id, *options, then=lambda second: None):
+    """Follow a session whose server is replaced by one that does not have it."""
     port = free_port()
-    arguments = ["tail", f"session/{session_id}", "--create", "-n", "1"]
-    with contextlib.ExitStack() as stack:
-        with server_on(port) as first:
-            run = stack.enter_context(process(*arguments, url=first.url))
-            following(first, session_id)
-        with server_on(port) as second:
-            following(second, session_id)
-            second.publish(session_id, ("n", "after"))
-            status, stderr = end_of(run)
-    assert status == 0
-    assert "session is gone; recreating it" in stderr
+
+    def restart():
+        following(first, session_id)
+        life.close()
+        then(life.enter_context(server_on(port)))
+
+    with contextlib.ExitStack() as life:
+        first = life.enter_context(server_on(port))
+        first.publish(session_id, ("n", "before"))
+        with meanwhile(restart):
+            return cli("tail", f"session/{session_id}", *options, url=first.url)
 
 
-def test_the_patience_for_a_session_that_is_gone_has_an_end(session_id):
-    port = free_port()
-    arguments = ["tail", f"session/{session_id}", "--patience", "0.1"]
-    with contextlib.ExitStack() as stack:
-        with server_on(port) as first:
-            first.publish(session_id, ("n", 1))
-            run = stack.enter_context(process(*arguments, url=first.url))
-            following(first, session_id)
-        with server_on(port):
-            status, stderr = end_of(run)
-    assert status == 1
-    assert stderr.count("session is gone; waiting for it") == 1
-    assert "session_not_found" in stderr.splitlines()[-1]
+def test_it_is_made_again_on_demand(cli, session_id):
+    def publish(second):
+        following(second, session_id)
+        second.publish(session_id, ("n", "after"))
+
+    done = tail_over_a_restart(cli, session_id, "--create", "-n1", then=publish)
+    assert done.returncode == 0
+    assert "session is gone; recreating it" in done.stderr
 
 
-def test_after_an_eviction_it_comes_back_and_prints_each_event_once(
-    served, session_id, monkeypatch
-):
+def test_the_patience_for_a_session_that_is_gone_has_an_end(cli, session_id):
+    done = tail_over_a_restart(cli, session_id, "--patience", "0.1")
+    assert done.returncode == 1
+    assert done.stderr.count("session is gone; waiting for it") == 1
+    assert "session_not_found" in done.stderr.splitlines()[-1]
+
+
+def test_after_an_eviction_it_comes_back_and_prints_each_event_once(cli, session_id, monkeypatch):
+    def burst():
+        following(served, session_id)
+        served.publish(session_id, *[("n", number) for number in range(1, 1001)])
+
     # Treat the socket as always full, so that a burst evicts the client.
     monkeypatch.setattr("tidegate.channel.subscription.Subscriber.writable", False)
-    served.publish(session_id, ("n", 0))
     arguments = ["tail", f"session/{session_id}", "--json", "--from-start", "-n", "1001"]
-    with process(*arguments, url=served.url) as run:
-        assert json.loads(run.stdout.readline())["data"] == 0
-        served.publish(session_id, *[("n", number) for number in range(1, 1001)])
-        lines = run.stdout.read().splitlines()
-        status, stderr = end_of(run)
-    assert status == 0
-    assert [json.loads(line)["data"] for line in lines] == list(range(1, 1001))
-    assert "client_evicted" in stderr
-    assert "retrying in " in stderr
+    with server_on(0) as served:
+        served.publish(session_id, ("n", 0))
+        with meanwhile(burst):
+            done = cli(*arguments, url=served.url)
+    assert done.returncode == 0
+    assert [json.loads(line)["data"] for line in done.stdout.splitlines()] == list(range(1001))
+    assert "client_evicted" in done.stderr
+    assert "retrying in " in done.stderr
 
 
 def test_ctrl_c_ends_it_with_130_and_without_a_word(served, session_id):

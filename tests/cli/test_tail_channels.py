@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from tests.cli.commands import end_of, process, wait_until
+from tests.integration.support import serve_in_thread
 from tests.servers import serve_app, serve_process
 from tidegate.gateway import Namespace
 from tidegate.server import ServerSettings, create_app
@@ -127,9 +128,6 @@ def port():
         return place.getsockname()[1]
 
 
-serve_restarting = partial(serve_process, "--dev", env={"TIDEGATE__GATEWAY__RETRY_MS": "100"})
-
-
 def publish(url, channel, numbers):
     events = [{"channel": channel, "type": "n", "data": number} for number in numbers]
     answer = httpx.post(f"{url}/v1/publish", json=events, trust_env=False)
@@ -141,16 +139,16 @@ def publish(url, channel, numbers):
     "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
 )
 def test_with_data_nothing_is_lost_or_repeated_over_a_restart(port, tmp_path, number):
-    serve = partial(serve_restarting, "--data", tmp_path / "data", port=port)
+    env = {"TIDEGATE__GATEWAY__RETRY_MS": "100"}
     url = f"http://127.0.0.1:{port}"
     names = ["room:1", "room:2"]
     with process("tail", *names, "--from-beginning", "-n", "20", "--json", url=url) as run:
-        with serve() as server:
+        with serve_process("--dev", "--data", tmp_path, port=port, env=env) as server:
             epochs = {one["epoch"] for name in names for one in publish(url, name, range(5))}
             lines = [run.stdout.readline() for _ in range(10)]
             server.process.send_signal(number)
             server.process.wait(20)
-        with serve():
+        with serve_in_thread(port, data=str(tmp_path)):
             for name in names:
                 publish(url, name, range(5, 10))
             lines += run.stdout.readlines()
@@ -166,10 +164,10 @@ def test_with_data_nothing_is_lost_or_repeated_over_a_restart(port, tmp_path, nu
 def test_without_data_a_restart_is_a_new_epoch_and_that_is_told(port):
     url = f"http://127.0.0.1:{port}"
     with process("tail", "room:1", "--from-beginning", "-n", "2", "--json", url=url) as run:
-        with serve_restarting(port=port):
+        with serve_in_thread(port):
             publish(url, "room:1", [1])
             assert data_of(run.stdout.readline()) == [1]
-        with serve_restarting(port=port):
+        with serve_in_thread(port):
             publish(url, "room:1", [2])
             assert data_of(run.stdout.readline()) == [2]
         status, stderr = end_of(run)
@@ -180,7 +178,7 @@ def test_without_data_a_restart_is_a_new_epoch_and_that_is_told(port):
 def test_a_restored_backup_is_told_to_whoever_knows_more_than_it(cli, port, tmp_path):
     url = f"http://127.0.0.1:{port}"
     data = tmp_path / "data"
-    serve = partial(serve_restarting, "--data", data, port=port)
+    serve = partial(serve_in_thread, port, data=str(data))
     arguments = ["tail", "room:1", "--json"]
     with process(*arguments, "--from-beginning", "-n", "4", url=url) as run:
         with serve():

@@ -1,12 +1,13 @@
 """Who waits for a server knows it, and is told once."""
 
-import socket
-from functools import partial
+import sys
+from contextlib import ExitStack
+from io import StringIO
 
 import pytest
 
-from tests.cli.commands import end_of, process
-from tests.servers import serve_process
+from tests.integration.support import serve_in_thread
+from tests.redis_servers import free_port
 from tidegate.cli.waits import build_retry_callback, print_retry
 from tidegate.client import StreamState
 
@@ -32,17 +33,23 @@ def test_a_publisher_s_wait_has_the_words_of_the_others(capsys):
 
 
 @pytest.mark.parametrize("target", ["session/a", "room:1"])
-def test_each_command_says_that_it_waits_and_goes_on_when_the_server_is_there(target):
-    with socket.create_server(("127.0.0.1", 0)) as place:
-        port = place.getsockname()[1]
-    start = partial(process, url=f"http://127.0.0.1:{port}")
-    with (
-        start("publish", target, "m", "--patience", "100") as publish,
-        start("pipe", target, "-q", "--patience", "100", "--", "echo", "a") as pipe,
-    ):
-        for run in (publish, pipe):
-            said = run.stderr.readline().decode()
-            assert said.startswith("     · retrying in ")
-            assert "for up to 100 s: no server at http://" in said
-        with serve_process("--dev", port=port):
-            assert end_of(publish) == end_of(pipe) == (0, "")
+@pytest.mark.parametrize(("command", "rest"), [("publish", "m"), ("pipe", "-q -- echo a")])
+def test_each_command_says_that_it_waits_and_goes_on_when_the_server_is_there(
+    cli, monkeypatch, target, command, rest
+):
+    class Stderr(StringIO):
+        """Starts the server when the command first writes."""
+
+        def write(self, text):
+            if not self.getvalue():
+                stack.enter_context(serve_in_thread(port))
+            return super().write(text)
+
+    port = free_port()
+    with ExitStack() as stack, monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", stderr := Stderr())
+        done = cli(command, target, "--patience=100", *rest.split(), url=f"http://127.0.0.1:{port}")
+    assert done.returncode == 0
+    [said] = stderr.getvalue().splitlines()
+    assert said.startswith("     · retrying in ")
+    assert "for up to 100 s: no server at http://" in said

@@ -1,15 +1,17 @@
-"""The way into a channel: away and refusing are two things, and nothing is published twice."""
+"""The publishers of sessions and channels: which failures are retried, and without duplicates."""
 
 import asyncio
 import json
-import socket
 
 import pytest
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Mount
 
-from tests.cli.test_publisher_session import nowhere
+from tests.cli.commands import nowhere
+from tests.gateway.access.support import SECRET
+from tests.gateway.access.support import token as signed
+from tests.redis_servers import free_port
 from tests.servers import serve_app
 from tidegate.cli.console import CommandFailed
 from tidegate.cli.publisher import (
@@ -17,9 +19,16 @@ from tidegate.cli.publisher import (
     RejectedError,
     RetryableError,
     SessionTargetPublisher,
+    retry_delay,
 )
+from tidegate.config import AccessConfig
 from tidegate.gateway import Namespace
 from tidegate.server import ServerSettings, create_app
+
+
+@pytest.fixture(params=[ChannelTargetPublisher, SessionTargetPublisher])
+def kind(request):
+    return request.param
 
 
 def answering(status, body=b"{}"):
@@ -35,17 +44,6 @@ def answering(status, body=b"{}"):
     return app
 
 
-async def test_the_position_of_the_last_event_comes_back(served, channel):
-    async with ChannelTargetPublisher(served.url, channel) as door:
-        last = await door.publish([{"type": "a"}, {"type": "b", "data": 1, "meta": {"x": 2}}])
-        receipt = door.receipt()
-    history = await asyncio.to_thread(served.history, channel)
-    assert [(kind, payload.get("data")) for kind, payload in history] == [("a", None), ("b", 1)]
-    assert history[1][1]["_meta"]["x"] == 2
-    assert (receipt["channel"], receipt["id"], receipt["duplicate"]) == (channel, last, False)
-    assert "suppressed" not in receipt
-
-
 async def test_the_same_dict_is_the_same_event_in_whatever_company(served, channel):
     events = [{"type": "a"}, {"type": "b"}, {"type": "c"}]
     async with ChannelTargetPublisher(served.url, channel) as door:
@@ -57,24 +55,15 @@ async def test_the_same_dict_is_the_same_event_in_whatever_company(served, chann
     assert [kind for kind, _ in await asyncio.to_thread(served.history, channel)] == ["a", "b", "c"]
 
 
-async def test_a_key_tags_and_a_version_are_the_events(served, channel):
-    event = {"type": "a", "idempotencyKey": "k", "tags": {"t": "u"}, "version": 3}
-    async with ChannelTargetPublisher(served.url, channel) as door:
-        await door.publish([dict(event)])
-        await door.publish([dict(event)])
-        assert door.receipt()["duplicate"] is True
-        await door.publish([{"type": "b", "version": 3}])
-        assert door.receipt()["suppressed"] is True
-    [(_, payload)] = await asyncio.to_thread(served.history, channel)
-    assert (payload["tags"], payload["version"]) == ({"t": "u"}, 3)
-
-
-async def test_bad_events_are_refused_as_such(served, channel):
-    async with ChannelTargetPublisher(served.url, channel) as door:
-        with pytest.raises(RejectedError, match="choose another type") as refusal:
-            await door.publish([{"type": "a"}, {"type": "open"}])
-        assert refusal.value.invalid_events
-    assert await asyncio.to_thread(served.history, channel) == []
+async def test_bad_events_are_refused_as_such(served, kind):
+    name = f"bad-events-{kind.__name__}"
+    async with kind(served.url, name) as door:
+        for _ in range(2):  # without the session, and with it
+            with pytest.raises(RejectedError, match="choose another type") as refusal:
+                await door.publish([{"type": "a"}, {"type": "open"}])
+            assert refusal.value.invalid_events
+            await door.attach()
+    assert served.history(name) == served.pairs(name) == []
 
 
 async def test_attaching_finds_a_channel_that_may_be(served, channel):
@@ -97,17 +86,16 @@ async def test_whoever_may_only_publish_is_let_in(channel):
                 await door.publish([{"type": "a"}])
 
 
-async def test_a_server_that_is_not_there_is_away(channel):
-    async with ChannelTargetPublisher(nowhere(), channel) as door:
+async def test_a_server_that_is_not_there_is_away(kind):
+    async with kind(nowhere(), "a") as door:
         with pytest.raises(RetryableError, match="no server at http"):
             await door.publish([{"type": "a"}])
         with pytest.raises(RetryableError, match="no server at http"):
             await door.attach(0.01)
 
 
-async def test_attaching_waits_for_a_server_that_comes(channel):
-    with socket.create_server(("127.0.0.1", 0)) as place:
-        port = place.getsockname()[1]
+async def test_attaching_waits_for_a_server_that_comes(kind):
+    port = free_port()
     tried = asyncio.Event()
 
     def rng():
@@ -116,25 +104,28 @@ async def test_attaching_waits_for_a_server_that_comes(channel):
 
     async def answer(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+        body = b'{"sessionId":"a","epoch":"e","lastEventId":0}'
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
         await writer.drain()
         writer.close()
 
-    async with ChannelTargetPublisher(f"http://127.0.0.1:{port}", channel) as door:
+    async with kind(f"http://127.0.0.1:{port}", "a") as door:
         attaching = asyncio.create_task(door.attach(60.0, rng=rng))
         await tried.wait()
         async with await asyncio.start_server(answer, "127.0.0.1", port), asyncio.timeout(30):
             await attaching
 
 
-async def test_a_token_that_is_missing_or_wrong_is_a_refusal_at_once(channel):
+async def test_a_token_that_is_missing_or_wrong_is_a_refusal_at_once(kind):
     with serve_app(create_app(ServerSettings(port=0, token="secret"))) as url:
         for token, words in ((None, "pass --token"), ("wrong", "rejected the token")):
-            async with ChannelTargetPublisher(url, channel, token=token) as door:
+            async with kind(url, "a", token=token) as door:
                 with pytest.raises(RejectedError, match=words):
                     await door.attach(60.0)
                 with pytest.raises(RejectedError, match=words):
                     await door.publish([{"type": "a"}])
+        async with kind(url, "a", token="secret") as door:
+            await door.attach()
 
 
 async def test_a_server_that_has_its_channels_closed_names_its_options(channel):
@@ -145,9 +136,9 @@ async def test_a_server_that_has_its_channels_closed_names_its_options(channel):
 
 
 @pytest.mark.parametrize("status", [429, 502, 503])
-async def test_a_server_that_cannot_now_is_away(channel, status):
+async def test_a_server_that_cannot_now_is_away(kind, status):
     with serve_app(answering(status)) as url:
-        async with ChannelTargetPublisher(url, channel) as door:
+        async with kind(url, "a") as door:
             with pytest.raises(RetryableError, match=str(status)):
                 await door.attach()
             with pytest.raises(RetryableError, match=str(status)):
@@ -178,13 +169,12 @@ async def test_an_event_that_was_not_taken_alone_stands_for_all(channel, code, e
 @pytest.mark.parametrize(
     ("url", "token"), [("http://localhost", "two words"), ("http://localhost\r", None)]
 )
-def test_a_token_that_no_header_carries_and_a_url_that_is_none_end_the_command(channel, url, token):
+def test_a_token_that_no_header_carries_and_a_url_that_is_none_end_the_command(kind, url, token):
     with pytest.raises(CommandFailed) as failure:
-        ChannelTargetPublisher(url, channel, token=token)
+        kind(url, "a", token=token)
     assert failure.value.exit_code == 2
 
 
-@pytest.mark.parametrize("kind", [ChannelTargetPublisher, SessionTargetPublisher])
 async def test_the_requested_delay_reaches_the_caller(kind):
     busy = Response(status_code=429, headers={"retry-after": "30"})
     with serve_app(Starlette(routes=[Mount("/", busy)])) as url:
@@ -193,3 +183,43 @@ async def test_the_requested_delay_reaches_the_caller(kind):
                 with pytest.raises(RetryableError) as raised:
                     await call
                 assert raised.value.retry_after == 30
+
+
+async def test_publishing_makes_the_session_again(served, session_id):
+    async with SessionTargetPublisher(served.url, session_id) as door:
+        assert await door.publish([{"type": "a"}, {"type": "b"}]) == 2
+        await asyncio.to_thread(served.call, lambda sessions: sessions.delete(session_id))
+        assert await door.publish([{"type": "c"}]) == 1
+
+
+async def test_attaching_makes_the_session_or_finds_it(served, session_id):
+    async with SessionTargetPublisher(served.url, session_id) as door:
+        await door.attach()
+        await door.publish([{"type": "a"}])
+        await door.attach()
+    assert await asyncio.to_thread(served.pairs, session_id) == [("a", None)]
+
+
+async def test_what_is_wrong_with_a_token_of_its_own_rights_the_server_says(session_id):
+    settings = ServerSettings(port=0, access=AccessConfig(jwt_key=SECRET))
+    with serve_app(create_app(settings)) as url:
+        async with SessionTargetPublisher(url, session_id, token=signed(exp=1)) as door:
+            with pytest.raises(RejectedError, match="expired"):
+                await door.attach()
+
+
+@pytest.mark.parametrize(
+    ("attempt", "seconds"), [(1, 0.25), (2, 0.5), (3, 1.0), (5, 4.0), (6, 5.0), (100_000, 5.0)]
+)
+def test_the_delay_doubles_up_to_a_cap(attempt, seconds):
+    assert retry_delay(attempt, None, lambda: 0.0) == seconds
+
+
+def test_up_to_half_of_it_is_left_to_chance():
+    assert retry_delay(3, None, lambda: 0.5) == 0.75
+    assert retry_delay(3, None, lambda: 1.0) == 0.5
+
+
+def test_what_the_server_asked_for_is_the_least():
+    assert retry_delay(1, 7.0, lambda: 0.0) == 7.0
+    assert retry_delay(6, 1.0, lambda: 0.0) == 5.0
