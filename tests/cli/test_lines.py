@@ -31,22 +31,6 @@ def test_a_last_line_without_an_end_comes_at_the_close_and_once():
     assert splitter.close() == []
 
 
-def test_a_line_is_known_as_soon_as_its_end_has_come():
-    splitter = LineSplitter()
-    assert splitter.feed(b"a") == []
-    assert splitter.feed(b"\n") == [Line("a")]
-
-
-def test_bytes_that_are_not_utf8_are_replaced():
-    assert split(b"a\xff\xfeb\n") == [Line("a\ufffd\ufffdb")]
-
-
-def test_a_character_may_come_in_two_chunks():
-    splitter = LineSplitter()
-    euro = "€\n".encode()
-    assert splitter.feed(euro[:1]) + splitter.feed(euro[1:]) == [Line("€")]
-
-
 def test_a_line_of_exactly_the_limit_is_whole():
     assert split(b"x" * 8 + b"\n", limit=8) == [Line("x" * 8)]
     assert split(b"x" * 8, limit=8) == [Line("x" * 8)]

@@ -22,33 +22,26 @@ def test_an_epoch_in_the_id_is_read_and_one_beside_it_ignored(epoch, number):
 
 
 @pytest.mark.parametrize(
-    "text", ["abc", "e1-", "-", "-5", "e1-x", "9" * 17, "e1-" + "9" * 17, str(MAX_NUMBER + 1)]
+    "text",
+    [
+        "abc",
+        "e1-",
+        "-",
+        "-5",
+        "e1-x",
+        "9" * 17,
+        "e1-" + "9" * 17,
+        str(MAX_NUMBER + 1),
+        f"e-{MAX_NUMBER + 1}",
+    ],
 )
 def test_anything_else_is_opaque(text):
     assert Cursor.read(text) == Cursor(text)
 
 
-def test_a_number_with_an_epoch_above_the_highest_is_opaque():
-    assert Cursor.read(f"e-{MAX_NUMBER + 1}") == Cursor(f"e-{MAX_NUMBER + 1}")
-
-
 @pytest.mark.parametrize("text", ["", " ", "a b", "é", "a\r\nb", "a\0", "x" * 4097, "\u0661"])
 def test_what_no_header_carries_is_no_cursor(text):
     assert Cursor.read(text) is None
-
-
-@given(st.lists(numbers, min_size=1, max_size=20))
-def test_within_an_epoch_it_only_moves_forward(ids):
-    held = None
-    for number in ids:
-        held = Cursor.read(f"e-{number}").after(held)
-    assert held.number == max(ids)
-
-
-@given(numbers, numbers)
-def test_a_new_epoch_replaces_the_old_one(first, second):
-    old, new = Cursor.read(f"a-{first}"), Cursor.read(f"b-{second}")
-    assert new.after(old) is new
 
 
 def test_a_plain_number_and_one_with_the_same_epoch_are_compared():

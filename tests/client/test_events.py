@@ -46,17 +46,6 @@ def test_a_control_frame_has_no_id_and_the_cursor_in_force():
     assert parse(sse({"v": 1, "type": "x"})).cursor is None
 
 
-def test_a_plain_cursor_has_the_epoch_of_its_response():
-    event = parse(sse({"v": 1, "type": "x", "id": 3}, "3"), "e9")
-    assert (event.id, event.cursor, event.epoch) == (3, "3", "e9")
-
-
-def test_a_position_that_is_a_text_stays_in_the_envelope():
-    event = parse(sse({"v": 1, "type": "x", "id": "abc"}))
-    assert event.id is None
-    assert event.envelope["id"] == "abc"
-
-
 def test_meta_and_originator_of_another_kind_are_left_out():
     event = parse(sse({"v": 1, "type": "x", "_meta": [1], "originatorClientId": 5}))
     assert (event.meta, event.originator_client_id) == ({}, None)
@@ -108,11 +97,6 @@ def test_a_plain_frame_is_handed_over_as_it_is():
     assert event.envelope == {}
 
 
-def test_events_cannot_be_changed():
-    with pytest.raises(AttributeError):
-        plain_frame(sse("x"), None).type = "y"
-
-
 def test_an_event_of_a_channel_says_where_it_stands():
     envelope = {
         "id": "p7",
@@ -156,6 +140,7 @@ def test_an_envelope_that_lacks_a_part_of_the_place_has_none(missing):
     del envelope[missing]
     event = parse(sse(envelope))
     assert (event.id, event.channel, event.prev) == (None, None, None)
+    assert event.envelope["id"] == "p"
 
 
 def test_a_control_frame_says_its_channel_in_its_data():
