@@ -8,6 +8,27 @@ import shutil
 import pytest
 from playwright.async_api import async_playwright
 
+DISABLED_FEATURES = [
+    # Each window would render its address bar's popups and start a spare renderer.
+    "PreloadTopChromeWebUI",
+    "SpareRendererForSitePerProcess",
+    "WebUIOmniboxAimPopup",
+    "WebUIOmniboxPopup",
+    # Playwright's own list, because Chromium reads only the last --disable-features.
+    "AimEnabled",
+    "AvoidCorsURLLoaderRestartOnRedirect",
+    "AvoidUnnecessaryBeforeUnloadCheckSync",
+    "DestroyProfileOnBrowserClose",
+    "HttpsFirstBalancedModeAutoEnable",
+    "HttpsUpgrades",
+    "LensOverlay",
+    "MediaRouter",
+    "NetworkTimeServiceQuerying",
+    "OptimizationHints",
+    "PaintHolding",
+    "PreconnectToSearch",
+    "ThirdPartyStoragePartitioning",
+]
 ARGUMENTS = [
     "--no-sandbox",
     "--disable-background-networking",
@@ -15,7 +36,9 @@ ARGUMENTS = [
     "--disable-default-apps",
     "--disable-dev-shm-usage",
     "--disable-extensions",
+    f"--disable-features={','.join(DISABLED_FEATURES)}",
     "--disable-gpu",
+    "--disable-software-rasterizer",
     "--disable-sync",
     "--no-first-run",
     # Only the tests' own servers.
@@ -37,7 +60,7 @@ async def browser(anyio_backend):
 @pytest.fixture
 async def page(browser):
     """An empty page in a profile of its own; it is closed, with its streams, at the end."""
-    context = await browser.new_context()
+    context = await browser.new_context(reduced_motion="reduce")  # no animation frames
     context.set_default_timeout(20_000)
     yield await context.new_page()
     await context.close()

@@ -170,8 +170,9 @@ async def test_a_session_resumes_before_its_first_event_and_closes(page, node, a
     await wait_for(page, "stream.status === 'closed'")
 
 
-async def test_ten_tabs_share_one_connection_and_survive_their_leaders(page, node, api):
-    tabs = [page, *[await page.context.new_page() for _ in range(9)]]
+@pytest.mark.parametrize("count", [5, pytest.param(10, marks=pytest.mark.long)])
+async def test_tabs_share_one_connection_and_survive_their_leaders(page, node, api, count):
+    tabs = [page, *[await page.context.new_page() for _ in range(count - 1)]]
     for n, tab in enumerate(tabs):
         await subscribe(tab, node, name="tabs", channels=["all", f"tab{n}"])
     async with publishing(api, "all") as sent:

@@ -2,13 +2,10 @@
 
 import json
 import re
-import shutil
 import signal
 import socket
-import subprocess
 import sys
-import venv
-from pathlib import Path
+from contextlib import suppress
 
 import httpx
 import psycopg
@@ -17,11 +14,11 @@ from playwright.async_api import expect
 
 from tests.redis_servers import free_port
 from tests.servers import serve_command, wait_until
+from tests.wheels import build_wheel, create_environment
 from tidegate.cli.app import run
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]
 
-ROOT = Path(__file__).parents[2]
 TIMEOUT = 120
 
 
@@ -78,22 +75,27 @@ async def test_only_committed_orders_appear(page, demo):
 
 
 async def test_clients_resume_after_a_dropped_connection_and_a_kill(page, demo):
-    total = await open_demo(page, demo)
+    total, start = await open_demo(page, demo), len(demo.output)
     await page.get_by_role("button", name="Drop connection").last.click()
     await press(page, "Commit")
     await press(page, "kill -9")
     await shows_tallies(page, total + 2, [total + 2, total + 2, total])
-    assert "node-1 was killed with SIGKILL" in demo.output
+    assert "node-1 was killed with SIGKILL" in demo.output[start:]
     await page.get_by_role("button", name="Reconnect").click()
     await shows_tallies(page, total + 2)
     assert await page.locator(".pane").last.get_by_text("replayed").count() == 2
 
 
 @pytest.mark.parametrize("connection", ["keep-alive", "close"])
-def test_a_killed_node_responds_first(connection):
-    with serve_demo() as url:
-        response = httpx.post(f"{url}/kill/node-1", headers={"Connection": connection}, timeout=60)
-        assert response.json()["pid"]
+def test_a_killed_node_responds_first(demo, connection):
+    def is_restarted():
+        with suppress(httpx.TransportError):
+            return demo.output.count("was killed") > kills and httpx.get(demo).is_success
+
+    kills = demo.output.count("was killed")
+    response = httpx.post(f"{demo}/kill/node-1", headers={"Connection": connection}, timeout=60)
+    assert response.json()["pid"]
+    wait_until(is_restarted, TIMEOUT)
 
 
 async def test_a_second_tab_works_at_phone_width(page, demo):
@@ -159,18 +161,8 @@ def installed(tmp_path, monkeypatch):
     """The ``tidegate`` command of a new environment with only the wheel and its ``all`` extra."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTHONPATH", raising=False)
-    ignore = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
-    shutil.copytree(ROOT / "src", "source/src", ignore=ignore)
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, "source")
-    pip = [sys.executable, "-m", "pip", "--quiet"]
-    subprocess.run([*pip, "wheel", "--no-deps", "./source"], check=True)
-    shutil.rmtree("source")
-    (wheel,) = tmp_path.glob("*.whl")
-    venv.create("env", symlinks=True)
-    install = ["install", "--no-compile", "-c", ROOT / "requirements/dev.txt", f"{wheel}[all]"]
-    subprocess.run([*pip, "--python", "env", *install], check=True)
-    return str(tmp_path / "env/bin/tidegate")
+    programs = create_environment(tmp_path / "env", f"{build_wheel(tmp_path)}[all]")
+    return str(programs / "tidegate")
 
 
 @pytest.mark.backends
