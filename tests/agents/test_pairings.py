@@ -191,11 +191,18 @@ async def test_use_chat_denies_a_replayed_approval_request(tab, site):
 # -- @ag-ui/client -------------------------------------------------------------------------
 
 
+@pytest.fixture(scope="module")
+def ag_ui_client(pages):
+    """Node loads the bundle three times as fast as its modules."""
+    bundle(PROGRAMS / "ag_ui_agent.mjs", pages / "ag_ui_agent.mjs")
+    return pages / "ag_ui_agent.mjs"
+
+
 @pytest.mark.parametrize(("prompt", "action"), [*SCENARIOS, ("approval", "reload")])
 @pytest.mark.parametrize("producer", ["pydantic-ai", "langgraph"])
-def test_ag_ui(site, producer, prompt, action):
+def test_ag_ui(site, ag_ui_client, producer, prompt, action):
     urls = (f"{site.url}/{way}/agent/{producer}" for way in ("tidegate", "direct"))
-    state, direct = run_client("ag_ui_agent.mjs", prompt, action, *urls)
+    state, direct = run_client(ag_ui_client, prompt, action, *urls)
     replay, saved = state.pop("replay"), site.read_saved(state.pop("threadId"))
     status, text = expect(prompt, action)
     answers = [one for one in state["messages"] if one["role"] == "assistant"]

@@ -3,16 +3,15 @@ import gc
 import logging
 import os
 import resource
-import shutil
 import socket
 import ssl
 import struct
-import subprocess
 import weakref
 from pathlib import Path
 
 import pytest
 
+from tests.certificates import make_certificate
 from tests.servers import (
     eventually,
     open_stream,
@@ -438,15 +437,10 @@ def test_without_a_descriptor_left_it_stays(loop, version):
     assert (b"transfer-encoding: chunked" in head) is (version == "1.1")
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl makes the certificate")
 @LOOPS
 @pytest.mark.parametrize("version", ["1.1", "1.0"])
 def test_tls_stays(loop, version, tmp_path):
-    key, certificate = tmp_path / "key.pem", tmp_path / "cert.pem"
-    command = (
-        f"openssl req -x509 -newkey rsa:2048 -nodes -keyout {key} -out {certificate} -subj /CN=x"
-    )
-    subprocess.run(command.split(), check=True, capture_output=True, timeout=60)
+    certificate, key = make_certificate(tmp_path)
     taker = Taker()
     context = ssl.create_default_context(cafile=certificate)
     context.check_hostname = False

@@ -255,16 +255,19 @@ def passes_doctor(url):
 
 
 @pytest.mark.timeout(300)
-async def test_four_workers_deliver_and_a_client_resumes_after_a_kill(url):
+@pytest.mark.parametrize("count", [2, pytest.param(4, marks=pytest.mark.long)])
+async def test_all_workers_deliver_and_a_client_resumes_after_a_kill(url, count):
     path = "/v1/stream?channel=a"
     with ExitStack() as stack:
-        workers = [stack.enter_context(serve_process("--dev", "--broker", url)) for _ in range(4)]
+        workers = [
+            stack.enter_context(serve_process("--dev", "--broker", url)) for _ in range(count)
+        ]
         streams = [stack.enter_context(open_stream(one.address, path)) for one in workers]
         for stream in streams:
             read_until(stream, b"stream_open")
         base = "http://{}:{}".format(*workers[1].address)
         async with Publisher(url) as publisher, httpx.AsyncClient(trust_env=False) as http:
-            assert len((await http.get(f"{base}/v1/nodes")).json()["nodes"]) == 4
+            assert len((await http.get(f"{base}/v1/nodes")).json()["nodes"]) == count
             with open_stream(workers[1].address, "/v1/dashboard/stream") as dashboard:
                 read_until(dashboard, b"event: sample\n")
             # A busy machine can delay a node's reply beyond the doctor's timeout.

@@ -173,13 +173,14 @@ async def test_different_forms_of_the_body_are_different_groups(engine, add):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 4))]
+    ("seed", "steps"),
+    [(0, 800), *(pytest.param(n, 2500, marks=pytest.mark.long) for n in range(4))],
 )
-async def test_streams_that_come_and_go_during_sweeps_get_each_event_once(engine, add, seed):
+async def test_streams_that_come_and_go_during_sweeps_get_each_event_once(engine, add, seed, steps):
     rng = random.Random(seed)
     channel = filled(max_queued=10_000)
     clients, gone = [], []
-    for step in range(2500):
+    for step in range(steps):
         draw = rng.random()
         if draw < 0.3 or not clients:
             clients.append((add(feed_of(channel)), channel.last_event_id))
