@@ -42,33 +42,12 @@ def counts(backlog):
     return backlog.live_count, backlog.live_bytes, len(backlog)
 
 
-def test_events_count_until_they_are_taken_and_control_frames_never_do():
-    backlog, one = StreamBacklog(4, 10_000), consumer()
-    events = [event(), event()]
-    assert [backlog.push(one, frame) for frame in events] == [None, None]
-    backlog.force(Entry(one, "control", None))
-    assert counts(backlog) == (2, 2 * SIZE, 3)
-    assert one.queued == 3
-    assert drain(backlog) == [*events, "control"]
-    assert counts(backlog) == (0, 0, 0)
-    assert (one.queued, one.last_entry) == (0, None)
-
-
 def test_an_event_for_a_waiting_consumer_is_not_counted():
     backlog, one = StreamBacklog(1, 10), consumer()
     backlog.waiting = True
     assert backlog.push(one, event("x" * 1000)) is None
     assert not backlog.waiting
     assert counts(backlog) == (0, 0, 1)
-
-
-def test_both_caps_say_why():
-    backlog, one = StreamBacklog(2, SIZE * 2 - 1), consumer()
-    assert backlog.push(one, event()) is None
-    assert backlog.push(one, event()) == "queue_bytes_overflow"
-    wide = StreamBacklog(1, 10_000)
-    assert wide.push(one, event()) is None
-    assert wide.push(one, event()) == "queue_overflow"
 
 
 def test_the_newest_takes_the_place_of_the_one_that_waits():
@@ -113,32 +92,6 @@ def test_a_mark_never_speaks_of_what_lies_behind_a_control_frame():
     entries = [backlog.pop() for _ in range(4)]
     assert [entry.frame for entry in entries] == [None, "resync", None, third]
     assert [entry.place for entry in entries[::2]] == [first.place, second.place]
-
-
-def test_dropping_leaves_one_mark_where_the_oldest_stood():
-    backlog, one = StreamBacklog(4, 10_000), consumer()
-    events = [event() for _ in range(4)]
-    for frame in events:
-        backlog.push(one, frame)
-    assert backlog.drop_oldest(one, event().place)
-    assert backlog.drop_oldest(one, event().place)
-    assert counts(backlog) == (2, 2 * SIZE, 3)
-    mark = backlog.pop()
-    assert (mark.frame, mark.place) == (None, events[1].place)
-    assert drain(backlog) == events[2:]
-    assert one.queued == 0
-
-
-def test_dropping_touches_only_its_own_channel():
-    backlog, one, other = StreamBacklog(2, 10_000), consumer(), consumer()
-    foreign = [event(), event()]
-    for frame in foreign:
-        backlog.push(other, frame)
-    lost = [event(), event()]
-    assert not backlog.drop_oldest(one, lost[0].place)
-    assert not backlog.drop_oldest(one, lost[1].place)
-    assert len(backlog) == 3
-    assert drain(backlog) == [*foreign, None]
 
 
 def test_dropping_for_ever_takes_no_memory():

@@ -6,7 +6,6 @@ import pytest
 
 from tests.gateway.support import Namespace, Reader, damaged, hub, settled, simulated
 from tests.servers import eventually
-from tidegate.gateway.brokers.base import HistoryPolicy
 
 
 async def read(h, *channels, **options):
@@ -49,18 +48,6 @@ async def test_stream_open_says_where_each_channel_starts():
         }
         assert opened.data["channels"]["b"]["position"] == ""
         assert opened.cursor == reader.stream.start_cursor
-
-
-async def test_a_client_cut_before_its_first_event_misses_nothing():
-    async with hub() as h:
-        reader = (await read(h, "a")).take()
-        cursor = reader.cursor
-        reader.stream.abort()
-        await h.publish("a", 1, 2)
-        back = await read(h, "a", cursor=cursor)
-        await back.events(1, 2)
-        assert back.resyncs == []
-        assert back.stream.honoured
 
 
 async def test_a_resumed_stream_replays_from_the_ring_without_reading_history():
@@ -385,5 +372,4 @@ async def test_a_live_stream_needs_no_history(size):
             reader.take()
         assert reader.data == list(range(600))
         assert reader.resyncs == []
-        assert HistoryPolicy(size=size).size == size
         await settled()

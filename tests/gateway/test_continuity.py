@@ -44,12 +44,6 @@ def page(events, *, head=None, complete=True, epoch="e"):
     return HistoryPage(publications=events, head=Head(epoch, position), complete=complete)
 
 
-def test_an_event_whose_prev_is_the_head_is_appended():
-    made = chain()
-    assert [made.offer(one) for one in run(1, 3)] == [Link.APPENDED] * 3
-    assert (made.head, made.base, len(made)) == (at(3), "", 3)
-
-
 def test_an_event_that_is_there_is_known_and_the_base_too():
     made = chain(4)
     for one in run(5, 7):

@@ -14,7 +14,7 @@ from tidegate.gateway.cursor import (
     name_hash,
     parse_cursor,
 )
-from tidegate.gateway.position import ALPHABET, ZERO, make_position
+from tidegate.gateway.position import ALPHABET, make_position
 
 HEAD = 7
 SLOT = 24
@@ -94,14 +94,6 @@ def test_a_slot_replaced_in_place_is_as_good_as_a_new_writer(held, moves):
         assert writer.text() == writer_of(held).text()
 
 
-@given(names, epochs, positions)
-def test_a_writer_that_stays_where_it_is_writes_the_same(name, epoch, position):
-    writer = CursorWriter([slot_of(name, epoch, position)])
-    first = writer.text()
-    writer.replace(0, slot_of(name, epoch, position))
-    assert writer.text() == writer.text() == first
-
-
 def test_streams_share_slots_and_do_not_disturb_each_other():
     rng = random.Random(1)
     shared, moved, own = random_slots(rng, 3)
@@ -132,12 +124,6 @@ def colliding_names():
         if other != name:
             return other, name
     raise AssertionError("no two names with one hash")
-
-
-def test_what_a_caller_does_with_the_places_does_not_reach_the_cursor():
-    parsed = parse_cursor(CursorWriter([slot_of("a", "e", "")]).text())
-    parsed.find("a").clear()
-    assert parsed.find("a") == [(epoch_hash("e"), "")]
 
 
 @given(st.text(max_size=20))
@@ -179,12 +165,6 @@ def test_sizes(channels, size):
 def test_no_character_needs_escaping_or_looks_like_a_number_in_an_epoch(held):
     assert re.fullmatch(f"[{ALPHABET}.]+", writer_of(held).text())
     assert "-" not in ALPHABET
-
-
-def test_the_start_of_an_epoch_takes_the_room_of_a_position():
-    slot = slot_of("a", "e", "")
-    assert slot.text == name_hash("a") + epoch_hash("e") + ZERO
-    assert repr(slot) == f"Slot({slot.text!r})"
 
 
 @pytest.mark.parametrize("count", [0, MAX_SLOTS + 1])

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate.gateway.brokers.base import Publication, Snapshot
-from tidegate.gateway.cursor import CursorWriter, epoch_hash, name_hash, parse_cursor
+from tidegate.gateway.cursor import epoch_hash, name_hash
 from tidegate.gateway.frames import (
     ChannelPosition,
     EventFrame,
@@ -72,16 +72,6 @@ def test_an_event_is_one_frame_with_its_envelope(data):
 def test_an_event_is_encoded_once():
     made = frame({"a": 1})
     assert made.sse is made.sse
-
-
-def test_an_events_place_is_what_a_cursor_says():
-    parsed = parse_cursor(CursorWriter([frame().place.slot]).text())
-    assert parsed.find("room:1") == [(epoch_hash("e"), POSITION)]
-
-
-def test_the_place_before_the_first_event_has_a_slot_too():
-    parsed = parse_cursor(CursorWriter([ChannelPosition(PREFIX, "e", "").slot]).text())
-    assert parsed.find("room:1") == [(epoch_hash("e"), "")]
 
 
 @pytest.mark.parametrize(

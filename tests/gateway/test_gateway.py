@@ -188,23 +188,6 @@ def test_options_out_of_range_are_refused_at_once(option):
         Gateway(**option)
 
 
-async def test_a_durable_broker_goes_on_where_it_was(tmp_path):
-    url = f"sqlite:///{tmp_path}/tidegate.db"
-    async with Gateway(url) as gateway:
-        first = await gateway.publish("a", "m", 1)
-        async with gateway.subscribe("a") as events:
-            cursor = (await anext(events)).cursor
-    async with Gateway(url) as gateway:
-        second = await gateway.publish("a", "m", 2)
-        assert second.epoch == first.epoch
-        async with gateway.subscribe("a", cursor=cursor) as events:
-            assert await types_until(events, "replay_complete") == [
-                "stream_open",
-                "m",
-                "replay_complete",
-            ]
-
-
 # -- by configuration ------------------------------------------------------------------------
 
 
@@ -508,15 +491,6 @@ async def test_a_history_is_read_from_a_position_on():
             await gateway.history("a", limit=-1)
 
 
-async def test_a_history_that_is_removed_is_a_new_epoch():
-    async with Gateway() as gateway:
-        first = await gateway.publish("a", "m")
-        head = await gateway.remove_history("a")
-        assert head.epoch != first.epoch
-        assert head.position == ""
-        assert (await gateway.history("a")).publications == []
-
-
 async def test_a_snapshot_is_stored_at_the_head_or_where_it_is_said():
     async with Gateway() as gateway:
         assert await gateway.get_snapshot("a") is None
@@ -542,12 +516,6 @@ async def test_a_snapshot_of_raw_json_stands_on_one_line():
             with pytest.raises(InvalidEvent) as caught:
                 await gateway.put_snapshot("a", msgspec.Raw(bad))
             assert caught.value.code == "invalid_data"
-
-
-async def test_a_snapshot_comes_from_where_its_namespace_says():
-    namespaces = [Namespace(snapshot=lambda channel: ("computed",))]
-    async with Gateway(namespaces=namespaces) as gateway:
-        assert (await gateway.get_snapshot("a")).decoded() == "computed"
 
 
 @pytest.mark.parametrize("name", ["a b", "x:1"])

@@ -21,9 +21,10 @@ async def test_a_subscription_in_the_process_iterates_events():
         await h.publish("a", 1, tags={"k": "v"}, version=3)
         opened = await anext(events)
         assert (opened.id, opened.type, opened.channel) == (None, "stream_open", None)
-        (position,) = [p.position for p in (await h.broker.history("a")).publications]
+        (stored,) = (await h.broker.history("a")).publications
         event = await anext(events)
-        assert (event.id, event.channel, event.data) == (position, "a", 1)
+        assert (event.id, event.channel, event.data) == (stored.position, "a", 1)
+        assert (event.type, event.epoch) == ("m", stored.epoch)
         assert (event.tags, event.version, event.prev) == ({"k": "v"}, 3, "")
         assert event.meta == {"serverTimestamp": 1}
         assert events.cursor == event.cursor

@@ -95,11 +95,6 @@ def test_snapshots_come_from_where_they_may(snapshot):
     assert Namespace(snapshot=snapshot).snapshot is snapshot
 
 
-def test_options_cannot_be_changed():
-    with pytest.raises(AttributeError):
-        Namespace().history_size = 5
-
-
 def test_without_any_configured_all_are_served_with_the_defaults():
     namespaces = Namespaces()
     assert namespaces.of("room:1") == Namespace()

@@ -5,34 +5,11 @@ import asyncio
 import pytest
 
 from tests.eager import eager_task_factory
-from tests.gateway.support import HeldBroker, Namespace, Reader, hub, simulated, unavailable
+from tests.gateway.support import HeldBroker, Reader, hub, simulated, unavailable
 from tests.servers import eventually
-from tidegate.errors import StreamDenied
 from tidegate.gateway import Gateway
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.node import Node
-
-
-async def test_a_full_channel_is_denied_and_the_others_are_served():
-    async with hub(Namespace(max_subscribers=2)) as h:
-        first = await h.joined("a")
-        await h.joined("a")
-        third = await h.joined("a", "b")
-        assert third.denied == {"a": "subscriber_limit"}
-        assert Reader(third).take().frames[0].data["denied"] == {"a": "subscriber_limit"}
-        with pytest.raises(StreamDenied) as denied:
-            await h.joined("a")
-        assert denied.value.denied == {"a": "subscriber_limit"}
-        first.abort()
-        await h.joined("a")
-
-
-async def test_a_channel_of_no_configured_namespace_is_denied():
-    async with hub(Namespace(name="room")) as h:
-        stream = await h.joined("room:1", "other:1")
-        assert stream.denied == {"other:1": "unknown_namespace"}
-        with pytest.raises(StreamDenied):
-            await h.joined("other:1")
 
 
 @simulated

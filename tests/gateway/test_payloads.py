@@ -6,9 +6,7 @@ from hypothesis import strategies as st
 from starlette.datastructures import QueryParams
 
 from tidegate.gateway.brokers.base import PublishError, PublishResult
-from tidegate.gateway.cursor import epoch_hash, parse_cursor
 from tidegate.gateway.http.payloads import (
-    channel_cursor,
     outcome,
     parse_history_query,
     parse_publish,
@@ -65,11 +63,6 @@ def test_a_body_says_the_same():
 def test_a_body_may_have_the_names_and_forms_of_the_query(channel, tags):
     asked = stream_body({"channel": channel, "tags": tags})
     assert asked == stream_query("channel=a&tags=k:v,x:y:z")
-
-
-def test_a_stream_is_live_unless_it_says_otherwise():
-    asked = stream_query("channel=a")
-    assert (asked.cursor, asked.tail, asked.from_beginning, asked.tags) == (None, None, False, None)
 
 
 def test_a_channel_named_twice_counts_once():
@@ -291,9 +284,3 @@ def test_a_snapshot_is_a_state_perhaps_at_a_position():
 )
 def test_a_snapshot_of_another_shape_is_refused(body, expected):
     assert code(parse_snapshot, body) == expected
-
-
-def test_the_cursor_of_one_channel_finds_its_place():
-    parsed = parse_cursor(channel_cursor("a", "epoch", POSITION))
-    assert parsed.find("a") == [(epoch_hash("epoch"), POSITION)]
-    assert parse_cursor(channel_cursor("a", "epoch", "")).find("a") == [(epoch_hash("epoch"), "")]

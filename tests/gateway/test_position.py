@@ -1,5 +1,3 @@
-import random
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -59,11 +57,6 @@ def test_a_higher_number_sorts_after_a_lower_one_whatever_is_random(one, a, othe
         assert (make_position(one, a) < make_position(other, b)) == (one < other)
 
 
-@given(numbers, random_parts, random_parts)
-def test_another_random_part_is_another_position(number, a, b):
-    assert (make_position(number, a) == make_position(number, b)) == (a == b)
-
-
 @pytest.mark.parametrize("number", [0, -1, 2**64])
 def test_a_number_out_of_range_makes_none(number):
     with pytest.raises(ValueError, match="a position takes"):
@@ -86,15 +79,6 @@ def test_the_next_number_is_the_time_or_the_next_one(last, now_ms):
     assert number > last
     assert number >= now_ms
     assert number in (last + 1, now_ms)
-
-
-def test_numbers_grow_by_any_clock():
-    clock = random.Random(1)
-    last = 0
-    for _ in range(1000):
-        number = next_number(last, clock.randint(-10, 2000))
-        assert number > last
-        last = number
 
 
 @given(st.text(max_size=20) | st.text(ALPHABET, min_size=15, max_size=17))

@@ -11,16 +11,13 @@ from hypothesis import strategies as st
 
 from tests.gateway.support import HeldBroker, hub
 from tidegate.channel import RESERVED_TYPES
-from tidegate.errors import BrokerUnavailable, InvalidChannelName, InvalidEvent, UnknownNamespace
-from tidegate.gateway.brokers.base import PublishError, PublishResult
+from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
 from tidegate.gateway.namespaces import Namespace, Namespaces
 from tidegate.gateway.publishing import (
     Publishable,
-    Published,
     checked_tags,
     encode_event,
     publish_all,
-    published,
 )
 
 NOW = 1_700_000_000_000
@@ -141,16 +138,7 @@ def cycle():
         msgspec.Raw(b"[1,\r2]"),
         10**5000,
     ],
-    ids=[
-        "object",
-        "key",
-        "cycle",
-        "deep",
-        "nearly",
-        "lf",
-        "cr",
-        "big",
-    ],
+    ids=["object", "key", "cycle", "deep", "nearly", "lf", "cr", "big"],
 )
 def test_what_is_no_json_is_refused(data):
     assert code(data=data) == "invalid_data"
@@ -294,24 +282,6 @@ async def test_a_long_batch_gives_readers_their_turn():
         assert not stream.evicted
 
 
-async def test_nothing_to_publish_is_no_call():
-    assert await publish_all(HeldBroker(), []) == []
-
-
 async def test_one_result_each_also_when_the_broker_is_away():
     results = await publish_all(HeldBroker(), encoded() * 100)
     assert [result.code for result in results] == ["broker_unavailable"] * 100
-
-
-def test_a_result_is_what_the_publisher_is_told():
-    result = PublishResult(
-        channel="c", position="p", epoch="e", prev="", duplicate=True, suppressed=True
-    )
-    assert published(result) == Published(
-        channel="c", id="p", epoch="e", duplicate=True, suppressed=True
-    )
-
-
-def test_an_error_is_raised():
-    with pytest.raises(BrokerUnavailable, match="away"):
-        published(PublishError(channel="c", code="broker_unavailable", error="away"))

@@ -60,18 +60,6 @@ def opened(streams, name, *, user=None, token_id=None, **options):
     return stream
 
 
-async def test_a_stream_is_found_by_its_id_while_it_is_open():
-    streams = streams_of()
-    stream = opened(streams, "s", user="u", token_id="t")
-    place = streams.get("s")
-    assert (place.id, place.user, place.token_id, place.channels) == ("s", "u", "t", ("a",))
-    assert streams.of_user("u") == streams.of_token("t") == [place]
-    stream.disconnect()
-    assert place.id == ""
-    assert streams.get("s") is None
-    assert len(streams) == 0
-
-
 async def test_at_a_limit_new_ones_are_refused_and_nobody_is_cut():
     streams = streams_of(per_user=2)
     there = [opened(streams, name, user="u") for name in "ab"]

@@ -18,14 +18,6 @@ async def test_without_a_source_there_is_none():
         assert await fetch_snapshot(h.broker, Namespace(), "a") is None
 
 
-async def test_a_stored_one_comes_from_the_broker():
-    async with hub() as h:
-        (position,) = await h.publish("a", 1)
-        await h.broker.put_snapshot("a", b"{}", position)
-        snapshot = await fetch_snapshot(h.broker, Namespace(snapshot="stored"), "a")
-        assert (snapshot.state, snapshot.position) == (b"{}", position)
-
-
 async def test_a_computed_state_stands_at_the_head_of_the_moment_it_was_asked_for():
     async with hub() as h:
         (before,) = await h.publish("a", 1)

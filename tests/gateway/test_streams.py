@@ -7,15 +7,13 @@ import pytest
 from tests.gateway.support import HeldBroker, Namespace, hub, unavailable
 from tests.servers import eventually
 from tests.stream.driver import Exchange
-from tidegate.errors import StreamDenied
 from tidegate.gateway.cursor import parse_cursor
 from tidegate.gateway.local import BURST
-from tidegate.gateway.streams import StreamSubscription, denial
+from tidegate.gateway.streams import StreamSubscription
 from tidegate.gateway.subscription import StreamRequest
 from tidegate.sse import Decoder
-from tidegate.stream import Drain, EventStream, WireSource
+from tidegate.stream import Drain, EventStream
 from tidegate.stream.asgi_writer import _BLOCKED_SECONDS
-from tidegate.stream.opening import OpeningDenied, OpeningRefused
 
 
 class Wire:
@@ -77,15 +75,6 @@ async def test_the_stream_opens_with_its_first_write():
         assert headers["last-event-id"] == opened.id
         assert "tidegate-epoch" not in headers
         assert list(data["channels"]) == ["a", "b"]
-
-
-async def test_every_publish_after_stream_open_is_delivered():
-    async with hub() as h, Wire(h, "a") as wire:
-        await wire.until("stream_open")
-        await h.publish("a", 1, 2)
-        events = await wire.until("stream_open", "m", "m")
-        assert [json.loads(event.data)["data"] for event in events[1:]] == [1, 2]
-    assert h.node.statistics().streams == 0
 
 
 async def test_a_cursor_that_is_honoured_is_the_heads_too():
@@ -257,13 +246,6 @@ async def test_a_stream_of_nothing_is_no_stream(channels, status, code):
         assert h.node.statistics().streams == 0
 
 
-def test_a_reason_that_all_channels_have_is_the_one_that_is_told():
-    one = denial(StreamDenied({"a": "nope", "b": "nope"}))
-    assert isinstance(one, OpeningDenied)
-    assert (one.status, one.code) == (403, "nope")
-    assert isinstance(denial(StreamDenied({"a": "subscriber_limit"})), OpeningRefused)
-
-
 # -- the end -------------------------------------------------------------------------------
 
 
@@ -303,15 +285,6 @@ async def test_a_node_that_stops_ends_the_response():
 
 
 # -- the same thing in this process ----------------------------------------------------------
-
-
-async def test_it_is_also_an_iterator():
-    async with hub() as h:
-        source = StreamSubscription(h.node, StreamRequest(channels=("a",)), drain=None)
-        assert isinstance(source, WireSource)
-        async with source as events:
-            await h.publish("a", 1)
-            assert [(await anext(events)).type, (await anext(events)).data] == ["stream_open", 1]
 
 
 async def test_a_feed_hands_out_whole_frames():

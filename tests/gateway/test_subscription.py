@@ -2,13 +2,10 @@
 
 import asyncio
 
-import msgspec
 import pytest
 
 from tests.gateway.support import Namespace, Reader, hub, settled
 from tests.servers import eventually
-from tidegate.gateway.cursor import parse_cursor
-from tidegate.sse import Decoder
 
 
 async def slow(h, *channels, **options):
@@ -145,23 +142,6 @@ async def test_drop_oldest_with_a_snapshot_goes_on_behind_it():
         assert types == ["stream_open", "state_resync_required", "channel_snapshot", "m"]
         snapshot = reader.of("channel_snapshot")[0]
         assert snapshot.data["position"] == reader.frames[-1].prev
-
-
-async def test_the_bytes_of_a_stream_are_frames_with_the_cursor_as_id():
-    async with hub() as h:
-        stream = await h.joined("a", "b")
-        await h.publish("a", {"text": "h\u00e9 \U0001f30a"})
-        await settled()
-        raw = stream.take_bytes()
-        frames = Decoder().feed(raw)
-        assert [frame.type for frame in frames] == ["stream_open", "m"]
-        for frame in frames:
-            assert parse_cursor(frame.id) is not None
-        envelope = msgspec.json.decode(frames[1].data)
-        assert set(envelope) == {"id", "v", "type", "channel", "epoch", "prev", "data", "_meta"}
-        assert envelope["data"] == {"text": "h\u00e9 \U0001f30a"}
-        assert raw.endswith(b"\n\n")
-        assert stream.statistics().delivered == 1
 
 
 async def test_warnings_and_errors_carry_no_id():

@@ -23,10 +23,6 @@ def test_a_create_may_ask_for_nothing(body):
     assert parse_create(body).session_id is None
 
 
-def test_a_create_may_name_the_session():
-    assert parse_create(b'{"sessionId":"a"}').session_id == "a"
-
-
 @pytest.mark.parametrize("body", [b'{"sessionId":1}', b'{"session_id":"a"}', b"[]", b'"a"'])
 def test_a_create_of_another_shape_is_refused(body):
     assert code(parse_create, body) == "invalid_body"

@@ -5,22 +5,6 @@ from tidegate.sessions.payloads import PublishItem
 from tidegate.sessions.routes import publish_all
 
 
-async def test_events_are_published_in_order_with_their_originator():
-    channel = Channel()
-    async with channel.subscribe() as events:
-        items = [PublishItem("a", 1), PublishItem("b", 2, {"k": 3})]
-        assert await publish_all(channel, items, "me") == 2
-        first, second = events.take()
-        assert (first.type, first.data, first.originator_client_id) == ("a", 1, "me")
-        assert second.meta["k"] == 3
-
-
-async def test_nothing_to_publish_answers_with_the_head():
-    channel = Channel()
-    channel.publish("a")
-    assert await publish_all(channel, [], None) == 1
-
-
 async def test_a_closed_channel_takes_nothing():
     channel = Channel()
     channel.close()

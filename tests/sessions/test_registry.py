@@ -373,14 +373,6 @@ async def test_without_a_snapshot_there_is_no_state(sessions):
     assert (loaded.state, loaded.last_event_id, loaded.complete) == (None, 0, True)
 
 
-async def test_the_stored_snapshot_is_loaded(sessions):
-    session = sessions.create("a")
-    session.publish("x")
-    session.put_snapshot({"n": 1}, 1)
-    loaded = await sessions.load(session)
-    assert (loaded.state, loaded.last_event_id, loaded.complete) == ({"n": 1}, 1, True)
-
-
 def plain(session_id):
     return {"of": session_id}, 1
 

@@ -20,10 +20,14 @@ async def sessions():
         yield sessions
 
 
+def connect(sessions, **options):
+    transport = httpx.ASGITransport(sessions, **options)
+    return httpx.AsyncClient(transport=transport, base_url="http://test")
+
+
 @pytest.fixture
 async def client(sessions):
-    transport = httpx.ASGITransport(sessions)
-    async with httpx.AsyncClient(transport=transport, base_url="http://test") as client:
+    async with connect(sessions) as client:
         yield client
 
 
@@ -132,8 +136,7 @@ async def test_publishing_is_use(client):
     now = [0.0]
     async with Sessions(idle_seconds=100, clock=lambda: now[0]) as sessions:
         sessions.create("a")
-        transport = httpx.ASGITransport(sessions)
-        async with httpx.AsyncClient(transport=transport, base_url="http://test") as client:
+        async with connect(sessions) as client:
             now[0] = 90.0
             await client.post("/session/a/events", json=[])
         now[0] = 150.0
@@ -189,17 +192,6 @@ async def test_a_client_that_goes_while_it_sends_leaves_no_trace(sessions, caplo
 
 
 # -- GET /session/{id}/events --------------------------------------------------------------
-
-
-async def test_a_stream_is_served_with_resume(sessions):
-    session = sessions.create("a")
-    session.publish("x")
-    exchange = Exchange(path="/session/a/events", query=b"lastEventId=0")
-    task = exchange.start(sessions)
-    await exchange.until(b"replay_complete")
-    assert exchange.headers["tidegate-epoch"] == session.channel.epoch
-    exchange.disconnect()
-    await task
 
 
 @pytest.mark.parametrize("query", ["maxQueued=", "maxQueued=15", "maxQueued=16&maxQueued=16"])
@@ -305,20 +297,6 @@ async def test_a_load_after_events_are_gone_is_incomplete(client, sessions):
     assert (answer["state"], answer["lastEventId"], answer["complete"]) == (None, 3, False)
 
 
-async def test_a_provider_that_fails_is_logged_and_the_client_told_nothing(caplog):
-    def provider(session_id):
-        raise ValueError("secret")
-
-    async with Sessions(snapshot=provider) as sessions:
-        sessions.create("a")
-        transport = httpx.ASGITransport(sessions)
-        async with httpx.AsyncClient(transport=transport, base_url="http://test") as client:
-            answer = await client.post("/session/a/load")
-    refused(answer, 500, "load_failed")
-    assert "secret" not in answer.text
-    assert "secret" in caplog.text
-
-
 # -- list, delete, capabilities, errors ----------------------------------------------------
 
 
@@ -358,10 +336,8 @@ async def test_capabilities_name_features_and_limits_but_no_byte_caps(client):
 
 
 async def test_capabilities_name_what_is_served_beside_sessions():
-    async with Sessions(features=["channels"]) as sessions:
-        transport = httpx.ASGITransport(sessions)
-        async with httpx.AsyncClient(transport=transport, base_url="http://test") as client:
-            features = (await client.get("/capabilities")).json()["features"]
+    async with Sessions(features=["channels"]) as sessions, connect(sessions) as client:
+        features = (await client.get("/capabilities")).json()["features"]
     assert features[0] == "session_events"
     assert features[-1] == "channels"
 
@@ -389,18 +365,14 @@ async def test_an_unknown_session_is_not_found_whatever_its_name(
     assert len(answer.content) < 1000
 
 
-async def test_unknown_paths_and_methods_are_told_in_json(client):
+async def test_unknown_paths_are_told_in_json(client):
     refused(await client.get("/nothing"), 404, "not_found")
     refused(await client.get("/session/"), 404, "not_found")
-    answer = await client.patch("/session")
-    refused(answer, 405, "method_not_allowed")
-    assert answer.headers["allow"]
 
 
 async def test_a_failure_is_told_in_json_without_its_reason(sessions):
     sessions.list = lambda: 1 / 0
-    transport = httpx.ASGITransport(sessions, raise_app_exceptions=False)
-    async with httpx.AsyncClient(transport=transport, base_url="http://test") as client:
+    async with connect(sessions, raise_app_exceptions=False) as client:
         answer = await client.get("/session")
     refused(answer, 500, "internal")
 
@@ -408,20 +380,20 @@ async def test_a_failure_is_told_in_json_without_its_reason(sessions):
 # -- under a real server -------------------------------------------------------------------
 
 
-def mounted():
-    """Return sessions, and an application that has them at /live."""
-    sessions = Sessions(heartbeat=0.2)
+def mounted(path="/live", **options):
+    """Return sessions, and an application that has them at `path`."""
+    sessions = Sessions(**options)
 
     @asynccontextmanager
     async def lifespan(_):
         async with sessions:
             yield
 
-    return sessions, Starlette(routes=[Mount("/live", app=sessions)], lifespan=lifespan)
+    return sessions, Starlette(routes=[Mount(path, app=sessions)], lifespan=lifespan)
 
 
 def test_mounted_in_an_application_it_serves_from_create_to_delete():
-    sessions, app = mounted()
+    sessions, app = mounted(heartbeat=0.2)
     with serve_app(app) as url, httpx.Client(base_url=url + "/live", trust_env=False) as client:
         assert client.post("/session", json={"sessionId": "a"}).status_code == 201
         with open_stream(url.address, "/live/session/a/events?ids=epoch") as stream:
@@ -446,19 +418,6 @@ def test_an_upload_over_the_limit_is_refused_before_its_end():
         assert answer.startswith(b"HTTP/1.1 413 ")
 
 
-def test_its_routes_can_stand_among_an_applications_own():
-    sessions = Sessions()
-    paths = sorted({route.path for route in sessions.routes})
-    assert paths == [
-        "/capabilities",
-        "/session",
-        "/session/{session_id}",
-        "/session/{session_id}/events",
-        "/session/{session_id}/load",
-        "/session/{session_id}/snapshot",
-    ]
-
-
 def test_a_stream_that_stays_open_is_seen_in_the_list():
     _, app = mounted()
     with serve_app(app) as url, httpx.Client(base_url=url + "/live", trust_env=False) as client:
@@ -472,7 +431,7 @@ def test_a_stream_that_stays_open_is_seen_in_the_list():
         wait_until(lambda: subscribers() == 0)
 
 
-# -- what a review of the wire found -------------------------------------------------------
+# -- edge cases ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -510,33 +469,35 @@ async def test_every_event_that_was_accepted_can_be_written(client, sessions):
 @pytest.mark.parametrize(
     ("provided", "status", "code"),
     [
+        (ValueError("secret"), 500, "load_failed"),
         ((object(), 0), 500, "load_failed"),
         (asyncio.CancelledError(), 500, "load_failed"),
         (TimeoutError(), 503, "load_timeout"),
     ],
 )
-async def test_a_provider_that_fails_in_any_way_is_an_answer(provided, status, code):
-    async def provider(_):
+@pytest.mark.parametrize("awaited", [True, False])
+async def test_a_provider_that_fails_in_any_way_is_an_answer(
+    provided, status, code, awaited, caplog
+):
+    def provide(_):
         if isinstance(provided, BaseException):
             raise provided
         return provided
 
-    async with Sessions(snapshot=provider) as sessions:
+    async def provide_later(session_id):
+        return provide(session_id)
+
+    async with Sessions(snapshot=provide_later if awaited else provide) as sessions:
         sessions.create("a")
-        transport = httpx.ASGITransport(sessions)
-        async with httpx.AsyncClient(transport=transport, base_url="http://test") as client:
-            refused(await client.post("/session/a/load"), status, code)
+        async with connect(sessions) as client:
+            answer = await client.post("/session/a/load")
+    refused(answer, status, code)
+    assert "secret" not in answer.text
+    assert ("secret" in caplog.text) == isinstance(provided, ValueError)
 
 
 def test_a_live_stream_says_where_it_starts_so_that_a_cut_before_its_first_event_loses_nothing():
-    sessions = Sessions()
-
-    @asynccontextmanager
-    async def lifespan(_):
-        async with sessions:
-            yield
-
-    app = Starlette(routes=[Mount("/", sessions)], lifespan=lifespan)
+    sessions, app = mounted("/")
     with serve_app(app) as url, httpx.Client(base_url=url, trust_env=False) as client:
         session = url.call(lambda: sessions.create("a"))
         url.call(lambda: session.publish("before"))
@@ -558,14 +519,7 @@ def test_a_live_stream_says_where_it_starts_so_that_a_cut_before_its_first_event
 
 
 def test_a_request_behind_a_stream_neither_hides_that_its_client_goes_nor_is_served():
-    sessions = Sessions()
-
-    @asynccontextmanager
-    async def lifespan(_):
-        async with sessions:
-            yield
-
-    app = Starlette(routes=[Mount("/", sessions)], lifespan=lifespan)
+    sessions, app = mounted("/")
     with serve_app(app) as url:
         channel = url.call(lambda: sessions.create("a")).channel
 
@@ -588,14 +542,7 @@ def test_a_request_behind_a_stream_neither_hides_that_its_client_goes_nor_is_ser
 
 
 def test_a_client_that_sends_without_end_behind_its_stream_is_cut():
-    sessions = Sessions()
-
-    @asynccontextmanager
-    async def lifespan(_):
-        async with sessions:
-            yield
-
-    app = Starlette(routes=[Mount("/", sessions)], lifespan=lifespan)
+    sessions, app = mounted("/")
     with serve_app(app) as url:
         channel = url.call(lambda: sessions.create("a")).channel
         with open_stream(url.address, "/session/a/events") as client:

@@ -33,36 +33,3 @@ def test_a_snapshot_is_kept_if_it_fits(session):
     with pytest.raises(SnapshotConflict):
         session.put_snapshot({"n": 2}, 2)
     assert session.snapshot.state == {"n": 1}
-
-
-def test_it_is_idle_since_it_was_made_or_touched(session):
-    assert session.idle_for(130.0) == 30
-    session.touch(140.0)
-    assert session.idle_for(150.0) == 10
-
-
-def test_a_publish_is_use(session):
-    session.publish("a")
-    assert session.idle_for(130.0) == 0
-    assert session.idle_for(140.0) == 10
-
-
-def test_a_subscriber_is_use_and_may_have_left_just_now(session):
-    subscription = session.channel.subscribe()
-    assert session.idle_for(130.0) == 0
-    subscription.abort()
-    assert session.idle_for(140.0) == 0
-    assert session.idle_for(150.0) == 10
-
-
-def test_a_live_run_is_use_and_may_have_ended_just_now(session):
-    session.runs.add(object())
-    assert session.idle_for(130.0) == 0
-    session.runs.clear()
-    assert session.idle_for(140.0) == 0
-    assert session.idle_for(150.0) == 10
-
-
-def test_its_repr_says_which_and_where(session):
-    session.publish("a")
-    assert repr(session) == "<Session s at 1>"

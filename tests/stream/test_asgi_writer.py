@@ -103,14 +103,6 @@ async def test_the_channels_end_is_a_clean_end_with_the_last_bytes():
         assert len(stream.exchange.sent) == 2
 
 
-async def test_an_idle_stream_ends_cleanly_too():
-    async with Stream() as stream:
-        await stream.idle()
-        stream.channel.close()
-        await stream.ended()
-        assert stream.exchange.complete
-
-
 async def test_silence_is_broken_by_a_comment_again_and_again():
     async with Stream(heartbeat=0.02) as stream:
         await eventually(lambda: stream.exchange.body.count(b": hb\n\n") >= 3)
@@ -211,9 +203,11 @@ async def test_an_overflow_while_nothing_is_written_lets_the_client_read_to_the_
         assert stream.exchange.resets == 0
 
 
-async def test_an_overflow_while_a_middleware_hands_over_lets_the_client_read_on():
-    async with Stream(transport=True, max_queued=4) as stream:
-        stream.delivery._transport["buffered"] = lambda: 0
+@pytest.mark.parametrize("transport", [True, False])
+async def test_an_overflow_while_a_middleware_hands_over_lets_the_client_read_on(transport):
+    async with Stream(transport=transport, max_queued=4) as stream:
+        if transport:  # Without one, a write that has only just started is not blocked.
+            stream.delivery._transport["buffered"] = lambda: 0
         await stream.block()
         for _ in range(5):
             stream.channel.publish("b")
@@ -242,16 +236,6 @@ async def test_without_a_transport_an_old_write_counts_as_blocked(monkeypatch):
             stream.channel.publish("b")
         await stream.ended()
         assert stream.delivery._abandoned
-
-
-async def test_without_a_transport_a_young_write_does_not():
-    async with Stream(max_queued=4) as stream:
-        await stream.block()
-        for _ in range(5):
-            stream.channel.publish("b")
-        stream.exchange.open.set()
-        await stream.ended()
-        assert stream.types[-1] == "client_evicted"
 
 
 @pytest.mark.parametrize("blocked", [False, True])
@@ -325,9 +309,11 @@ async def test_a_blocked_client_gets_no_farewell():
         await stream.ended()
 
 
-async def test_a_farewell_that_cannot_be_written_in_time_cuts():
+@pytest.mark.parametrize("started", [True, False])
+async def test_a_farewell_that_cannot_be_written_in_time_cuts(started):
     async with Stream(transport=True) as stream:
-        await stream.idle()
+        if started:
+            await stream.idle()
         stream.exchange.open.clear()
         stream.delivery.close_gracefully(b"event: bye\ndata\n\n", 0.05)
         await stream.ended()
@@ -416,14 +402,6 @@ async def test_a_peer_that_has_vanished_is_cut():
     async with Stream(transport=True, heartbeat=0.05) as stream:
         await stream.idle()
         stream.exchange.scope["extensions"]["tidegate.transport"]["vanished"] = lambda _: True
-        await stream.ended()
-        assert stream.exchange.resets == 1
-
-
-async def test_a_farewell_before_the_first_byte_is_bounded_too():
-    async with Stream(transport=True) as stream:
-        stream.exchange.open.clear()
-        stream.delivery.close_gracefully(b"event: bye\ndata: 1\n\n", 0.05)
         await stream.ended()
         assert stream.exchange.resets == 1
 

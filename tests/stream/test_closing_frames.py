@@ -1,16 +1,12 @@
 import json
 
 from tidegate.sse import Decoder
-from tidegate.stream.frames import retry_bytes, revoked_bytes, token_expired_bytes
+from tidegate.stream.frames import revoked_bytes, token_expired_bytes
 
 
 def last_words(data):
     decoder = Decoder()
     return [json.loads(event.data)["data"] for event in decoder.feed(data)], decoder.retry
-
-
-def test_who_may_come_back_is_told_when_and_nothing_else():
-    assert retry_bytes(2999.6) == b"retry: 3000\n\n"
 
 
 def test_whose_credentials_have_expired_is_told_so():

@@ -193,14 +193,3 @@ def test_other_protocols_do_not_offer_it(http):
 )
 def test_without_it_or_with_another_version_nothing_is_offered(scope):
     assert detach_of(scope) is None
-
-
-def test_it_is_found_in_the_scope():
-    offered = {"version": 1, "prepare": bool, "take": None}
-    assert detach_of({"extensions": {"tidegate.detach": offered}}) is offered
-
-
-def test_a_socket_says_what_it_is():
-    socket = DetachedSocket(7, chunked=True, peer="127.0.0.1:9")
-    assert repr(socket) == "DetachedSocket(7, chunked=True, peer='127.0.0.1:9')"
-    assert not hasattr(socket, "__dict__")

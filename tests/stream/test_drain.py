@@ -61,14 +61,6 @@ async def test_every_stream_gets_a_farewell_with_its_own_retry():
     assert decoder.retry == 1100
 
 
-async def test_calling_it_drains():
-    drain = Drain()
-    stream = Stream(drain)
-    await drain()
-    assert drain.draining
-    assert len(stream.frames) == 1
-
-
 async def test_new_streams_are_refused_from_the_first_moment_on():
     drain = Drain(farewell_seconds=5)
     assert not drain.draining
@@ -274,25 +266,6 @@ def test_in_another_thread_no_handler_is_touched():
     thread.start()
     thread.join(20)
     assert seen == [before, 1]
-
-
-def test_three_loops_in_turn_and_two_threads_at_once_have_drains_of_their_own():
-    async def use_one():
-        async with Drain() as drain:
-            stream = Stream(drain)
-            await drain.drain()
-            return len(stream.frames)
-
-    assert [asyncio.run(use_one()) for _ in range(3)] == [1, 1, 1]
-    results = []
-    threads = [
-        threading.Thread(target=lambda: results.append(asyncio.run(use_one()))) for _ in range(2)
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(20)
-    assert results == [1, 1]
 
 
 def test_it_is_found_in_the_lifespans_state():

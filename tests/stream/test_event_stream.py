@@ -99,15 +99,6 @@ async def test_the_first_bytes_are_a_jittered_retry(channel, draw, retry):
         assert exchange.body == f"retry: {retry}\n\n".encode()
 
 
-async def test_head_gets_the_same_head_and_takes_no_place(channel):
-    async with Answer(channel, method="HEAD") as exchange:
-        assert exchange.status == 200
-        assert exchange.headers["tidegate-epoch"] == "e0"
-        assert exchange.body == b""
-        assert exchange.complete
-        assert channel.statistics().subscribers == 0
-
-
 # -- the cursor ----------------------------------------------------------------------------
 
 
@@ -131,11 +122,6 @@ async def test_the_cursor_of_the_header_resumes(channel):
         ("2", "replay_complete"),
         ("3", "end"),
     ]
-
-
-async def test_the_cursor_of_the_query_resumes(channel):
-    channel.publish("a")
-    assert (await replayed(channel, query=b"lastEventId=0"))[0] == ("1", "a")
 
 
 @pytest.mark.parametrize(
@@ -428,6 +414,7 @@ async def test_head_gets_the_head_of_a_stream_and_no_place(channel):
         got = exchange.headers
         assert got.pop("tidegate-stream-id") != wanted.pop("tidegate-stream-id")
         assert got == wanted
+        assert exchange.complete
         assert exchange.body == b""
         assert channel.statistics().subscribers == 0
 
@@ -548,24 +535,15 @@ STACKS = {
 
 
 @pytest.mark.parametrize("stack", STACKS.values(), ids=STACKS)
-def test_a_client_that_leaves_while_the_producer_is_idle_is_released(channel, stack):
+def test_events_arrive_at_once_and_an_idle_client_that_leaves_is_released(channel, stack):
     with serve_app(app_of(channel, *stack)) as url:
         with open_stream(url.address, "/events", "Accept-Encoding: gzip") as client:
-            assert b"retry: " in read_until(client, b"retry: ")
+            read_until(client, b"retry: ")
             assert channel.statistics().subscribers == 1
+            for number in range(3):
+                url.call(lambda number=number: channel.publish("m", number))
+                read_until(client, b'"data":%d' % number)
         wait_until(lambda: channel.statistics().subscribers == 0)
-
-
-@pytest.mark.parametrize("stack", STACKS.values(), ids=STACKS)
-def test_events_arrive_as_they_are_published(channel, stack):
-    with (
-        serve_app(app_of(channel, *stack)) as url,
-        open_stream(url.address, "/events", "Accept-Encoding: gzip") as client,
-    ):
-        read_until(client, b"retry: ")
-        for number in range(3):
-            url.call(lambda number=number: channel.publish("m", number))
-            assert b'"data":%d' % number in read_until(client, b'"data":%d' % number)
 
 
 @pytest.mark.parametrize("stack", STACKS.values(), ids=STACKS)

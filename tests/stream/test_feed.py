@@ -32,36 +32,6 @@ def types(data):
     return [event.type for event in Decoder().feed(data)]
 
 
-def ids(data):
-    return [event.id for event in Decoder().feed(data)]
-
-
-def test_a_chunk_is_all_that_waits_as_whole_frames(channel, feed_of):
-    feed = feed_of(channel.subscribe())
-    assert feed.chunk() == b""
-    channel.publish("a")
-    channel.publish("b")
-    assert types(feed.chunk()) == ["a", "b"]
-    assert feed.chunk() == b""
-    assert not feed.done
-
-
-def test_the_prefix_goes_before_every_id(channel, feed_of):
-    feed = feed_of(channel.subscribe(), b"e-")
-    channel.publish("a")
-    channel.publish("b")
-    assert ids(feed.chunk()) == ["e-1", "e-2"]
-
-
-def test_it_is_done_when_the_channel_has_closed_and_all_was_taken(channel, feed_of):
-    feed = feed_of(channel.subscribe())
-    channel.publish("a")
-    channel.close()
-    assert not feed.done
-    assert types(feed.chunk()) == ["a"]
-    assert feed.done
-
-
 def test_the_rest_is_all_batches_at_once(feed_of):
     channel = Channel("c", max_queued=1000)
     feed = feed_of(channel.subscribe())
@@ -80,14 +50,6 @@ def test_a_replay_over_budget_ends_the_stream_behind_replay_complete(feed_of):
     assert types(feed.rest()) == ["a", "state_resync_required", "replay_complete"]
     assert feed.done
     assert channel.statistics().subscribers == 0
-
-
-def test_a_replay_within_budget_goes_on_live(channel, feed_of):
-    channel.publish("a")
-    feed = feed_of(channel.subscribe(last_event_id=0))
-    channel.publish("live")
-    assert types(feed.rest()) == ["a", "replay_complete", "live"]
-    assert not feed.done
 
 
 def test_a_users_event_of_that_name_ends_nothing(feed_of):

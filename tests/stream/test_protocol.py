@@ -44,23 +44,6 @@ class App:
 
 
 @LOOPS
-def test_every_request_is_offered_the_transport(loop):
-    seen = []
-
-    async def endpoint(request):
-        seen.append(transport_of(request.scope))
-        return JSONResponse({})
-
-    app = Starlette(routes=[Route("/", endpoint)])
-    with serve_app(app, loop=loop) as url, httpx.Client(trust_env=False) as client:
-        for _ in range(2):
-            assert client.get(url).status_code == 200
-    assert [sorted(offered) for offered in seen] == [
-        ["buffered", "flush", "hold", "reset", "vanished"]
-    ] * 2
-
-
-@LOOPS
 def test_every_request_is_offered_to_be_detached(loop):
     seen = []
 

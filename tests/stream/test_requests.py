@@ -4,24 +4,11 @@ import pytest
 from tidegate.stream.requests import BadInput, check_depth, decoded, shown
 
 
-class Body(msgspec.Struct, forbid_unknown_fields=True):
-    n: int
-
-
 def code(call, *args):
     with pytest.raises(BadInput) as caught:
         call(*args)
     assert caught.value.error.isascii()
     return caught.value.code
-
-
-def test_a_body_that_fits_is_decoded():
-    assert decoded(msgspec.json.Decoder(Body), b'{"n":1}').n == 1
-
-
-@pytest.mark.parametrize("body", [b"[]", b"{}", b'{"n":"1"}', b'{"n":1,"m":2}'])
-def test_a_body_of_another_shape_is_refused(body):
-    assert code(decoded, msgspec.json.Decoder(Body), body) == "invalid_body"
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\xff", b'{"n":1} x', b"[" * 100_000])

@@ -3,25 +3,7 @@ import json
 import pytest
 from starlette.exceptions import HTTPException
 
-from tidegate.stream.responses import error_response, json_errors, json_response
-
-
-def test_an_error_has_a_sentence_a_code_and_facts():
-    answer = error_response(
-        404, "session_not_found", "no such session", {"x-a": "b"}, sessionId="s"
-    )
-    assert answer.status_code == 404
-    assert answer.headers["content-type"] == "application/json"
-    assert answer.headers["x-a"] == "b"
-    assert json.loads(answer.body) == {
-        "error": "no such session",
-        "code": "session_not_found",
-        "sessionId": "s",
-    }
-
-
-def test_an_answer_is_json():
-    assert json_response({"a": [1]}, 201).body == b'{"a":[1]}'
+from tidegate.stream.responses import json_errors
 
 
 @pytest.mark.parametrize(

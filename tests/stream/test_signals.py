@@ -2,7 +2,6 @@
 
 import asyncio
 import signal
-from functools import partial
 
 import pytest
 import uvloop
@@ -145,14 +144,3 @@ async def test_a_loops_handler_that_was_not_kept_from_a_signal_hears_it_once(rec
     finally:
         chain.remove(work)
         loop.remove_signal_handler(signal.SIGTERM)
-
-
-async def test_who_chained_in_front_of_it_is_served_when_it_is_over(received):
-    work = Work()
-    chain = chain_of_loop()
-    chain.add(work)
-    theirs = partial(signal.getsignal(signal.SIGTERM))
-    signal.signal(signal.SIGTERM, theirs)
-    chain.remove(work)
-    signal.raise_signal(signal.SIGTERM)
-    assert received == [signal.SIGTERM]

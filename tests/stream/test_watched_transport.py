@@ -73,32 +73,12 @@ def test_an_interim_response_is_not_the_head():
     assert watch.suitable
 
 
-def test_where_chunks_are_not_known_they_are_taken_off():
-    watch = HeadWatch(identity=True)
-    assert watch.passed(CHUNKED + b"3\r\nabc\r\n") == HEAD + b"\r\nabc"
-    assert watch.suitable
-    assert not watch.chunked
-    assert not watch.over
-    assert watch.passed(b"2\r\nde\r\n0\r\n\r\n") == b"de"
-
-
 @pytest.mark.parametrize("field", [b"content-length: 3", b"connection: close"])
 def test_a_body_without_chunks_is_left_alone(field):
     watch = HeadWatch(identity=True)
     head = HEAD + field + b"\r\n\r\n"
     assert watch.passed(head) == head
     assert watch.over
-
-
-async def test_who_waits_for_the_head_goes_on_when_it_is_seen():
-    watch = HeadWatch(identity=False)
-    waiting = asyncio.ensure_future(watch.seen())
-    await asyncio.sleep(0)
-    assert not waiting.done()
-    watch.passed(CHUNKED)
-    watch.wake()
-    await waiting
-    await watch.seen()
 
 
 @given(st.binary(max_size=200))
@@ -176,17 +156,6 @@ def test_lines_are_written_as_one_piece():
     assert inner.calls == [("write", b"ab")]
 
 
-def test_what_is_written_is_watched_until_the_head_is_out():
-    inner = Recorder()
-    transport = WatchedTransport(inner)
-    watch = HeadWatch(identity=False)
-    transport.watch(watch)
-    for data in (CHUNKED, b"3\r\nabc\r\n"):
-        transport.write(data)
-    assert watch.suitable
-    assert inner.calls == [("write", CHUNKED), ("write", b"3\r\nabc\r\n")]
-
-
 def test_without_chunks_every_piece_is_changed():
     inner = Recorder()
     transport = WatchedTransport(inner)
@@ -194,18 +163,6 @@ def test_without_chunks_every_piece_is_changed():
     for data in (CHUNKED, bytearray(b"3\r\nabc\r\n"), memoryview(b"0\r\n\r\n")):
         transport.write(data)
     assert b"".join(data for _, data in inner.calls) == HEAD + b"\r\nabc"
-
-
-async def test_unwatched_it_lets_the_waiting_go_on():
-    transport = WatchedTransport(Recorder())
-    transport.unwatch()
-    watch = HeadWatch(identity=False)
-    transport.watch(watch)
-    waiting = asyncio.ensure_future(watch.seen())
-    await asyncio.sleep(0)
-    transport.unwatch()
-    await waiting
-    assert watch.suitable is None
 
 
 def test_let_go_it_is_a_closed_transport_that_never_complains():

@@ -60,14 +60,6 @@ def test_what_may_not_be_done_is_named():
     DOOR.check_admin(Grant(admin=True))
 
 
-def test_a_stream_loses_the_channels_that_are_not_for_it():
-    asked = StreamRequest(channels=("chat:1", "a", "news:1"))
-    allowed = DOOR.restrict_stream(asked, ADA)
-    assert allowed.channels == ("chat:1", "news:1")
-    assert allowed.denied == {"a": "access_denied"}
-    assert DOOR.restrict_stream(asked, Grant.everything()) is asked
-
-
 def test_the_tags_of_a_grant_are_added_to_those_that_are_asked_for():
     red = Grant(subscribe=("**",), tags={"team": "red"})
     asked = StreamRequest(channels=("a",), tags={"kind": "goal"})

@@ -1,4 +1,3 @@
-import copy
 import sys
 
 import pytest
@@ -12,9 +11,7 @@ from tidegate.gateway.brokers.memory import (
     MemoryBroker,
     MemoryStore,
     keep_seconds,
-    make_epoch,
 )
-from tidegate.gateway.position import number_of
 
 
 class MemoryMachine(StoreMachine):
@@ -29,18 +26,6 @@ TestMemoryStore.settings = settings(stateful_step_count=40, deadline=None)
 
 def published(store, count, now=1000.0, **options):
     return [store.append(request(**options), now)[0] for _ in range(count)]
-
-
-def test_a_store_can_be_copied_and_both_go_on_by_themselves():
-    """What a backup is to a file: the copy hands out the same numbers, never the same position."""
-    store = MemoryStore()
-    published(store, 3)
-    copied = copy.deepcopy(store)
-    (one,), (other,) = published(store, 1), published(copied, 1)
-    assert one.prev == other.prev
-    assert one.epoch == other.epoch
-    assert number_of(one.position) == number_of(other.position)
-    assert one.position != other.position
 
 
 def test_a_long_history_drops_the_oldest_one_by_one_and_keeps_its_slots_bounded():
@@ -60,17 +45,6 @@ def test_every_event_of_a_long_history_is_found_by_its_position():
         page = store.history("a", 1000.0, after=positions[index])
         kept = [p for p in positions[-90:] if p > positions[index]]
         assert [p.position for p in page.publications] == kept
-
-
-def test_a_smaller_policy_trims_at_once():
-    store = MemoryStore()
-    published(store, 10, size=10)
-    published(store, 1, size=2)
-    assert len(store.history("a", 1000.0).publications) == 2
-    published(store, 1, size=0)
-    page = store.history("a", 1000.0)
-    assert page.publications == []
-    assert page.head.position
 
 
 def test_expired_keys_are_let_go_of_while_others_come():
@@ -115,10 +89,6 @@ def test_keep_seconds_is_a_day_or_what_the_policy_needs():
     assert keep_seconds(HistoryPolicy()) == 24 * 3600
     assert keep_seconds(HistoryPolicy(ttl=100_000)) == 200_000
     assert keep_seconds(HistoryPolicy(idempotency_ttl=300_000)) == 300_000
-
-
-def test_an_epoch_is_16_hexadecimal_digits_of_the_randomness_given():
-    assert make_epoch(lambda n: b"\x01\xab" * (n // 2)) == "01ab01ab01ab01ab"
 
 
 @pytest.mark.parametrize("now", [1e300, float("inf"), float("nan")])

@@ -38,23 +38,14 @@ async def test_what_comes_first_then_replay_then_live(add):
     assert client.body.startswith(b"retry: 7\n\n")
 
 
-async def test_without_chunks_the_body_is_the_frames_and_ends_with_the_connection(add):
+@pytest.mark.parametrize("chunked", [True, False])
+async def test_a_clean_end_has_the_last_chunk_if_the_body_is_chunked(add, chunked):
     channel = filled()
-    client = add(feed_of(channel), chunked=False)
+    client = add(feed_of(channel), chunked=chunked)
     channel.publish("n")
     channel.close()
     await client.until(lambda c: c.over)
-    assert client.ids == [1]
-    assert b"\r\n" not in client.raw
-
-
-async def test_a_clean_end_has_the_last_chunk(add):
-    channel = filled()
-    client = add(feed_of(channel))
-    channel.publish("n")
-    channel.close()
-    await client.until(lambda c: c.over)
-    assert client.raw.endswith(b"0\r\n\r\n")
+    assert client.raw.endswith(b"0\r\n\r\n") if chunked else b"\r\n" not in client.raw
     assert client.ids == [1]
     assert not client.reset
 
@@ -73,15 +64,8 @@ async def test_a_cut_has_no_last_chunk_and_is_a_reset(add):
     assert channel.statistics().subscribers == 0
 
 
-async def test_a_client_that_has_gone_frees_its_place(add):
-    await _is_let_go(add, socket.socket.close)
-
-
-async def test_a_half_closed_peer_is_gone(add):
-    await _is_let_go(add, lambda sock: sock.shutdown(socket.SHUT_WR))
-
-
-async def _is_let_go(add, leave):
+@pytest.mark.parametrize("leave", [socket.socket.close, lambda sock: sock.shutdown(socket.SHUT_WR)])
+async def test_a_client_that_closes_or_half_closes_is_released(add, leave):
     channel = filled()
     client = add(feed_of(channel))
     assert channel.statistics().subscribers == 1

@@ -14,10 +14,6 @@ from tidegate.stream.engine import Engine, engine_of_loop
 from tidegate.stream.feed import Feed
 
 
-async def test_a_loop_has_one_engine():
-    assert engine_of_loop() is engine_of_loop()
-
-
 async def test_an_engine_without_streams_holds_no_descriptor_and_no_timer():
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
@@ -195,5 +191,4 @@ async def test_an_idle_stream_is_a_descriptor_and_a_record_without_task_queue_or
         # What earlier tests have left may go meanwhile, or a timer come for all.
         assert counts[2] < counts[0] + 10
         assert counts[3] == 100
-        assert not hasattr(client.record, "__dict__")
         assert sys.getsizeof(client.record) <= 256

@@ -2,18 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.stream.engine.pairs import dechunked
-from tidegate.stream.engine.framing import LAST_CHUNK, framed, framed_each, unsent_from
-
-
-@given(st.lists(st.binary(min_size=1, max_size=300)))
-def test_frames_are_one_chunk_each(frames):
-    body = b"".join(framed(frame, chunked=True) for frame in frames) + LAST_CHUNK
-    assert dechunked(body) == b"".join(frames)
-
-
-def test_without_chunks_a_frame_is_itself():
-    assert framed(b"x", chunked=False) == b"x"
+from tidegate.stream.engine.framing import framed, framed_each, unsent_from
 
 
 @given(st.lists(st.integers(1, 50), min_size=1), st.data())

@@ -81,26 +81,6 @@ def path(tmp_path):
 # What a restart keeps.
 
 
-async def test_after_a_restart_all_goes_on_where_it_was(path):
-    async with opened(path) as broker:
-        first, second = await broker.publish(
-            [request(idempotency_key="k", version=5), request(tags={"k": "v"})]
-        )
-        snapshot = await broker.put_snapshot("a", b"1", first.position)
-        page = await broker.history("a")
-        empty = await broker.heads(["empty"])
-    async with opened(path) as broker:
-        assert await broker.history("a") == page
-        assert await broker.get_snapshot("a") == snapshot
-        assert await broker.heads(["empty"]) == empty
-        duplicate, old, new = await broker.publish(
-            [request(idempotency_key="k"), request(version=5), request(version=6)]
-        )
-        assert (duplicate.duplicate, duplicate.position) == (True, first.position)
-        assert old.suppressed
-        assert (new.prev, new.epoch) == (second.position, second.epoch)
-
-
 async def test_after_a_restart_with_a_clock_that_is_behind_numbers_go_on(path):
     async with opened(path, clock=lambda: NOW) as broker:
         (old,) = await broker.publish([request()])

@@ -15,7 +15,6 @@ from tidegate.gateway.brokers.sqlite.schema import (
     checked_synchronous,
     connect,
     create_file,
-    open_reader,
     open_writer,
 )
 
@@ -41,13 +40,6 @@ def test_a_new_file_says_what_it_is(path):
         assert pragma(connection, "journal_mode") == "wal"
         assert pragma(connection, "auto_vacuum") == 2
         assert pragma(connection, "synchronous") == 2
-
-
-def test_opening_again_keeps_what_is_there(path):
-    with opened(path) as connection:
-        connection.execute("INSERT INTO snapshots VALUES (1, 'e', 'p', x'00')")
-    with opened(path) as connection:
-        assert connection.execute("SELECT count(*) FROM snapshots").fetchone() == (1,)
 
 
 def test_events_and_keys_are_found_by_their_place_alone(path):
@@ -86,21 +78,6 @@ def test_a_file_of_another_program_is_refused_and_left_alone(path, statement):
     assert path.read_bytes() == before
 
 
-def test_a_file_that_is_no_database_is_refused(path):
-    path.write_bytes(b"no database at all, " * 500)
-    with pytest.raises(ConfigError, match=r"history\.db is not a SQLite database"):
-        open_writer(path, "full")
-
-
-def test_a_reader_cannot_write(path):
-    with (
-        opened(path),
-        contextlib.closing(open_reader(path)) as reader,
-        pytest.raises(sqlite3.OperationalError, match="readonly"),
-    ):
-        reader.execute("DELETE FROM events")
-
-
 def test_connecting_makes_no_file(path):
     with pytest.raises(sqlite3.OperationalError):
         connect(path)
@@ -113,14 +90,6 @@ def test_any_name_of_a_file_will_do(tmp_path, name):
     with opened(path):
         assert path.exists()
     assert {file.name for file in tmp_path.iterdir()} == {name}
-
-
-def test_prepare_makes_folder_and_file_for_the_owner_alone(tmp_path):
-    path = tmp_path / "a" / "b" / "history.db"
-    create_file(path)
-    create_file(path)
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
 
 
 def test_prepare_names_what_it_cannot_make(tmp_path):

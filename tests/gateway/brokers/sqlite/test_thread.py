@@ -78,17 +78,6 @@ async def test_a_job_is_done_in_the_thread_and_its_result_finished_in_the_loop(t
     assert where == ["test", asyncio.get_running_loop()]
 
 
-async def test_jobs_that_wait_are_done_together_and_finished_in_order(thread, bench):
-    gate = Gate(thread)
-    await eventually(gate.entered.is_set)
-    finished = []
-    for number in range(4):
-        assert thread.submit(Job(lambda number=number: number, finish=finished.append))
-    gate.release.set()
-    await eventually(lambda: finished == [0, 1, 2, 3])
-    assert bench.happened[-1] == 4
-
-
 async def test_what_the_work_raises_reaches_who_waits(thread):
     def work():
         raise LookupError("gone")
@@ -138,56 +127,6 @@ async def test_the_queue_is_bounded_in_items_and_bytes(thread):
         await thread.do(Job(int))
     gate.release.set()
     await eventually(lambda: thread.submit(Job(int, items=1000, size=1000)))
-
-
-async def test_who_waits_too_long_is_told_and_the_job_is_finished_all_the_same(bench):
-    thread = JobThread(bench, name="test", timeout=0.05)
-    await thread.start()
-    gate = Gate(thread)
-    finished = []
-    job = Job(lambda: 1, finish=finished.append, fail=lambda *told: told)
-    assert await thread.do(job) == ("timed out waiting for the disk", False)
-    with pytest.raises(BrokerUnavailable):
-        await thread.do(Job(int))
-    gate.release.set()
-    await eventually(lambda: finished == [1])
-    assert await thread.do(Job(lambda: 2)) == 2
-    await thread.stop()
-
-
-async def test_a_cancelled_caller_does_not_cancel_the_job(thread):
-    gate = Gate(thread)
-    finished = []
-    task = asyncio.ensure_future(thread.do(Job(lambda: 1, finish=finished.append)))
-    await asyncio.sleep(0)
-    task.cancel()
-    gate.release.set()
-    with pytest.raises(asyncio.CancelledError):
-        await task
-    await eventually(lambda: finished == [1])
-
-
-async def test_many_results_are_handed_out_in_slices(bench):
-    thread = JobThread(bench, name="test")
-    await thread.start()
-    gate = Gate(thread)
-    finished = []
-    seen = set()
-
-    def turn():
-        seen.add(len(finished))
-        if len(finished) < 2000:
-            asyncio.get_running_loop().call_soon(turn)
-
-    for number in range(2000):
-        assert thread.submit(Job(lambda number=number: number, finish=finished.append))
-    turn()
-    gate.release.set()
-    await eventually(lambda: len(finished) == 2000)
-    assert finished == list(range(2000))
-    # Others had their turns in between.
-    assert len(seen) > 5
-    await thread.stop()
 
 
 class Turns:

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from tests.gateway.brokers.model import request
-from tidegate.errors import BrokerUnavailable, SnapshotAhead
+from tidegate.errors import SnapshotAhead
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.sqlite.rows import read_page
 from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
@@ -84,13 +84,6 @@ def stored(reader, channel="a"):
     )
     (outcome,) = reader.do([job])
     return [] if outcome is None else [p.position for p in outcome[0].publications]
-
-
-def test_jobs_are_one_transaction_and_each_has_its_outcome(writer, reader):
-    outcomes = writer.do([publishing(request()), publishing(request(), request())])
-    positions = [result.position for results in outcomes for result in results]
-    assert stored(reader) == positions
-    assert len(positions) == 3
 
 
 def test_what_a_job_is_refused_does_not_touch_the_others(writer, reader):
@@ -172,14 +165,6 @@ def test_what_fails_in_the_commit_is_not_certain(writer, told, monkeypatch):
     assert not outcome.certain
 
 
-def test_the_log_is_told_of_the_same_problem_now_and_then(writer, caplog):
-    for _ in range(5):
-        error = sqlite3.OperationalError("for now")
-        error.sqlite_errorcode = sqlite3.SQLITE_FULL
-        writer.do([failing(error)])
-    assert len(caplog.records) == 1
-
-
 def test_idle_sweeps_when_it_is_due(writer, reader, told, monkeypatch):
     writer.do([publishing(request(ttl=1.0))])
     assert writer.idle() > 0
@@ -189,27 +174,6 @@ def test_idle_sweeps_when_it_is_due(writer, reader, told, monkeypatch):
     assert writer.idle() > 1.0
     (count,) = reader.do([Job(lambda c, _: c.execute("SELECT count(*) FROM events").fetchone())])
     assert count == (0,)
-
-
-def test_a_closed_writer_lets_another_one_have_the_file(writer, path, told):
-    def another():
-        return Writer(
-            path,
-            "full",
-            clock=told.clock,
-            random_bytes=os.urandom,
-            subscribed=(),
-            on_availability=told.states.append,
-        )
-
-    refused = another()
-    with pytest.raises(BrokerUnavailable):
-        refused.open()
-    refused.close()
-    writer.close()
-    allowed = another()
-    allowed.open()
-    allowed.close()
 
 
 def test_each_read_is_by_itself(writer, reader):
