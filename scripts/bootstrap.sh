@@ -69,23 +69,21 @@ apt_install() { # PACKAGE...
     fi
 }
 
-chromium_found() {
+need_browser() {
     if [ -n "${TIDEGATE_CHROMIUM:-}" ]; then
         [ -x "$TIDEGATE_CHROMIUM" ] || die "TIDEGATE_CHROMIUM=$TIDEGATE_CHROMIUM is not executable"
         return 0
     fi
-    command -v chromium >/dev/null 2>&1
-}
-
-need_browser() {
-    chromium_found && return 0
-    # Ubuntu's package of this name only points to a snap, which a container cannot run.
+    command -v chromium-headless-shell >/dev/null 2>&1 && return 0
+    # The headless shell needs half the CPU, but that is no reason to ask for a password.
+    [ "$(id -u)" != 0 ] && command -v chromium >/dev/null 2>&1 && return 0
+    # Ubuntu's Chromium is a snap, which a container cannot run.
     if can_apt && ! grep -qi '^ID=ubuntu' /etc/os-release 2>/dev/null; then
-        apt_install chromium
-        chromium_found && return 0
+        (apt_install chromium-headless-shell) && return 0
     fi
-    die "missing: Chromium, for the browser tests. Install it so that \`chromium\` is on the PATH," \
-        "or set TIDEGATE_CHROMIUM to the program of any Chromium or Chrome"
+    command -v chromium >/dev/null 2>&1 ||
+        die "missing: Chromium, for the browser tests. Install it so that \`chromium\` is on the PATH," \
+            "or set TIDEGATE_CHROMIUM to the program of any Chromium or Chrome"
 }
 
 need_compiler() {

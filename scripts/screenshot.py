@@ -1,14 +1,12 @@
 """Drive the demo in Chromium and save the README's screenshots."""
 
 import argparse
-import os
-import shutil
 import sys
 from pathlib import Path
 
 from playwright.sync_api import Page, expect, sync_playwright
 
-from tests.browser.conftest import ARGUMENTS
+from tests.browser.conftest import ARGUMENTS, find_chromium
 from tests.servers import serve_command
 
 
@@ -31,13 +29,12 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=1200)
     parser.add_argument("--output", type=Path, default=Path("docs/images"))
     options = parser.parse_args()
-    chromium = os.environ.get("TIDEGATE_CHROMIUM") or shutil.which("chromium")
     expect.set_options(timeout=120_000)
     with (
         serve_command(sys.executable, "-m", "tidegate", "demo", "--port", "0", alive="/") as url,
         sync_playwright() as playwright,
     ):
-        browser = playwright.chromium.launch(executable_path=chromium, args=ARGUMENTS)
+        browser = playwright.chromium.launch(executable_path=find_chromium(), args=ARGUMENTS)
         page = browser.new_page(
             viewport={"width": options.width, "height": 600}, device_scale_factor=1.5
         )

@@ -7,15 +7,13 @@ import asyncio
 import itertools
 import logging
 import math
-import os
-import shutil
 import tempfile
 from pathlib import Path
 
 import httpx
 from playwright.async_api import Page, async_playwright
 
-from tests.browser.conftest import ARGUMENTS
+from tests.browser.conftest import ARGUMENTS, find_chromium
 from tests.multinode.support import serve_node
 from tests.redis_servers import redis_server
 from tidegate import EventBus
@@ -65,8 +63,7 @@ async def take_screenshots(nodes: list[str], config: Path, options: argparse.Nam
 
     async with bus, async_playwright() as playwright, asyncio.TaskGroup() as tasks:
         await bus.publish(RawEvent("order.placed", {"order": 1}))
-        chromium = os.environ.get("TIDEGATE_CHROMIUM") or shutil.which("chromium")
-        browser = await playwright.chromium.launch(executable_path=chromium, args=ARGUMENTS)
+        browser = await playwright.chromium.launch(executable_path=find_chromium(), args=ARGUMENTS)
         page = await browser.new_page()
         await page.goto(f"{nodes[0]}/dashboard")
         load = tasks.create_task(generate_load(nodes))

@@ -5,15 +5,13 @@ Each stream has its own channel, and the Clients view is open: both maximize the
 
 from __future__ import annotations
 
-import os
-import shutil
 import time
 from contextlib import ExitStack
 
 from playwright.sync_api import sync_playwright
 
 from bench.harness import Benchmark, Options, Report, measure_cpu_percent
-from tests.browser.conftest import ARGUMENTS
+from tests.browser.conftest import ARGUMENTS, find_chromium
 from tests.multinode.support import serve_node
 from tests.redis_servers import redis_server
 from tests.servers import open_stream, read_until
@@ -30,9 +28,10 @@ def _measure(options: Options) -> Report:
             ]
             for stream in batch:
                 read_until(stream, b"stream_open")
-        chromium = os.environ.get("TIDEGATE_CHROMIUM") or shutil.which("chromium")
         playwright = stack.enter_context(sync_playwright())
-        page = playwright.chromium.launch(executable_path=chromium, args=ARGUMENTS).new_page()
+        page = playwright.chromium.launch(
+            executable_path=find_chromium(), args=ARGUMENTS
+        ).new_page()
         page.goto(f"{node}/dashboard")
         page.locator("#streams").get_by_text(f"{streams + 1:,}", exact=True).wait_for()
         started = time.monotonic()

@@ -47,12 +47,17 @@ ARGUMENTS = [
 ]
 
 
+def find_chromium() -> str:
+    found = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+    found = os.environ.get("TIDEGATE_CHROMIUM") or found
+    assert found, "Chromium is not installed. Run scripts/bootstrap.sh browser."
+    return found
+
+
 @pytest.fixture(scope="module")
 async def browser(anyio_backend):
-    chromium = os.environ.get("TIDEGATE_CHROMIUM") or shutil.which("chromium")
-    assert chromium, "Chromium is not installed"
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=chromium, args=ARGUMENTS)
+        browser = await playwright.chromium.launch(executable_path=find_chromium(), args=ARGUMENTS)
         yield browser
         await browser.close()
 

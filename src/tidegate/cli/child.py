@@ -170,6 +170,7 @@ class Child:
     def _on_data(self, number: int, data: bytes) -> None:
         self._read += len(data)
         self._remaining[number] -= len(data)
+        self._changed.set()
         self._on_output(number, data)
 
     def _ended(self, number: int) -> None:
