@@ -8,7 +8,7 @@
 
 PY := .venv/bin/python
 NPM_RUN := PATH="$(CURDIR)/.venv/bin:$$PATH" npm --prefix js run --silent
-WORKERS ?= 2
+WORKERS ?= 3
 ARGS ?=
 SEED ?=
 FUZZERS ?= sse cursor cloudevents publish request
