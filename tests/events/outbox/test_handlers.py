@@ -26,6 +26,7 @@ def make_bus(url, **outbox):
     errors = []
     events = {
         "database": {"url": url},
+        "publish_timeout": 30,
         "inbox": {"mode": "transactional"},
         "transports": {"outbox": {"enabled": True, **outbox}},
         "routing": [{"pattern": "item", "transports": ["outbox", "memory"]}],
