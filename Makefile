@@ -3,19 +3,20 @@
 #
 #   PYTHON=/usr/bin/python3.12   the interpreter for a new .venv
 #   ARGS="-k replay -x"          arguments for pytest, the demo or a benchmark
-#   WORKERS=4                    parallel test processes
+#   WORKERS=8                    parallel test processes
 #   SEED=1                       fix the test order and Hypothesis's inputs
 
 PY := .venv/bin/python
 NPM_RUN := PATH="$(CURDIR)/.venv/bin:$$PATH" npm --prefix js run --silent
-WORKERS ?= 3
+# Tests spend half their time waiting. The failover tests of the other tiers need a core each.
+WORKERS ?= $(if $(filter test,$@),4,2)
 ARGS ?=
 SEED ?=
 FUZZERS ?= sse cursor cloudevents publish request
 
 SEED_OPTIONS := $(if $(SEED),--randomly-seed=$(SEED) --hypothesis-seed=$(SEED))
 # Distributing by file starts each file's servers and browser only once.
-PYTEST := -m pytest -n $(WORKERS) --dist loadfile $(SEED_OPTIONS)
+PYTEST = -m pytest -n $(WORKERS) --dist loadfile $(SEED_OPTIONS)
 DEFAULT_TIER := -m "not backends and not long"
 
 # `make cover` requires 100 % branch coverage of these modules.
