@@ -11,7 +11,7 @@ from tidegate.gateway.brokers.base import Head, Publication, PublishError
 from tidegate.gateway.brokers.memory import MemoryBroker
 
 
-class RetryableError(MemoryBroker):
+class FlakyBroker(MemoryBroker):
     """A memory broker that is away for the first calls, or has one bad channel."""
 
     def __init__(self, failures=0, bad=()):
@@ -46,7 +46,7 @@ def item(channel="a", key="k"):
 
 
 async def test_a_publish_whose_answer_was_lost_is_repeated_and_stored_once():
-    broker = RetryableError(failures=2)
+    broker = FlakyBroker(failures=2)
     told = []
     made = door(broker, on_state=told.append)
     await made.start()
@@ -63,7 +63,7 @@ async def test_a_publish_whose_answer_was_lost_is_repeated_and_stored_once():
 
 
 async def test_where_some_are_stored_the_rest_is_told_and_not_repeated():
-    broker = RetryableError(bad=["b"])
+    broker = FlakyBroker(bad=["b"])
     made = door(broker)
     await made.start()
     first, second = await made.publish([item("a"), item("b")], 20.0)
@@ -76,7 +76,7 @@ async def test_where_some_are_stored_the_rest_is_told_and_not_repeated():
 
 @pytest.mark.parametrize(("retries", "deadline"), [(False, 20.0), (True, 0.01)])
 async def test_a_broker_that_stays_away_is_told(retries, deadline):
-    broker = RetryableError(failures=1000)
+    broker = FlakyBroker(failures=1000)
     made = door(broker, retries=retries, random=lambda: 1.0)
     await made.start()
     (result,) = await made.publish([item()], deadline)
