@@ -27,8 +27,12 @@ export function findBlocks(page: Document): Block[] {
   return blocks;
 }
 
-/** Updates each block from its counterpart in `page`, and empties those that have none. */
-export function updateBlocks(page: Document): void {
+/**
+ * Updates each block from its counterpart in `page`, and empties those that have none.
+ * Returns whether it emptied a block that had a signature.
+ */
+export function updateBlocks(page: Document): boolean {
+  let emptied = false;
   const [current, fetched] = [findOutermost(document), findOutermost(page)];
   const unused = new Set(fetched);
   for (const block of current) {
@@ -37,10 +41,13 @@ export function updateBlocks(page: Document): void {
     const isOnly = withTag(current).length === 1 && candidates.length === 1;
     const source = candidates.find(({ channel }) => isOnly || channel === block.channel);
     if (source) unused.delete(source);
-    block.start.data = source?.start.data ?? `tidegate ${block.tag}`;
+    else if (block.signature) emptied = true;
+    // An emptied block loses its signature. It keeps its channel, so that it can fill again.
+    block.start.data = source?.start.data ?? block.start.data.split(" ", 3).join(" ");
     const nodes = source ? listSiblings(source.start.nextSibling, source.end) : [];
     morph(block.start.parentNode as Node, block.start.nextSibling, block.end, nodes);
   }
+  return emptied;
 }
 
 function findOutermost(page: Document): Block[] {

@@ -3,10 +3,21 @@ import { findBlocks, updateBlocks } from "./blocks.js";
 import { type Follower, follow } from "./follow.js";
 import { backoff } from "./waits.js";
 
+/** With the backoff, these take about four minutes. */
+const MAX_RECHECKS = 20;
+
+interface Fetched {
+  /** Null if the page is gone or forbidden. */
+  page: Document | null;
+  /** Whether a proxy may have sent it during a deploy, or a server may have died while sending. */
+  doubtful: boolean;
+}
+
 let follower: Follower | undefined;
 let followed = "";
 let refused = false;
 let refusals = 0;
+let rechecks = 0;
 let timer: ReturnType<typeof setTimeout> | undefined;
 
 function listSigned(): Map<string, string> {
@@ -20,8 +31,8 @@ function buildStreamUrl(): URL {
   return url;
 }
 
-/** Resolves to null if the page is gone or forbidden. Unlike DOMParser, XHR suits Trusted Types. */
-function fetchPage({ signal }: { signal: AbortSignal }): Promise<Document | null> {
+/** Unlike DOMParser, XHR suits Trusted Types. */
+function fetchPage({ signal }: { signal: AbortSignal }): Promise<Fetched> {
   return new Promise((resolve, reject) => {
     const request = new XMLHttpRequest();
     const address = location.href.split("#")[0] as string;
@@ -35,9 +46,11 @@ function fetchPage({ signal }: { signal: AbortSignal }): Promise<Document | null
       if (!status || status >= 500 || status === 408 || status === 429) {
         return reject(new Error(`Cannot refresh the page: ${status || "network error"}.`));
       }
-      const page = status === 200 ? response : null;
-      const isLogin = page && responseURL !== address && !sharesBlocks(page);
-      resolve(isLogin ? null : page);
+      const isDirect = status === 200 && responseURL === address;
+      const isPage = isDirect || (status === 200 && response && sharesBlocks(response));
+      const hasBlocks = response && findBlocks(response).length > 0;
+      const doubtful = status === 404 || (isDirect && !hasBlocks);
+      resolve({ page: isPage ? response : null, doubtful });
     };
     signal.addEventListener("abort", () => request.abort());
     request.send();
@@ -54,18 +67,25 @@ function removeScript(page: Document): void {
   for (const script of page.querySelectorAll("script[data-tidegate]")) script.remove();
 }
 
-function show(page: Document | null): void {
+function show({ page, doubtful }: Fetched): void {
+  let emptied = false;
   if (page) {
     removeScript(page);
-    updateBlocks(page);
+    emptied = updateBlocks(page);
     document.dispatchEvent(new Event("tidegate:refresh"));
   }
   const channels = page ? [...listSigned().keys()].sort().join() : "";
-  if (channels === followed && !refused) return;
+  if (!channels && !rechecks) document.dispatchEvent(new Event("tidegate:stop"));
+  // Without Content-Length, a truncated page looks like one that has fewer blocks.
+  rechecks = !channels && (doubtful || emptied) ? rechecks + 1 : 0;
+  if (channels && channels === followed && !refused) {
+    if (emptied) follower?.refresh();
+    return;
+  }
   follower?.close();
   clearTimeout(timer);
   if (channels) timer = setTimeout(start, refused ? backoff(refusals++) : 0);
-  else document.dispatchEvent(new Event("tidegate:stop"));
+  else if (rechecks && rechecks <= MAX_RECHECKS) timer = setTimeout(start, backoff(rechecks - 1));
 }
 
 function start(): void {
@@ -74,7 +94,7 @@ function start(): void {
   followed = [...listSigned().keys()].sort().join();
   refused = false;
   // Hidden tabs would use up the browser's six connections per host.
-  if (!followed || document.hidden) return;
+  if (!(followed || rechecks) || document.hidden) return;
   follower = follow(buildStreamUrl, {
     load: fetchPage,
     onData: show,
@@ -82,8 +102,9 @@ function start(): void {
       if (status === "open") refusals = 0;
     },
     onError(error) {
-      if (error.status !== 403) return console.warn(error);
-      // The signatures have expired, or the session has changed. The page has new ones.
+      if (error.status !== 403) console.warn(error);
+      if (!error.fatal || !error.status) return;
+      // After a 403, the page has new signatures. Other refusals can end with a deploy.
       refused = true;
       follower?.refresh();
     },

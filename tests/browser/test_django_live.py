@@ -201,6 +201,59 @@ async def test_blocks_keep_input_and_follow_the_session(page, create_project):
         await page.close()
 
 
+async def test_the_page_recovers_from_bad_responses(page, create_project):
+    project, tab = create_project("sqlite"), Tab(page)
+    project.env["DJANGO_SETTINGS_MODULE"] = "edge.settings"
+    project.set_up()
+    with project.serve("runserver") as url, log_in(url, "ada") as ada:
+        await tab.use_session(ada)
+        for title in ("Dune", "Emma"):
+            await lend(ada, title, "ada")
+        desk, stream = f"{url}/desk", re.compile(r"/live/\?")
+        whole = await (await page.goto(desk)).text()
+
+        async def reconnect_with(targets, response):
+            """Send the response until the page has requested it more than once."""
+            served = []
+
+            async def respond(route):
+                served.append(route)
+                await route.fulfill(**response)
+
+            await page.evaluate(SET_HIDDEN, True)
+            for target in targets:
+                await page.route(target, respond)
+            await page.evaluate(SET_HIDDEN, False)
+            await eventually(lambda: len(served) > len(targets), 120)
+            await page.unroute_all(behavior="wait")
+
+        html = {"content_type": "text/html"}
+        cases = {
+            "killed after the headers": ([desk], html),
+            "killed before the blocks": ([desk], html | {"body": whole.partition("<h1>")[0]}),
+            "killed in the stream's headers": ([stream], {}),
+            "no backend behind the proxy": ([desk, stream], html | {"status": 404}),
+            "under maintenance": ([desk, stream], html | {"body": "Back soon"}),
+        }
+        for title, (targets, response) in cases.items():
+            await reconnect_with(targets, response)
+            await lend(ada, title, "ada")
+            await tab.shows("Dune", "Emma", title, selector="th")
+            await tab.shows("Dune", "Emma")
+            await lend(ada, title, "nobody")
+
+        # The channels stay the same, and no event follows.
+        await tab.shows("Dune", "Emma", selector="th")
+        await page.evaluate(SET_HIDDEN, True)
+        truncated = html | {"body": whole.partition("<ol>")[0]}
+        await page.route(desk, lambda route: route.fulfill(**truncated), times=1)
+        async with page.expect_response(lambda one: one.url == desk and "date" in one.headers):
+            await page.evaluate(SET_HIDDEN, False)
+        await tab.shows("Dune", "Emma")
+        assert tab.problems == []
+        await page.close()
+
+
 async def test_the_example(page, create_project):
     project, tab = create_project("sqlite"), Tab(page)
     ignore = shutil.ignore_patterns("*.db*", "__pycache__")
