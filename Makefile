@@ -15,8 +15,8 @@ SEED ?=
 FUZZERS ?= sse cursor cloudevents publish request
 
 SEED_OPTIONS := $(if $(SEED),--randomly-seed=$(SEED) --hypothesis-seed=$(SEED))
-# Distributing by file starts each file's servers and browser only once.
-PYTEST = -m pytest -n $(WORKERS) --dist loadfile $(SEED_OPTIONS)
+# Distributing by file starts each file's servers and browser only once. tests/conftest.py orders them.
+PYTEST = -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(SEED_OPTIONS)
 DEFAULT_TIER := -m "not backends and not long"
 
 # `make cover` requires 100 % branch coverage of these modules.

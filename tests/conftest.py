@@ -4,6 +4,7 @@ import gc
 import os
 import signal
 import sys
+from collections import Counter
 
 import certifi
 import pytest
@@ -34,6 +35,13 @@ os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])
 
 # With the default threshold, collections take much of the time of imports and SQL compilation.
 gc.set_threshold(50_000)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items):
+    """Start with the files that have few tests. They are the slowest, and would finish alone."""
+    counts = Counter(item.path for item in items)
+    items.sort(key=lambda item: counts[item.path])
 
 
 def pytest_collection_finish():
