@@ -175,6 +175,7 @@ def test_a_url_that_names_no_broker_is_refused(url):
     [
         {"max_body_bytes": 0},
         {"max_event_bytes": 0},
+        {"max_history_bytes": 0},
         {"max_channels": 0},
         {"max_channels": 201},
         {"heartbeat": 0},
@@ -293,6 +294,20 @@ async def test_bad_input_is_refused_before_anything_is_published():
         with pytest.raises(InvalidEvent):
             await gateway.publish_many([good, Publishable(channel="a", type="")])
         assert (await gateway.channel("a")).position == ""
+
+
+async def test_a_request_that_disconnects_in_its_body_publishes_nothing():
+    exchange = Exchange(
+        path="/v1/publish", method="POST", headers=[(b"content-type", b"application/json")]
+    )
+    await exchange.receive()
+    event = b'{"channel": "a", "type": "m"}'
+    exchange.post({"type": "http.request", "body": event, "more_body": True})
+    exchange.disconnect()
+    async with Gateway(allow_unauthenticated=True) as gateway:
+        await exchange.start(gateway)
+        assert exchange.status == 400
+        assert not (await gateway.history("a")).publications
 
 
 async def test_many_are_published_in_order():

@@ -34,7 +34,7 @@ def broker(request, tmp_path, clock, monkeypatch):
 @pytest.fixture
 def budget(monkeypatch):
     budget = MemoryBudget(1_000_000)
-    for module in ("local", "brokers.memory"):
+    for module in ("local", "brokers.memory", "service"):
         monkeypatch.setattr(f"tidegate.gateway.{module}.history_budget", budget)
     return budget
 
@@ -117,6 +117,13 @@ async def test_the_budget_bounds_real_memory_and_live_clients_miss_nothing(broke
             assert tracemalloc.get_traced_memory()[0] < 2 * budget.max_bytes
         finally:
             tracemalloc.stop()
+
+
+async def test_max_history_bytes_trims_the_oldest_events(budget):
+    async with Gateway(max_history_bytes=200_000) as gateway:
+        for _ in range(50):
+            await gateway.publish("a", "t", "x" * 10_000)
+        assert 100_000 < budget.used_bytes <= 200_000
 
 
 async def test_keys_outlive_trimmed_events(broker, budget):

@@ -211,6 +211,17 @@ def test_it_starts_once_the_tables_exist(engine, models):
             assert next_event(frames) == ("user:1", "sql", {})
 
 
+@on_sqlite
+def test_a_failed_start_is_retried_without_a_request(engine, models, monkeypatch):
+    monkeypatch.setattr("tidegate.live.service._RETRY_SECONDS", 0.05)
+    live = Live(engine, metadata=models.Base.metadata)
+    with serve(add_stream(live, FastAPI())), engine.connect() as connection:
+        models.Base.metadata.create_all(engine)
+        publish(live, engine, "user:1")
+        pending = sa.text("SELECT count(*) FROM tidegate_outbox WHERE status = 'pending'")
+        wait_until(lambda: connection.scalar(pending) == 0, 60)
+
+
 @on_postgres
 @pytest.mark.parametrize("times", [3, pytest.param(100, marks=pytest.mark.long)])
 def test_tables_can_be_recreated_while_it_runs(live, engine, models, times):

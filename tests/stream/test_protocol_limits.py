@@ -157,6 +157,12 @@ def test_what_is_left_of_a_body_that_was_refused_is_not_awaited(url):
         assert dribble(sock, b"z") == b""
 
 
+def test_a_client_that_has_read_a_large_response_keeps_its_connection(url):
+    with open_stream(url.address, "/large") as sock:
+        sock.sendall(REQUEST.replace(b"/", b"/slow", 1))
+        assert read_until(sock, b"slow").count(b"200 OK") == 2
+
+
 def test_who_does_not_read_an_answer_is_cut_and_who_reads_slowly_is_not(url):
     with (
         open_stream(url.address, "/large", receive_buffer=4096) as stalled,

@@ -189,6 +189,28 @@ async def test_an_override_sees_every_event_and_cannot_reorder_a_channel(where, 
         assert await stored(gateway) == [1, RESYNC]
 
 
+@pytest.mark.parametrize(
+    ("others", "problem"),
+    [
+        ([{"items": []}], "a partition of its own"),
+        ([{"items": [], "partition": -1}], "a partition of its own"),
+        ([{"items": [], "partition": 1, "expected": {"store": "\n"}}], "visible ASCII"),
+        ([{"items": [{"channel": "a", "key": "k"}] * 1000, "partition": 1}], "at most 1000"),
+    ],
+)
+async def test_an_invalid_append_stores_nothing(others, problem):
+    valid = {"items": [{"channel": "a", "key": "k", "type": "t"}]}
+    async with (
+        create_gateway() as gateway,
+        httpx.AsyncClient(transport=httpx.ASGITransport(gateway), base_url="http://a") as http,
+    ):
+        body = {"source": "shop", "appends": [valid, *others]}
+        response = await http.post("/v1/relay/append", json=body)
+        assert response.status_code == 400
+        assert problem in response.json()["error"]
+        assert await stored(gateway) == []
+
+
 @pytest.mark.parametrize("fault", ["absent", "denied"])
 async def test_without_the_relay_routes_events_use_the_publish_route(fault, tmp_path, caplog):
     state = "working"
