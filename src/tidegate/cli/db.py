@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Annotated, Literal
 
 import typer
 
 from tidegate.cli.console import write_line
+from tidegate.cli.interrupts import run_command
 from tidegate.cli.operations import ConfigOption, UrlOption, load_database_config
 
 db = typer.Typer(help="Create the outbox, inbox and broker tables.", no_args_is_help=True)
@@ -21,7 +21,7 @@ def upgrade(config: ConfigOption = None, url: UrlOption = None, schema: _Schema 
     from tidegate.events.sql import migrations, tables  # noqa: PLC0415 - needs an extra
 
     database = load_database_config(config, url, schema).events.database
-    asyncio.run(migrations.upgrade(str(database.url), schema=database.schema))
+    run_command(migrations.upgrade(str(database.url), schema=database.schema))
     write_line(f"Tidegate's tables are at schema version {tables.SCHEMA_VERSION}.")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import ssl
 from collections import Counter
@@ -16,6 +15,7 @@ from rich.console import Console
 
 from tidegate.cli.console import CommandFailed, write_line
 from tidegate.cli.doctor_checks import DeploymentChecks, Finding
+from tidegate.cli.interrupts import run_command
 from tidegate.cli.options import DEFAULT_URL, Token, base_url
 
 _COLORS = {"ok": "green", "warn": "yellow", "fail": "red", "skip": None}
@@ -63,7 +63,7 @@ def doctor(
         trust_env=False,  # A local HTTP_PROXY would be checked along with the deployment.
     )
     checks = DeploymentChecks(http, tls, channel, timeout, idle, origin and origin.rstrip("/"))
-    counts = asyncio.run(_report(checks, as_json=as_json))
+    counts = run_command(_report(checks, as_json=as_json))
     if not as_json:
         write_line(f"\n{', '.join(f'{counts[one]} {one}' for one in _COLORS if counts[one])}")
     raise typer.Exit(1 if counts["fail"] else 0)

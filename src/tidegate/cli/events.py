@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
 from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.interrupts import run_command
 from tidegate.cli.operations import ConfigOption, JsonOption, print_json, print_table
 from tidegate.errors import ConfigError, InvalidEventType, TransportNotFound
 
@@ -108,7 +108,7 @@ def run_on_storage(
         async with bus:
             return await operation(bus)
 
-    return asyncio.run(run())
+    return run_command(run())
 
 
 def _inspector(config: Path | None, given: list[str]) -> Inspector:

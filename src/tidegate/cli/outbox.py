@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import typer
 
 from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.interrupts import run_command
 from tidegate.cli.operations import (
     ConfigOption,
     JsonOption,
@@ -220,7 +220,7 @@ def _run(
         finally:
             await transport.stop(0)
 
-    return asyncio.run(run())
+    return run_command(run())
 
 
 def _report(verb: str, count: int, status: str, ids: list[int] | None, *, as_json: bool) -> None:

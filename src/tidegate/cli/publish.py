@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tidegate.cli.console import CommandFailed, complain, say, write_line
+from tidegate.cli.interrupts import run_command
 from tidegate.cli.names import ChannelTarget
 from tidegate.cli.options import (
     DEFAULT_URL,
@@ -145,7 +146,7 @@ def publish(
             )
         fields = CHANNEL_FIELDS if to_channel else SESSION_FIELDS
         reader = RecordReader(ndjson=ndjson, fields=fields, encoding=encoding)
-        last = asyncio.run(publish_input(publisher, Readable(_stdin()), reader))
+        last = run_command(publish_input(publisher, Readable(_stdin()), reader))
     elif type_ is None:
         raise CommandFailed("pass the event's TYPE, or --stdin", 2)
     else:
@@ -156,7 +157,7 @@ def publish(
         problem = unsendable(event)
         if problem is not None:
             raise CommandFailed(f"the event {problem}", 2)
-        last = asyncio.run(publish_one(publisher, event))
+        last = run_command(publish_one(publisher, event))
         if last is None:
             if as_json:
                 write_line(compact(publisher.receipt()))

@@ -14,6 +14,7 @@ import typer
 
 from tidegate.cli.causes import explain_unauthorized
 from tidegate.cli.console import BROKEN_PIPE, CommandFailed, when_stdout_is_gone
+from tidegate.cli.interrupts import run_command
 from tidegate.cli.names import ChannelTarget, SessionTarget
 from tidegate.cli.options import (
     DEFAULT_URL,
@@ -160,7 +161,7 @@ def tail(
         patience=patience,
         max_event_bytes=max_event_bytes,
     )
-    raise typer.Exit(asyncio.run(run_tail(settings)))
+    raise typer.Exit(run_command(run_tail(settings)))
 
 
 async def run_tail(settings: TailSettings) -> int:
