@@ -1,4 +1,5 @@
 import asyncio
+import runpy
 import threading
 from collections import deque
 
@@ -164,3 +165,10 @@ async def test_each_threads_order_is_kept(threads):
         worker.join()
     for who in range(threads):
         assert [i for w, i in seen if w == who] == list(range(2000))
+
+
+def test_it_works_on_a_platform_without_fork(monkeypatch):
+    monkeypatch.delattr("os.register_at_fork")
+    seen = []
+    runpy.run_path(handoff.__file__)["Handoff"](seen.append).put((1,))
+    assert seen == [(1,)]

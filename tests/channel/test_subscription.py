@@ -474,3 +474,34 @@ async def test_what_a_wire_cannot_encode_is_reported_when_the_wire_is_done():
         assert told == []
         await asyncio.sleep(0)
         assert told == ["event_unserializable"]
+
+
+def test_a_burst_evicts_only_a_subscriber_whose_socket_is_full():
+    channel = Channel(max_queued=4)
+    fast, full = channel.subscribe(), channel.subscribe()
+    full.on_ready = lambda: None
+    full.on_ready.full = True
+    fast.allow_bursts()
+    full.allow_bursts()
+    for _ in range(20):
+        channel.publish("a")
+    assert types(fast.take()) == list(range(1, 21))
+    assert full.evicted
+    channel.close()
+
+
+def test_a_closed_channel_can_keep_replaying():
+    channel = Channel()
+    channel.publish("a", "text")
+    channel.close(keep_history=True)
+    event, *_ = channel.subscribe(last_event_id=0).take()
+    assert event.to_raw() == b"event: a\ndata: text\n\n"
+    assert event.to_raw() is event.to_raw()
+
+
+def test_the_epoch_changes_once_with_the_process_id(monkeypatch):
+    channel = Channel()
+    before = channel.epoch
+    monkeypatch.setattr("os.getpid", lambda: 0)
+    after = channel.epoch
+    assert before != after == channel.epoch

@@ -256,3 +256,8 @@ def test_an_event_may_have_neither_key_nor_channel_or_several_channels():
 
 def test_a_declaration_shows_what_it_is_of():
     assert repr(declared()) == "Declaration('many.made', Many)"
+
+
+def test_a_lone_surrogate_in_a_model_is_replaced():
+    encoded = declaration_of(Model).encode(Model(userId="a\ud800"))
+    assert json.loads(encoded)["userId"] == "a\ufffd"

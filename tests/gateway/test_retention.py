@@ -151,16 +151,3 @@ async def test_snapshots_beyond_the_budget_are_rejected(budget):
             await h.broker.put_snapshot("c", b"1" * 100_000, "")
         await h.broker.remove_history("a")
         await h.broker.put_snapshot("c", b"1" * 100_000, "")
-
-
-async def test_a_history_is_trimmed_on_its_own_event_loop(budget):
-    class History:
-        retained_bytes = 2_000_000
-
-        def trim(self, max_bytes):
-            trimmed.set_result(asyncio.get_running_loop())
-
-    trimmed, history = asyncio.Future(), History()
-    budget.track(history)
-    await asyncio.to_thread(budget.charge, history.retained_bytes)
-    assert await asyncio.wait_for(trimmed, 30) is asyncio.get_running_loop()

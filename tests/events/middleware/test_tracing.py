@@ -8,7 +8,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from tests.events.support import UserCreated
+from tests.events.support import UserCreated, frame
 from tests.servers import eventually
 from tidegate.events import Envelope, EventBus
 from tidegate.events.middleware import Tracing
@@ -219,3 +219,24 @@ async def test_nor_does_one_that_opentelemetry_read():
             assert await bus.publish(UserCreated("7"))
     finally:
         context.detach(token)
+
+
+async def test_without_an_sdk_a_send_passes_through():
+    async def send(frames):
+        return [None] * len(frames)
+
+    assert await Tracing().around_send("live", [frame()], send) == [None]
+
+
+async def test_each_failed_send_is_an_error_span(spans):
+    async def reject_one(frames):
+        return [None, KeyError()]
+
+    async def fail(frames):
+        raise TimeoutError
+
+    await Tracing().around_send("live", [frame(), frame()], reject_one)
+    with pytest.raises(TimeoutError):
+        await Tracing().around_send("live", [frame()], fail)
+    errors = [span.status.description for span in spans.get_finished_spans()]
+    assert errors == [None, "KeyError", "TimeoutError"]
