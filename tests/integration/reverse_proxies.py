@@ -127,13 +127,15 @@ class ReverseProxy:
         assert process.poll() is None, (self._folder / "log").read_text(encoding="utf-8")
 
     def reload(self) -> None:
-        """Let it read its configuration again, as after a new certificate."""
+        """Reload the configuration, and wait until only the new one accepts connections."""
         process = self._process
         assert process is not None
         if self._is_nginx:
             workers = _children(process.pid)
             process.send_signal(signal.SIGHUP)
             wait_until(lambda: _children(process.pid) - workers)
+            # Old workers accept for another 100 ms, then close connections that have no request.
+            wait_until(lambda: all(map(_is_shutting_down, workers)))
             return
         command = ["caddy", "reload", "--force", "--config", "Caddyfile", "--adapter", "caddyfile"]
         subprocess.run(command, cwd=self._folder, check=True, capture_output=True, timeout=30)
@@ -202,3 +204,11 @@ def _listens(port: int) -> bool:
 
 def _children(pid: int) -> set[str]:
     return set(Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="utf-8").split())
+
+
+def _is_shutting_down(worker: str) -> bool:
+    try:
+        title = Path(f"/proc/{worker}/cmdline").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    return b"is shutting down" in title
