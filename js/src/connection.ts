@@ -5,6 +5,8 @@ import type { Address, Options, Outcome, Status, StreamEvent } from "./types.js"
 import { backoff, sleep, withTimeout } from "./waits.js";
 
 const MAX_RETRY_MS = 3_600_000;
+/** With the backoff, these take about five minutes. */
+export const MAX_PROXY_RETRIES = 20;
 /** Runs use the raw format, and are recognized by their ids: a record number and a cursor. */
 const RUN_ID = /^\d+_1.{5}\..{24}$/;
 const RUN_END = "end";
@@ -17,6 +19,8 @@ export class Connection {
   cursor: string;
   channels: string[] | undefined;
   outcome: Outcome | undefined;
+  /** How many more pages of a proxy are retried. None until the URL is known to be a stream. */
+  proxyRetries = 0;
   #address: Address;
   #url: URL;
   #options: Options;
@@ -153,15 +157,19 @@ export class Connection {
     const { status } = response;
     const contentType = response.headers.get("Content-Type") ?? "";
     if (status === 204) return response;
+    if (status === 200 && /^text\/event-stream\s*(;|$)/i.test(contentType)) return response;
+    // During a deploy, a proxy can send a maintenance page, or a 404 because it has no backend.
+    // Tidegate's own 404 is JSON, and a redirect usually leads to a login page.
+    const isPage = status === 200 || (status === 404 && /^text\//i.test(contentType));
+    const temporary = isPage && !response.redirected && this.proxyRetries-- > 0;
     if (status === 200) {
-      if (/^text\/event-stream\s*(;|$)/i.test(contentType)) return response;
       const message = `${this.#url.pathname} returned "${contentType}", not an event stream.`;
-      throw new TidegateError("invalid_stream", message, true, status);
+      throw new TidegateError("invalid_stream", message, !temporary, status);
     }
     const body = await response.json().catch(() => null);
     signal.throwIfAborted();
     this.#retryOnceMs = parseRetryAfter(response.headers.get("Retry-After") ?? "");
-    let retry = status >= 500 || status === 408 || status === 429;
+    let retry = temporary || status >= 500 || status === 408 || status === 429;
     if (suspect && !retry) throw createTokenError(false);
     if (status === 403 && this.#cached && body?.code !== "revoked" && this.#discardToken()) {
       return this.#request(signal);
@@ -182,6 +190,7 @@ export class Connection {
 
   #opened(): void {
     this.#started = true;
+    this.proxyRetries = MAX_PROXY_RETRIES;
     this.#attempt = 0;
     this.#rejected = false;
     this.#setStatus("open");

@@ -1,7 +1,7 @@
 // One connection for all tabs. The tab that holds a Web Lock reads the union of all tabs' channels
 // and broadcasts each frame. Every tab tracks the cursor, so any of them can take over.
 import { Chain } from "./chain.js";
-import { Connection, checkChannels } from "./connection.js";
+import { Connection, checkChannels, MAX_PROXY_RETRIES } from "./connection.js";
 import { type TidegateError, wrapError } from "./errors.js";
 import { connect, type Stream } from "./stream.js";
 import type { Options, Status, StreamEvent } from "./types.js";
@@ -165,6 +165,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
         lastEventId: cursor,
         onStatus: (next) => next === "reconnecting" && broadcast(next),
       });
+      if (cursor) own.proxyRetries = MAX_PROXY_RETRIES; // The previous leader had a stream.
       connection = own;
       broadcast("pong");
       try {

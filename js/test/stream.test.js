@@ -76,6 +76,41 @@ for (const [name, responses, error] of [
     assert.rejects(consume(t, responses, { getToken: () => "t" }), error));
 }
 
+const reply = (status, type, body) => (response) =>
+  response.writeHead(status, { "Content-Type": type }).end(body);
+const noBackend = reply(404, "text/plain; charset=utf-8", "404 page not found");
+const maintenance = reply(200, "text/html", "<h1>Back soon</h1>");
+
+test("resumes after a proxy's pages and truncated headers during a deploy", async (t) => {
+  const deploy = [noBackend, maintenance, 200, reply(404, "text/html", "<h1>Not Found</h1>")];
+  const { seen, errors, sent } = await consume(t, [
+    open("0") + tick(1),
+    ...deploy,
+    open("1") + tick(2),
+  ]);
+  assert.deepEqual(seen, ["1", "2"]);
+  assert.deepEqual(errors, ["http_error", "invalid_stream", "invalid_stream", "http_error"]);
+  assert.deepEqual(sent("last-event-id"), [undefined, ..."111112"]);
+});
+
+test("each outage gets 20 retries of a proxy's page, and 5xx uses none", async (t) => {
+  const outage = [open("0"), ...Array(20).fill([502, noBackend]).flat()];
+  const { seen } = await consume(t, [...outage, ...outage, open("0") + tick(1)]);
+  assert.deepEqual(seen, ["1"]);
+  await assert.rejects(consume(t, [...outage, noBackend]), { status: 404, fatal: true });
+});
+
+const toLogin = (response) => response.writeHead(302, { Location: "/login" }).end();
+for (const [name, responses, status] of [
+  ["a 404 page before the stream has opened", [noBackend], 404],
+  ["a JSON 404 after a reconnect", [open("0"), reply(404, "application/json", "{}")], 404],
+  ["an empty 404 after a reconnect", [open("0"), 404], 404],
+  ["a 403 page after a reconnect", [open("0"), reply(403, "text/html", "No")], 403],
+  ["a redirect to a page after a reconnect", [open("0"), toLogin, maintenance], 200],
+]) {
+  test(`${name} is fatal`, (t) => assert.rejects(consume(t, responses), { status, fatal: true }));
+}
+
 test("refreshes the token only after a 401 or expiry", async (t) => {
   let n = 0;
   const responses = [401, 502, 401, open("0") + failure("token_expired")];

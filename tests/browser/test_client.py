@@ -187,6 +187,19 @@ async def test_tabs_share_one_connection_and_survive_their_leaders(page, node, a
     assert (await api.get("/v1/channels/all")).json()["subscribers"] == 1
 
 
+async def test_a_tab_that_becomes_the_leader_during_a_deploy_resumes(page, node, api):
+    follower = await page.context.new_page()
+    for tab in page, follower:
+        await subscribe(tab, node, name="takeover", channels="takeover")
+    no_backend = {"status": 404, "content_type": "text/plain", "body": "404 page not found"}
+    await follower.route("**/v1/stream?*", lambda route: route.fulfill(**no_backend))
+    await page.close()
+    await wait_for(follower, "errors.includes(404)")
+    await publish(api, "takeover", "missed")
+    await follower.unroute_all(behavior="wait")
+    await assert_seen(follower, ["missed"])
+
+
 async def test_a_frozen_tab_resyncs_when_a_new_leader_starts_after_its_cursor(page, node, api):
     await subscribe(page, node, name="frozen", channels=["quiet"])
     await page.evaluate("document.dispatchEvent(new Event('freeze'))")
