@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from tidegate.testing.broker_harness import BrokerHarness, takes_clock
@@ -17,7 +17,7 @@ from tidegate.testing.checks import (
     through_node,
 )
 from tidegate.testing.clocks import ManualClock
-from tidegate.testing.report import CheckFailed, CheckReport, CheckSkipped, Failure
+from tidegate.testing.report import CheckReport, run_checks, select_checks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -68,35 +68,10 @@ async def check_broker(
         ValueError: ``only`` names an unknown check.
         RuntimeError: Python runs with ``-O``, which disables assertions.
     """
-    if not __debug__:
-        raise RuntimeError("the checks are assertions; run Python without -O")
-    known = {check.__name__ for check in BROKER_CHECKS}
-    unknown = set(only or ()) - known
-    if unknown:
-        raise ValueError(f"unknown checks: {', '.join(sorted(unknown))}")
-    passed: list[str] = []
-    skipped: dict[str, str] = {}
-    failures: list[Failure] = []
+    checks = select_checks(BROKER_CHECKS, only)
     # Brokers that share a store must share a clock.
     clock = ManualClock(time.time()) if takes_clock(make_broker) else None
-    for check in BROKER_CHECKS:
-        name = check.__name__
-        if only is not None and name not in only:
-            continue
-        harness = BrokerHarness(
-            make_broker, faults=faults, seed=seed, patience=patience, clock=clock
-        )
-        try:
-            async with asyncio.timeout(check_timeout):
-                await check(harness)
-        except CheckSkipped as skip:
-            skipped[name] = skip.reason
-        except Exception as error:  # noqa: BLE001 - whatever a broker raises, it fails the check
-            rule = (check.__doc__ or "").partition("\n")[0]
-            failures.append(Failure(check=name, rule=rule, error=error))
-        else:
-            passed.append(name)
-    report = CheckReport(passed=passed, skipped=skipped, failures=failures)
-    if failures:
-        raise CheckFailed(report)
-    return report
+    make_harness = partial(
+        BrokerHarness, make_broker, faults=faults, seed=seed, patience=patience, clock=clock
+    )
+    return await run_checks(checks, make_harness, check_timeout)

@@ -131,6 +131,15 @@ class BrokerHarness:
             assert now() < deadline, f"not within {self.patience:g} s: {what}"
             await asyncio.sleep(0.01)
 
+    async def until_delivered(
+        self, sink: RecordingSink, channel: str, results: Iterable[PublishResult], what: str
+    ) -> None:
+        """Wait up to `patience` seconds until the sink has these events, in any order."""
+        wanted = {result.position for result in results}
+        await sink.until(
+            lambda: wanted <= {event.position for event in sink.of(channel)}, self.patience, what
+        )
+
 
 def takes_clock(make_broker: Callable[..., Broker]) -> bool:
     """Return whether the factory accepts a ``clock`` argument."""

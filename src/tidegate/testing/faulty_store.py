@@ -204,7 +204,7 @@ class FaultyStore:
 
     def checkpoint(self) -> None:
         """Copy the store as it is now, for `lose_tail`."""
-        self._copy = self._state()
+        self._copy = _State(_copy_store(self._store), dict(self._tips))
         self.counts["copies"] += 1
 
     def lose_tail(self) -> bool:
@@ -265,9 +265,6 @@ class FaultyStore:
     @property
     def _channels(self) -> dict[str, Any]:
         return self._store._channels  # noqa: SLF001 - faults need the internals
-
-    def _state(self) -> _State:
-        return _State(_copy_store(self._store), dict(self._tips))
 
     def _inject_faults(self, channel: str) -> None:
         """Inject each fault with its probability."""

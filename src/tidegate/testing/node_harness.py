@@ -15,7 +15,7 @@ from tidegate.testing.relay import BadRelay
 from tidegate.testing.sinks import MessageFaults
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from tidegate.gateway.subscription import Subscription
     from tidegate.testing.broker_harness import BrokerHarness
@@ -59,6 +59,12 @@ class NodeHarness:
         names = tuple(channels)
         stream = self.node.subscribe(StreamRequest(channels=names, cursor=watch.reopen()))
         self._streams[watch] = (names, stream)
+
+    async def open_all(self, channels: Sequence[str], *watches: StreamWatch) -> None:
+        """Open a stream for each new client, and read until all have their start positions."""
+        for watch in watches:
+            self.open(watch, channels)
+        await self.until(lambda: all(watch.held for watch in watches), "the streams open")
 
     def disconnect(self, watch: StreamWatch) -> None:
         """Abort a client's stream."""

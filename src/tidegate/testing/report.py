@@ -1,14 +1,17 @@
-"""Results of a contract suite."""
+"""Runs the checks of a contract suite and reports the results."""
 
 from __future__ import annotations
 
+import asyncio
 import traceback
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+
+_Harness = TypeVar("_Harness")
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,3 +80,43 @@ class CheckSkipped(Exception):
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
         self.reason = reason
+
+
+def select_checks(
+    checks: Sequence[Callable[[_Harness], Awaitable[None]]], only: Collection[str] | None
+) -> list[Callable[[_Harness], Awaitable[None]]]:
+    """Return the checks named in ``only``, or all of them for ``None``."""
+    if not __debug__:
+        raise RuntimeError("the checks are assertions; run Python without -O")
+    unknown = set(only or ()) - {check.__name__ for check in checks}
+    if unknown:
+        raise ValueError(f"unknown checks: {', '.join(sorted(unknown))}")
+    return [check for check in checks if only is None or check.__name__ in only]
+
+
+async def run_checks(
+    checks: Sequence[Callable[[_Harness], Awaitable[None]]],
+    make_harness: Callable[[], _Harness],
+    seconds: float,
+) -> CheckReport:
+    """Run each check with a new harness for at most ``seconds``. Raises `CheckFailed`."""
+    passed: list[str] = []
+    skipped: dict[str, str] = {}
+    failures: list[Failure] = []
+    for check in checks:
+        name = check.__name__
+        harness = make_harness()
+        try:
+            async with asyncio.timeout(seconds):
+                await check(harness)
+        except CheckSkipped as skip:
+            skipped[name] = skip.reason
+        except Exception as error:  # noqa: BLE001 - any error of the code under test fails the check
+            rule = (check.__doc__ or "").partition("\n")[0]
+            failures.append(Failure(check=name, rule=rule, error=error))
+        else:
+            passed.append(name)
+    report = CheckReport(passed=passed, skipped=skipped, failures=failures)
+    if failures:
+        raise CheckFailed(report)
+    return report

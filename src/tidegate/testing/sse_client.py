@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from tidegate.errors import MissingExtra, NotAnEventStream, StreamRefused
@@ -34,18 +34,6 @@ class SseEvent(NamedTuple):
     id: str
 
 
-class _Response(Protocol):
-    """A response whose headers have arrived."""
-
-    @property
-    def status(self) -> int: ...
-
-    @property
-    def headers(self) -> Mapping[str, str]: ...
-
-    def chunks(self) -> AsyncIterator[bytes]: ...
-
-
 class SseStream:
     """An event stream response. It can be iterated once.
 
@@ -54,7 +42,7 @@ class SseStream:
         headers: the response headers, with lowercase names.
     """
 
-    def __init__(self, response: _Response, last_event_id: str) -> None:
+    def __init__(self, response: _AppResponse | _UrlResponse, last_event_id: str) -> None:
         self.status = response.status
         self.headers = dict(response.headers)
         self._decoder = Decoder(last_event_id=last_event_id)
@@ -90,7 +78,7 @@ class SseStream:
             raise AssertionError(f"{len(taken)} of {n} events arrived {what}{shown}") from None
         return taken
 
-    async def _read(self, response: _Response) -> AsyncGenerator[SseEvent, None]:
+    async def _read(self, response: _AppResponse | _UrlResponse) -> AsyncGenerator[SseEvent, None]:
         async for chunk in response.chunks():
             for event in self._decoder.feed(chunk):
                 yield SseEvent(event.type, _decoded(event.data), event.id)
@@ -176,7 +164,7 @@ def _lower(headers: Mapping[str, str]) -> dict[str, str]:
     return {name.lower(): value for name, value in headers.items()}
 
 
-async def _check(response: _Response) -> None:
+async def _check(response: _AppResponse | _UrlResponse) -> None:
     if response.status != 200:
         body = b""
         async for chunk in response.chunks():

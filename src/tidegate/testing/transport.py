@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
+from functools import partial
 from typing import TYPE_CHECKING
 
 from tidegate.testing.checks.transports import TRANSPORT_CHECKS
-from tidegate.testing.report import CheckFailed, CheckReport, CheckSkipped, Failure
+from tidegate.testing.report import CheckReport, run_checks, select_checks
 from tidegate.testing.transport_harness import TransportHarness
 
 if TYPE_CHECKING:
@@ -41,31 +41,8 @@ async def check_transport(
         ValueError: ``only`` names an unknown check.
         RuntimeError: Python runs with ``-O``, which disables assertions.
     """
-    if not __debug__:
-        raise RuntimeError("the checks are assertions; run Python without -O")
-    unknown = set(only or ()) - {check.__name__ for check in TRANSPORT_CHECKS}
-    if unknown:
-        raise ValueError(f"unknown checks: {', '.join(sorted(unknown))}")
+    checks = select_checks(TRANSPORT_CHECKS, only)
     if capabilities is None:
         capabilities = make_transport().capabilities
-    passed: list[str] = []
-    skipped: dict[str, str] = {}
-    failures: list[Failure] = []
-    for check in TRANSPORT_CHECKS:
-        name = check.__name__
-        if only is not None and name not in only:
-            continue
-        try:
-            async with asyncio.timeout(check_timeout):
-                await check(TransportHarness(make_transport, capabilities, patience))
-        except CheckSkipped as skip:
-            skipped[name] = skip.reason
-        except Exception as error:  # noqa: BLE001 - whatever a transport raises, it fails the check
-            rule = (check.__doc__ or "").partition("\n")[0]
-            failures.append(Failure(check=name, rule=rule, error=error))
-        else:
-            passed.append(name)
-    report = CheckReport(passed=passed, skipped=skipped, failures=failures)
-    if failures:
-        raise CheckFailed(report)
-    return report
+    make_harness = partial(TransportHarness, make_transport, capabilities, patience)
+    return await run_checks(checks, make_harness, check_timeout)

@@ -146,11 +146,7 @@ async def _is_delivered(
     """Return whether an event in ``channel`` arrives before a later one in ``marker``."""
     (result,) = stored(await broker.publish(requests_for(channel, ["x"])), 1)
     (mark,) = stored(await broker.publish(requests_for(marker, ["x"])), 1)
-    await sink.until(
-        lambda: any(event.position == mark.position for event in sink.of(marker)),
-        harness.patience,
-        "the marker is delivered",
-    )
+    await harness.until_delivered(sink, marker, [mark], "the marker is delivered")
     return any(event.position == result.position for event in sink.of(channel))
 
 

@@ -100,11 +100,8 @@ async def what_was_published_is_stored_as_it_was(harness: BrokerHarness) -> None
             msgspec.structs.replace(base, payload=b"{}", tags={}, idempotency_key="key\u2028"),
         ]
         results = stored(await broker.publish(batch), len(batch))
-        last = results[-1].position
-        await sink.until(
-            lambda: any(event.position == last for event in sink.of(channel)),
-            harness.patience,
-            "what was published is delivered",
+        await harness.until_delivered(
+            sink, channel, results[-1:], "what was published is delivered"
         )
         page = await broker.history(channel)
         assert len(page.publications) == len(batch), "wrong number of stored events"

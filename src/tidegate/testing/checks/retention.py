@@ -66,13 +66,8 @@ async def without_history_the_chain_goes_on(harness: BrokerHarness) -> None:
         assert not page.publications, "size 0 must retain no events"
         assert page.complete, "an empty page must be complete"
         assert page.head.position == prev, "the head is not the last event"
-        await sink.until(
-            lambda: (
-                {result.position for result in results}
-                <= {event.position for event in sink.of(channel)}
-            ),
-            harness.patience,
-            "events without history are delivered",
+        await harness.until_delivered(
+            sink, channel, results, "events without history are delivered"
         )
 
 
@@ -174,13 +169,7 @@ async def a_clock_that_goes_back_breaks_nothing(harness: BrokerHarness) -> None:
             assert_linked(page.publications, prev="")
             assert page.head.position == prev, "the head is not the last event"
             assert len(page.publications) == len(results), "events were lost"
-            await sink.until(
-                lambda: (
-                    {event.position for event in sink.of(channel)} >= {r.position for r in results}
-                ),
-                harness.patience,
-                "the events are delivered",
-            )
+            await harness.until_delivered(sink, channel, results, "the events are delivered")
     finally:
         clock.now = now
 

@@ -105,9 +105,7 @@ async def a_lost_tail_is_told_to_those_who_saw_it(harness: BrokerHarness) -> Non
     ahead, behind = StreamWatch(), StreamWatch()
 
     async with NodeHarness(harness) as node:
-        for watch in (ahead, behind):
-            node.open(watch, (channel, other))
-        await node.until(lambda: ahead.held and behind.held, "the streams open")
+        await node.open_all((channel, other), ahead, behind)
         await node.publish(channel, range(6))
         await node.publish(other, range(6))
         await node.until_at_heads(ahead, behind)
@@ -180,9 +178,7 @@ async def a_trimmed_history_is_told_to_those_who_missed_it(harness: BrokerHarnes
     away, whole = StreamWatch(), StreamWatch()
     # The first node caches the events, so a second one is needed to read from the store.
     async with NodeHarness(harness) as node:
-        for watch in (away, whole):
-            node.open(watch, [channel])
-        await node.until(lambda: away.held and whole.held, "the streams open")
+        await node.open_all([channel], away, whole)
         await node.publish(channel, range(3))
         await node.until_at_heads(away, whole)
         node.disconnect(away)
@@ -208,9 +204,7 @@ async def a_forgotten_channel_is_a_new_epoch(harness: BrokerHarness) -> None:
     async with NodeHarness(harness) as node:
         channel = harness.channel()
         there, away = StreamWatch(), StreamWatch()
-        for watch in (there, away):
-            node.open(watch, [channel])
-        await node.until(lambda: there.held and away.held, "the streams open")
+        await node.open_all([channel], there, away)
         await node.publish(channel, range(5))
         await node.until_at_heads(there, away)
         node.disconnect(away)

@@ -13,12 +13,11 @@ if TYPE_CHECKING:
     from tidegate.testing.broker_harness import BrokerHarness
 
 
-def _assert_continuous(watch: StreamWatch, resyncs: int | None = 0) -> None:
+def _assert_continuous(watch: StreamWatch, resyncs: int = 0) -> None:
     assert not watch.problems, "; ".join(watch.problems[:3])
-    if resyncs is not None:
-        assert len(watch.resyncs) == resyncs, (
-            f"{len(watch.resyncs)} resyncs instead of {resyncs}: {watch.resyncs[:3]}"
-        )
+    assert len(watch.resyncs) == resyncs, (
+        f"{len(watch.resyncs)} resyncs instead of {resyncs}: {watch.resyncs[:3]}"
+    )
 
 
 async def bad_messages_are_healed(harness: BrokerHarness) -> None:
@@ -27,9 +26,7 @@ async def bad_messages_are_healed(harness: BrokerHarness) -> None:
     async with NodeHarness(harness, messages=messages) as node:
         names = harness.channels(3)
         watches = [StreamWatch() for _ in range(3)]
-        for watch in watches:
-            node.open(watch, names)
-        await node.until(lambda: all(watch.held for watch in watches), "the streams open")
+        await node.open_all(names, *watches)
         for n in range(250):
             assert await node.publish(harness.rng.choice(names), [n]), "a publish failed"
             if n % 8 == 0:
@@ -55,9 +52,7 @@ async def clients_resume_where_they_stopped(harness: BrokerHarness) -> None:
         names = harness.channels(3)
         watches = [StreamWatch() for _ in range(4)]
         away: set[StreamWatch] = set()
-        for watch in watches:
-            node.open(watch, names)
-        await node.until(lambda: all(watch.held for watch in watches), "the streams open")
+        await node.open_all(names, *watches)
         for n in range(250):
             assert await node.publish(harness.rng.choice(names), [n]), "a publish failed"
             if n % 5:
@@ -120,9 +115,7 @@ async def streams_are_told_of_a_new_epoch(harness: BrokerHarness) -> None:
     async with NodeHarness(harness) as node:
         channel, other = harness.channels(2)
         there, away = StreamWatch(), StreamWatch()
-        for watch in (there, away):
-            node.open(watch, (channel, other))
-        await node.until(lambda: there.held and away.held, "the streams open")
+        await node.open_all((channel, other), there, away)
         await node.publish(channel, range(5))
         await node.publish(other, range(5))
         await node.until_at_heads(there, away)
