@@ -79,12 +79,12 @@ class Http2Protocol(ZttpH2Protocol):
     def data_received(self, data: bytes) -> None:
         """Process input, which may contain window updates."""
         super().data_received(data)
-        self._notify()
+        self._window_changed.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Stop waiting for the disconnected client."""
         super().connection_lost(exc)
-        self._notify()
+        self._window_changed.set()
 
     # -- extension support ---------------------------------------------------------------
 
@@ -93,7 +93,7 @@ class Http2Protocol(ZttpH2Protocol):
         if not cycle.disconnected and not cycle.response_complete:
             cycle.abort_stream()
             cycle.message_event.set()
-        self._notify()
+        self._window_changed.set()
 
     def _vanished(self, seconds: float) -> bool:
         sock = self.transport.get_extra_info("socket")
@@ -111,10 +111,6 @@ class Http2Protocol(ZttpH2Protocol):
                 return
             self._window_changed.clear()
             await self._window_changed.wait()
-
-    def _notify(self) -> None:
-        """Wake the writers that are waiting for a window update."""
-        self._window_changed.set()
 
 
 class _BackpressureApp:

@@ -224,23 +224,17 @@ class Reader(Protocol):
     def takes_offer(self) -> bool:
         """Whether the request's ``Upgrade`` is accepted."""
 
-    def on_message_begin(self) -> None:
-        """Handle the start of a request."""
+    def on_message_begin(self) -> None: ...
 
-    def on_url(self, url: bytes) -> None:
-        """Handle part of the URL."""
+    def on_url(self, url: bytes) -> None: ...
 
-    def on_header(self, name: bytes, value: bytes) -> None:
-        """Handle one header."""
+    def on_header(self, name: bytes, value: bytes) -> None: ...
 
-    def on_headers_complete(self) -> None:
-        """Handle the end of the headers."""
+    def on_headers_complete(self) -> None: ...
 
-    def on_body(self, body: bytes) -> None:
-        """Handle part of the body."""
+    def on_body(self, body: bytes) -> None: ...
 
-    def on_message_complete(self) -> None:
-        """Handle the end of the request."""
+    def on_message_complete(self) -> None: ...
 
 
 class RequestParser(httptools.HttpRequestParser):

@@ -227,13 +227,8 @@ def _defer_start(app: Any) -> Any:
     return later
 
 
-class _NullProtocol(asyncio.Protocol):
-    """Receives and ignores ``connection_lost`` for all detached transports."""
-
-    __slots__ = ()
-
-
-_NULL_PROTOCOL: Final = _NullProtocol()
+_NULL_PROTOCOL: Final = asyncio.Protocol()
+"""Receives and ignores ``connection_lost`` for all detached transports."""
 
 
 class Handover:

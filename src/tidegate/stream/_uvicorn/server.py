@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import uvicorn
@@ -97,13 +98,9 @@ class Server(uvicorn.Server):
         """Accept connections as uvicorn does, with a shorter TLS handshake timeout."""
         config = self.config
         protocol: Any = config.http_protocol_class
-
-        def create_protocol() -> asyncio.Protocol:
-            made: asyncio.Protocol = protocol(
-                config=config, server_state=self.server_state, app_state=self.lifespan.state
-            )
-            return made
-
+        create_protocol = partial(
+            protocol, config=config, server_state=self.server_state, app_state=self.lifespan.state
+        )
         seconds = None if config.ssl is None else _HANDSHAKE_SECONDS
         server = await asyncio.get_running_loop().create_server(
             create_protocol,

@@ -168,59 +168,45 @@ class WatchedTransport(asyncio.Transport):
     # The inherited ``writelines`` joins its input and calls ``write``.
 
     def get_write_buffer_size(self) -> int:
-        """See `asyncio.WriteTransport.get_write_buffer_size`."""
         return self._transport.get_write_buffer_size()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """See `asyncio.WriteTransport.set_write_buffer_limits`."""
         self._transport.set_write_buffer_limits(high, low)
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        """See `asyncio.WriteTransport.get_write_buffer_limits`."""
         return self._transport.get_write_buffer_limits()
 
     def write_eof(self) -> None:
-        """See `asyncio.WriteTransport.write_eof`."""
         self._transport.write_eof()
 
     def can_write_eof(self) -> bool:
-        """See `asyncio.WriteTransport.can_write_eof`."""
         return self._transport.can_write_eof()
 
     def abort(self) -> None:
-        """See `asyncio.WriteTransport.abort`."""
         self._transport.abort()
 
     def is_reading(self) -> bool:
-        """See `asyncio.ReadTransport.is_reading`."""
         return self._transport.is_reading()
 
     def pause_reading(self) -> None:
-        """See `asyncio.ReadTransport.pause_reading`."""
         self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """See `asyncio.ReadTransport.resume_reading`."""
         self._transport.resume_reading()
 
     def is_closing(self) -> bool:
-        """See `asyncio.BaseTransport.is_closing`."""
         return self._transport.is_closing()
 
     def close(self) -> None:
-        """See `asyncio.BaseTransport.close`."""
         self._transport.close()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """See `asyncio.BaseTransport.get_extra_info`."""
         return self._transport.get_extra_info(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """See `asyncio.BaseTransport.set_protocol`."""
         self._transport.set_protocol(protocol)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        """See `asyncio.BaseTransport.get_protocol`."""
         return self._transport.get_protocol()
 
 

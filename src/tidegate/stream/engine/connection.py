@@ -50,23 +50,17 @@ class _SocketScheduler(Scheduler, Protocol):
 
     clock: Callable[[], float]
 
-    def share(self, connection: Member) -> None:
-        """See `Engine.share`."""
+    def share(self, connection: Member) -> None: ...
 
-    def unshare(self, connection: Member) -> None:
-        """See `Engine.unshare`."""
+    def unshare(self, connection: Member) -> None: ...
 
-    def blocked(self, connection: Connection) -> None:
-        """See `Engine.blocked`."""
+    def blocked(self, connection: Connection) -> None: ...
 
-    def unblocked(self, connection: Connection) -> None:
-        """See `Engine.unblocked`."""
+    def unblocked(self, connection: Connection) -> None: ...
 
-    def closed(self, connection: Connection, fd: int) -> None:
-        """See `Engine.closed`."""
+    def closed(self, connection: Connection, fd: int) -> None: ...
 
-    def at(self, connection: Connection, due: float) -> None:
-        """See `Engine.at`."""
+    def at(self, connection: Connection, due: float) -> None: ...
 
 
 class Connection:
