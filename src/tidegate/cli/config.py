@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 import typer
 
-from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.console import as_usage_error, write_line
 from tidegate.config import load_config
 from tidegate.config.secrets import strip_file_artifacts
 from tidegate.config.section import Section, get_field_types
@@ -43,14 +43,12 @@ def check(file: _File = None, option: _FileOption = None) -> None:
     from tidegate.server import ServerSettings, create_app, tls  # noqa: PLC0415 - an extra
 
     path = file or option
-    try:
+    with as_usage_error(ConfigError, ServeError):
         settings = ServerSettings.from_config(_load(path))
         tls.tls_options(settings)
         _check_transports_enabled(settings.events)
         create_app(settings)
         _check_unrelayed_routes(settings.events)
-    except (ConfigError, ServeError) as error:
-        raise CommandFailed(str(error), 2) from None
     write_line(f"{path} is valid." if path else "The environment is valid. No file was given.")
 
 
@@ -96,10 +94,8 @@ def _check_unrelayed_routes(events: EventsConfig) -> None:
 
 def _load(path: Path | None) -> Config:
     token = strip_file_artifacts(os.environ.get("TIDEGATE_TOKEN", "")) or None
-    try:
+    with as_usage_error(ConfigError):
         return load_config(path, overrides={"server": {"token": token}})
-    except ConfigError as error:
-        raise CommandFailed(str(error), 2) from None
 
 
 def _redact(section: object, schema: type[msgspec.Struct]) -> dict[str, Any]:

@@ -34,6 +34,15 @@ class ReaderGone(Exception):
     """The reader closed stdout. Reported only through the exit status."""
 
 
+@contextlib.contextmanager
+def as_usage_error(*kinds: type[Exception]) -> Iterator[None]:
+    """Convert these exceptions to `CommandFailed` with the same message and exit status 2."""
+    try:
+        yield
+    except kinds as error:
+        raise CommandFailed(str(error), 2) from None
+
+
 def complain(message: str) -> None:
     """Print an error on stderr, prefixed with the program name."""
     say(f"tidegate: {message}")

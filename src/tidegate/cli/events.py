@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.console import CommandFailed, as_usage_error, write_line
 from tidegate.cli.interrupts import run_command
 from tidegate.cli.operations import ConfigOption, JsonOption, print_json, print_table
 from tidegate.errors import ConfigError, InvalidEventType, TransportNotFound
@@ -57,10 +57,8 @@ def explain(
 ) -> None:
     """Say why events of a type go where they go."""
     inspector = _inspector(config, given or [])
-    try:
+    with as_usage_error(InvalidEventType):
         lines = inspector.explain(event_type).splitlines()
-    except InvalidEventType as error:
-        raise CommandFailed(str(error), 2) from None
     unknown = [name for name in inspector.way(event_type).transports if name in (given or [])]
     if unknown:
         # After where a publish goes comes what the transports can do.
@@ -96,10 +94,8 @@ def run_on_storage(
     """Connect to the configured durable transports and run an operation."""
     from tidegate.events import configured, standalone  # noqa: PLC0415 - needs an extra
 
-    try:
+    with as_usage_error(ConfigError):
         bus = standalone.build_admin_bus(configured.read_events_config(config), outbox=outbox)
-    except ConfigError as error:
-        raise CommandFailed(str(error), 2) from None
     if not bus.dlq.enabled:
         kind = "durable" if outbox else "stream"
         raise CommandFailed(f"No {kind} transport is enabled. Pass the application's --config.", 2)
@@ -116,11 +112,9 @@ def _inspector(config: Path | None, given: list[str]) -> Inspector:
     from tidegate.events.configured import read_events_config  # noqa: PLC0415 - likewise
     from tidegate.events.transports import MemoryTransport  # noqa: PLC0415 - likewise
 
-    try:
+    with as_usage_error(ConfigError):
+        # The error already names the file or the variable.
         settings = read_events_config(config)
-    except ConfigError as error:
-        # It says itself which file is meant, or which variable.
-        raise CommandFailed(str(error), 2) from None
     try:
         stand_ins = [MemoryTransport(name=name) for name in given]
         return EventBus(config=settings, transports=stand_ins).inspector

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from tidegate.cli.console import CommandFailed, bold, styled, write_line
+from tidegate.cli.console import CommandFailed, as_usage_error, bold, styled, write_line
 from tidegate.config import load_config
 from tidegate.errors import ConfigError
 
@@ -34,11 +34,9 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 def load_database_config(path: Path | None, url: str | None, schema: str | None = None) -> Config:
     """Load a configuration that must name a database."""
-    try:
+    with as_usage_error(ConfigError):
         overrides = {"events": {"database": {"url": url, "schema": schema}}}
         config = load_config(path, overrides=overrides)
-    except ConfigError as error:
-        raise CommandFailed(str(error), 2) from None
     if config.events.database.url is None:
         raise CommandFailed(
             "No database is configured. Pass --url, or --config with url in [events.database].", 2

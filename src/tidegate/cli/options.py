@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate.cli.console import CommandFailed
+from tidegate.cli.console import CommandFailed, as_usage_error
 from tidegate.cli.names import BadName, Target, parse_base_url, parse_target
+from tidegate.config.secrets import strip_file_artifacts
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 def _clean_token(token: str | None) -> str | None:
     """Remove the byte order mark and line ending that ``$(cat token.txt)`` can leave."""
-    return token and token.removeprefix("\ufeff").rstrip("\r\n")
+    return token and strip_file_artifacts(token)
 
 
 def _check_encoding(name: str | None) -> str | None:
@@ -70,10 +71,8 @@ DEFAULT_URL = "http://127.0.0.1:8765"
 
 def parse_target_argument(name: str) -> Target:
     """Parse a target argument, failing with exit status 2 if it is invalid."""
-    try:
+    with as_usage_error(BadName):
         return parse_target(name)
-    except BadName as error:
-        raise CommandFailed(str(error), 2) from None
 
 
 def parse_tags(texts: Sequence[str]) -> dict[str, str]:
@@ -90,7 +89,5 @@ def parse_tags(texts: Sequence[str]) -> dict[str, str]:
 
 def base_url(url: str) -> str:
     """Validate ``--url``, failing with exit status 2 if it is invalid."""
-    try:
+    with as_usage_error(BadName):
         return parse_base_url(url)
-    except BadName as error:
-        raise CommandFailed(str(error), 2) from None

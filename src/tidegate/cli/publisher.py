@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from tidegate.cli.causes import explain_unauthorized, explain_unreachable
-from tidegate.cli.console import CommandFailed
+from tidegate.cli.console import as_usage_error
 from tidegate.cli.names import ChannelTarget, SessionTarget
 from tidegate.cli.waits import build_retry_callback, print_retry
 from tidegate.client import Publisher, SessionPublisher
@@ -182,7 +182,7 @@ class ChannelTargetPublisher(TargetPublisher):
         self._new_key = new_key
         self._last: Published | None = None
         self._client = httpx.AsyncClient()
-        try:
+        with as_usage_error(ValueError):
             self._headers = bearer(token)
             self._publisher = Publisher(
                 url,
@@ -192,8 +192,6 @@ class ChannelTargetPublisher(TargetPublisher):
                 retries=retries,
                 on_state=build_retry_callback(url, deadline),
             )
-        except ValueError as error:
-            raise CommandFailed(str(error), 2) from None
 
     async def __aenter__(self) -> Self:
         return self
@@ -282,7 +280,7 @@ class SessionTargetPublisher(TargetPublisher):
         retries: bool = False,
         deadline: float = 15.0,
     ) -> None:
-        try:
+        with as_usage_error(ValueError):
             self._publisher = SessionPublisher(
                 url,
                 token=token,
@@ -290,8 +288,6 @@ class SessionTargetPublisher(TargetPublisher):
                 retries=retries,
                 on_state=build_retry_callback(url, deadline),
             )
-        except ValueError as error:
-            raise CommandFailed(str(error), 2) from None
         self._url = url
         self._token = token
         self._session_id = session_id

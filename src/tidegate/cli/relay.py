@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tidegate.cli.console import CommandFailed
+from tidegate.cli.console import CommandFailed, as_usage_error
 from tidegate.cli.operations import ConfigOption, UrlOption, load_database_config
 from tidegate.cli.service import (
     MetricsHostOption,
@@ -28,12 +28,10 @@ def relay(
 
     configure_logging()
     settings = load_database_config(config, url)
-    try:
+    with as_usage_error(ConfigError, TransportNotFound):
         outbox = transports.OutboxTransport.from_config(settings.events)
         bus = EventBus.from_config(settings, transports=[outbox], relay=True)
         if not any(route.relay for route in bus.inspector.routes):
             raise CommandFailed("No route uses the outbox. Pass the application's --config.", 2)
         mark_standalone(bus)
         run_service(bus, "The outbox relay is running.", metrics_host, metrics_port)
-    except (ConfigError, TransportNotFound) as error:
-        raise CommandFailed(str(error), 2) from None

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.console import CommandFailed, as_usage_error, write_line
 from tidegate.config import load_config
 from tidegate.config.secrets import strip_file_artifacts
 from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra, ServeError
@@ -170,11 +170,9 @@ def serve(
         raise CommandFailed(
             "--broker and --data are mutually exclusive; --data selects the SQLite broker", 2
         )
-    try:
+    with as_usage_error(ConfigError, ServeError):
         configured = load_config(config, overrides={"gateway": {"broker": broker, "data": data}})
         settings = server.ServerSettings.from_config(configured, **given)
-    except (ConfigError, ServeError) as error:
-        raise CommandFailed(str(error), 2) from None
     try:
         status = server.serve(settings, announce=write_line)
     except ConfigError as error:

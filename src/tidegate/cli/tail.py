@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from tidegate.cli.causes import explain_unauthorized
-from tidegate.cli.console import BROKEN_PIPE, CommandFailed, when_stdout_is_gone
+from tidegate.cli.console import BROKEN_PIPE, CommandFailed, as_usage_error, when_stdout_is_gone
 from tidegate.cli.interrupts import run_command
 from tidegate.cli.names import ChannelTarget, SessionTarget
 from tidegate.cli.options import (
@@ -321,7 +321,7 @@ async def follow_channels(
 
 
 def _connect(url: str, settings: TailSettings, printer: Printer, **options: Any) -> ClientStream:
-    try:
+    with as_usage_error(ValueError):
         return connect(
             url,
             token=settings.token,
@@ -329,8 +329,6 @@ def _connect(url: str, settings: TailSettings, printer: Printer, **options: Any)
             max_event_bytes=settings.max_event_bytes,
             **options,
         )
-    except ValueError as error:
-        raise CommandFailed(str(error), 2) from None
 
 
 async def _recreate_session(publisher: SessionTargetPublisher) -> None:

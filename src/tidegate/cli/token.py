@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidegate.cli.console import CommandFailed, write_line
+from tidegate.cli.console import CommandFailed, as_usage_error, write_line
 from tidegate.config import load_config
 from tidegate.config.field_types import duration
 from tidegate.errors import ConfigError, MissingExtra
@@ -81,10 +81,8 @@ def token(
     seconds = _TTL.check(ttl)
     if seconds is None:
         raise CommandFailed(f"--ttl must be {_TTL.allowed}, not {ttl[:80]!a}", 2)
-    try:
+    with as_usage_error(ConfigError):
         access = load_config(config, overrides={"access": {"jwt_key": key}}).access
-    except ConfigError as error:
-        raise CommandFailed(str(error), 2) from None
     permissions: dict[str, Sequence[str] | bool | None] = {
         "subscribe": subscribe,
         "publish": publish,
@@ -118,10 +116,8 @@ def _signed(claims: dict[str, Any], access: AccessConfig) -> str:
         if name not in _EXTRA_PACKAGES:
             raise
         raise MissingExtra(name, "server") from None
-    try:
+    with as_usage_error(ConfigError):
         key = parse_key_forms(read_jwt_key(access) or "")[0]
-    except ConfigError as error:
-        raise CommandFailed(str(error), 2) from None
     if key.signing is None:
         raise CommandFailed("cannot sign with a public key; pass the private key", 2)
     return sign(claims, key)
