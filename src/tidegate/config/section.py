@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, get_type_hints
+from functools import cache
+from typing import TYPE_CHECKING, Any, get_type_hints
 
 from msgspec import Struct
 
@@ -26,21 +27,16 @@ class Section(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return f"{type(self).__name__}({shown})"
 
 
-_KINDS: Final[dict[type[Struct], Mapping[str, FieldType]]] = {}
-
-
+@cache
 def get_field_types(section: type[Struct]) -> Mapping[str, FieldType]:
     """Return a section's field types in declaration order."""
-    kinds = _KINDS.get(section)
-    if kinds is None:
-        hints = get_type_hints(section, include_extras=True)
-        kinds = _KINDS[section] = {
-            name: kind
-            for name in section.__struct_fields__
-            for kind in getattr(hints[name], "__metadata__", ())
-            if isinstance(kind, FieldType)
-        }
-    return kinds
+    hints = get_type_hints(section, include_extras=True)
+    return {
+        name: kind
+        for name in section.__struct_fields__
+        for kind in getattr(hints[name], "__metadata__", ())
+        if isinstance(kind, FieldType)
+    }
 
 
 def sections_in(name: str, section: type[Struct]) -> dict[str, type[Struct]]:

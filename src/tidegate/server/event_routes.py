@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
-import time
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -60,9 +58,7 @@ def build_event_routes(bus: EventBus | None, access: Access, gateway: Gateway) -
             async with asyncio.timeout(_TIMEOUT):
                 return await endpoint(bus, request)
         except AccessDenied as denied:
-            return denial_response(
-                denied, request.scope, form="status", rng=random.random, clock=time.time
-            )
+            return denial_response(denied, request.scope, form="status")
         except BadInput as bad:
             return error_response(400, bad.code, bad.error)
         except BodyError as error:

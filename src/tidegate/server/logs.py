@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import time
+from collections import Counter
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Literal, TextIO
 
@@ -146,23 +147,21 @@ class EvictionDigest:
 
     def __init__(self, *evictions: Callable[[], Mapping[str, int]]) -> None:
         self._evictions = evictions
-        self._reported: dict[str, int] = {}
+        self._reported: Counter[str] = Counter()
 
     def __call__(self) -> None:
         """Log the evictions since the last call, if there were any."""
-        now: dict[str, int] = {}
+        now: Counter[str] = Counter()
         for read in self._evictions:
-            for reason, times in read().items():
-                now[reason] = now.get(reason, 0) + times
-        new = {reason: times - self._reported.get(reason, 0) for reason, times in now.items()}
+            now.update(read())
+        new = now - self._reported
         self._reported = now
-        total = sum(new.values())
-        if total:
-            ranked = sorted(new.items(), key=lambda one: -one[1])
+        if total := new.total():
+            ranked = new.most_common()
             _log.warning(
                 "%d %s evicted in the last minute: %s",
                 total,
                 "client was" if total == 1 else "clients were",
-                ", ".join(f"{reason} {times}" for reason, times in ranked if times),
-                extra={"evictions": {reason: times for reason, times in ranked if times}},
+                ", ".join(f"{reason} {times}" for reason, times in ranked),
+                extra={"evictions": dict(ranked)},
             )
