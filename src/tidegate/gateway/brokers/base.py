@@ -31,6 +31,7 @@ __all__ = [
     "PublishRequest",
     "PublishResult",
     "Snapshot",
+    "build_error",
     "lookup_policy",
 ]
 
@@ -106,6 +107,13 @@ class PublishError(msgspec.Struct, frozen=True, kw_only=True):
     code: str
     error: str
     certain: bool = False
+
+
+def build_error(
+    request: PublishRequest, problem: str, *, code: str = "broker_unavailable", certain: bool = True
+) -> PublishError:
+    """Build the result of a failed publish, by default one that may succeed later."""
+    return PublishError(channel=request.channel, code=code, error=problem, certain=certain)
 
 
 class Publication(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -30,6 +30,7 @@ from tidegate.gateway.brokers.base import (
     PublishRequest,
     PublishResult,
     Snapshot,
+    build_error,
     lookup_policy,
 )
 from tidegate.gateway.position import NONE, is_position, make_position, next_number
@@ -247,9 +248,7 @@ class MemoryStore:
                 position = make_position(number, self._random_part())
             except (ValueError, OverflowError) as error:
                 problem = f"cannot create a position: {error}"
-                return PublishError(
-                    channel=name, code="broker_error", error=problem, certain=True
-                ), None
+                return build_error(request, problem, code="broker_error"), None
             prev = channel.position
             publication = Publication(
                 position=position,
@@ -517,15 +516,7 @@ class MemoryBroker:
         """Append events and deliver them; see `Broker.publish`."""
         sink = self._sink
         if sink is None:
-            return [
-                PublishError(
-                    channel=request.channel,
-                    code="broker_unavailable",
-                    error=self._problem,
-                    certain=True,
-                )
-                for request in batch
-            ]
+            return [build_error(request, self._problem) for request in batch]
         self._reset_after_fork()
         now = self._clock()
         append = self._store.append

@@ -18,10 +18,11 @@ from tidegate.gateway.brokers.base import (
     PublishError,
     PublishRequest,
     PublishResult,
+    build_error,
     lookup_policy,
 )
 from tidegate.gateway.brokers.nats.history import read_page
-from tidegate.gateway.brokers.nats.publisher import BatchPublisher, build_error
+from tidegate.gateway.brokers.nats.publisher import BatchPublisher
 from tidegate.gateway.brokers.nats.records import decode_record
 from tidegate.gateway.brokers.nats.retention import Retention
 from tidegate.gateway.brokers.nats.store import ChannelStore

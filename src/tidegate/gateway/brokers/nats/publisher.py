@@ -12,7 +12,7 @@ import msgspec
 from tidegate.backends.jetstream import EXPECTED, Conflict, digest, expire_after, map_concurrently
 from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.brokers.base import PublishError, PublishResult
+from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.nats.group_commit import GroupCommit
 from tidegate.gateway.brokers.nats.records import encode_event, first_sequence
 
@@ -210,10 +210,3 @@ class BatchPublisher:
             self._queued_bytes -= event.size
             if not event.result.done():
                 event.result.set_result(build_error(event.request, problem, certain=certain))
-
-
-def build_error(
-    request: PublishRequest, problem: str, *, code: str = "broker_unavailable", certain: bool = True
-) -> PublishError:
-    """Build the result of a failed publish."""
-    return PublishError(channel=request.channel, code=code, error=problem, certain=certain)

@@ -27,6 +27,7 @@ from tidegate.gateway.brokers.base import (
     PublishRequest,
     PublishResult,
     Snapshot,
+    build_error,
     lookup_policy,
 )
 from tidegate.gateway.brokers.postgres.pool import NOT_RUNNING, Pool
@@ -36,7 +37,6 @@ from tidegate.gateway.brokers.postgres.rows import (
     decode_event,
     encode_policy,
     prepare_append,
-    unavailable,
 )
 from tidegate.gateway.brokers.postgres.stage import AppendStage
 from tidegate.gateway.brokers.postgres.tail import Tail
@@ -204,7 +204,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Append and deliver events; see `Broker.publish`."""
         if self._state is None:
-            return [unavailable(request, NOT_RUNNING) for request in batch]
+            return [build_error(request, NOT_RUNNING) for request in batch]
         return await self._state.publisher.publish(batch)
 
     async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
@@ -222,7 +222,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         self, source: str, append: Append[PublishRequest]
     ) -> list[PublishResult | PublishError]:
         if self._state is None:
-            return [unavailable(request, NOT_RUNNING) for request in append.items]
+            return [build_error(request, NOT_RUNNING) for request in append.items]
         items, fence = prepare_append(source, append)
         events = [item for item in items if isinstance(item, Event)]
         stage, store = AppendStage.find(self), self._state.publisher.store

@@ -7,14 +7,9 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.brokers.base import PublishError, PublishResult
+from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.postgres.pool import NOT_RUNNING, was_not_executed
-from tidegate.gateway.brokers.postgres.rows import (
-    decode_results,
-    encode_batch,
-    prepare,
-    unavailable,
-)
+from tidegate.gateway.brokers.postgres.rows import decode_results, encode_batch, prepare
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -47,7 +42,7 @@ class BatchPublisher:
         """See `Broker.publish`."""
         if self._closed or self._queued_bytes >= _MAX_QUEUED_BYTES:
             problem = NOT_RUNNING if self._closed else "too many events are waiting for PostgreSQL"
-            return [unavailable(request, problem) for request in batch]
+            return [build_error(request, problem) for request in batch]
         results = [self._loop.create_future() for _ in batch]
         for event, result in zip(map(prepare, batch), results, strict=True):
             if isinstance(event, PublishError):
@@ -64,7 +59,7 @@ class BatchPublisher:
             ((replies,),) = await self._pool.call("append", *encode_batch(events, fence))
         except BrokerUnavailable as error:
             certain = was_not_executed(error)
-            return [unavailable(event.request, str(error), certain=certain) for event in events]
+            return [build_error(event.request, str(error), certain=certain) for event in events]
         self._on_stored()
         return decode_results(events, replies)
 
@@ -95,7 +90,7 @@ class BatchPublisher:
     def _fail_all(self, problem: str) -> None:
         while self._queue:
             request = self._queue[0][0].request
-            self._resolve_first(unavailable(request, problem, certain=self._in_flight <= 0))
+            self._resolve_first(build_error(request, problem, certain=self._in_flight <= 0))
 
     def _resolve_first(self, result: _Result) -> None:
         event, future = self._queue.popleft()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from tidegate.gateway.brokers.base import Publication, PublishError, PublishResult
+from tidegate.gateway.brokers.base import Publication, PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.memory import keep_seconds
 from tidegate.gateway.position import pack
 
@@ -36,22 +36,13 @@ class Event(NamedTuple):
     size: int
 
 
-def unavailable(request: PublishRequest, problem: str, *, certain: bool = True) -> PublishError:
-    """Build the result of a publish that may succeed later."""
-    return PublishError(
-        channel=request.channel, code="broker_unavailable", error=problem, certain=certain
-    )
-
-
 def prepare(request: PublishRequest) -> Event | PublishError:
     """Validate a request, so that it cannot fail its batch."""
     try:
         return _prepare(request)
     except ValueError as error:
         problem = f"the event cannot be stored in PostgreSQL: {error}"
-        return PublishError(
-            channel=request.channel, code="broker_error", error=problem, certain=True
-        )
+        return build_error(request, problem, code="broker_error")
 
 
 def _prepare(request: PublishRequest) -> Event:
@@ -78,7 +69,7 @@ def prepare_append(
     failed: set[str] = set()
     for request in append.items:
         if request.channel in failed:
-            items.append(unavailable(request, "an earlier event of the channel failed"))
+            items.append(build_error(request, "an earlier event of the channel failed"))
             continue
         items.append(prepare(request))
         if isinstance(items[-1], PublishError):

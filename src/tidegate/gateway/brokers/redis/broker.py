@@ -21,6 +21,7 @@ from tidegate.gateway.brokers.base import (
     PublishRequest,
     PublishResult,
     Snapshot,
+    build_error,
     lookup_policy,
 )
 from tidegate.gateway.brokers.redis.history import HistoryReader
@@ -29,7 +30,7 @@ from tidegate.gateway.brokers.redis.layout import (
     to_position,
     to_stream_id,
 )
-from tidegate.gateway.brokers.redis.publisher import BatchPublisher, unavailable
+from tidegate.gateway.brokers.redis.publisher import BatchPublisher
 from tidegate.gateway.brokers.redis.router import Router, gather_all
 from tidegate.gateway.brokers.redis.subscriber import Subscriber
 from tidegate.gateway.cluster.redis import open_redis_stores
@@ -153,7 +154,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Append and deliver events; see `Broker.publish`."""
         if self._state is None:
-            return [unavailable(request, _NOT_RUNNING) for request in batch]
+            return [build_error(request, _NOT_RUNNING) for request in batch]
         return await self._state.publisher.publish(batch)
 
     async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
@@ -185,7 +186,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
     ) -> list[list[PublishResult | PublishError]]:
         """Store events together with their checkpoints; see `CheckpointStore.append`."""
         if self._state is None:
-            return [[unavailable(item, _NOT_RUNNING) for item in one.items] for one in appends]
+            return [[build_error(item, _NOT_RUNNING) for item in one.items] for one in appends]
         return await asyncio.gather(*(self._state.publisher.append(source, one) for one in appends))
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:

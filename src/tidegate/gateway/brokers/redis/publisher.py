@@ -12,7 +12,7 @@ import msgspec
 from tidegate.backends.redis_router import was_not_executed
 from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.brokers.base import PublishError, PublishResult
+from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.redis.layout import encode_policy, to_position
 
 if TYPE_CHECKING:
@@ -38,6 +38,8 @@ _LF: Final = ord("\n")
 _HELD_BACK: Final = "an earlier event of the channel failed"
 
 _encode: Final = msgspec.json.Encoder().encode
+
+unavailable: Final = build_error  # its name in earlier releases
 
 
 class _Call:
@@ -96,7 +98,7 @@ class BatchPublisher:
         locate, queues = self._router.layout.locate, {}
         for index, request in enumerate(requests):
             if self._queued_bytes >= _MAX_QUEUED_BYTES:
-                call.set_result(index, unavailable(request, _FULL))
+                call.set_result(index, build_error(request, _FULL))
                 continue
             try:
                 partition = locate(request.channel)
@@ -126,7 +128,7 @@ class BatchPublisher:
         for index, request in enumerate(append.items):
             try:
                 if request.channel in failed:
-                    call.set_result(index, unavailable(request, _HELD_BACK))
+                    call.set_result(index, build_error(request, _HELD_BACK))
                 else:
                     queue.append(_prepare(partition, request, call, index))
             except ValueError as error:
@@ -300,7 +302,7 @@ def _parse_result(
     request: PublishRequest, reply: bytes | Exception | None
 ) -> PublishResult | PublishError:
     if reply is None:
-        return unavailable(request, _HELD_BACK)
+        return build_error(request, _HELD_BACK)
     if isinstance(reply, Exception):
         return _rejected(request, reply, certain=False)
     outcome, epoch, stream_id, prev, *duplicate = reply.split(b" ")
@@ -314,20 +316,11 @@ def _parse_result(
     )
 
 
-def unavailable(request: PublishRequest, problem: str, *, certain: bool = True) -> PublishError:
-    """Build the result of a publish that may succeed later."""
-    return PublishError(
-        channel=request.channel, code="broker_unavailable", error=problem, certain=certain
-    )
-
-
 def _rejected(request: PublishRequest, error: Exception, *, certain: bool) -> PublishError:
     problem = f"the event cannot be stored in Redis: {error}"
-    return PublishError(
-        channel=request.channel, code="broker_error", error=problem, certain=certain
-    )
+    return build_error(request, problem, code="broker_error", certain=certain)
 
 
 def _fail(events: Iterable[_Event], problem: str, *, certain: bool) -> None:
     for event in events:
-        event.call.set_result(event.index, unavailable(event.request, problem, certain=certain))
+        event.call.set_result(event.index, build_error(event.request, problem, certain=certain))

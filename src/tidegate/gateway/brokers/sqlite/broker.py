@@ -12,7 +12,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from tidegate.checkpoints import CheckpointStore
 from tidegate.errors import BrokerUnavailable
@@ -26,6 +26,7 @@ from tidegate.gateway.brokers.base import (
     PublishRequest,
     PublishResult,
     Snapshot,
+    build_error,
     lookup_policy,
 )
 from tidegate.gateway.brokers.sqlite.rows import (
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
 
+_T = TypeVar("_T")
 _Outcome = tuple[PublishResult | PublishError, Publication | None]
 
 _CHANNEL_ROW_BYTES: Final = 256
@@ -183,11 +185,11 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
     async def _publish(
         self, batch: Sequence[PublishRequest], work: Callable[[SqliteStore, float], list[_Outcome]]
     ) -> list[PublishResult | PublishError]:
-        def fail(problem: str, certain: bool) -> list[PublishError]:
-            return [_unavailable(request, problem, certain=certain) for request in batch]
+        def fail(problem: str, certain: bool) -> list[PublishResult | PublishError]:
+            return [build_error(request, problem, certain=certain) for request in batch]
 
         if self._state != "runs":
-            return [*fail(f"the broker {self._state}", True)]
+            return fail(f"the broker {self._state}", True)
 
         def deliver(outcomes: list[_Outcome], number: int) -> None:
             publication = outcomes[number][1]
@@ -265,15 +267,14 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
             )
             return None if found is None else (found[0], now > found[1] + TOUCH_SECONDS)
 
-        found: tuple[HistoryPage, bool] | None = await self._read(read)
+        found = await self._read(read)
         if found is None:
-            page: HistoryPage = await self._write(
+            return await self._write(
                 lambda store, now: store.history(
                     channel, now, after=after, limit=limit, newest_first=newest_first
                 ),
                 size=_CHANNEL_ROW_BYTES,
             )
-            return page
         if found[1] and self.writable:
             self._writer.submit(Job(lambda store, now: store.touch(channel, now)))
         return found[0]
@@ -281,9 +282,7 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
     async def heads(self, channels: Iterable[str]) -> dict[str, Head]:
         """Return the heads of channels; see `Broker.heads`."""
         names = list(channels)
-        heads: dict[str, Head] | None = await self._read(
-            lambda connection, now: read_heads(connection, names, now)
-        )
+        heads = await self._read(lambda connection, now: read_heads(connection, names, now))
         if heads is None:
             try:
                 heads = await self._write_heads(names)
@@ -304,26 +303,21 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
                 self._sink.on_reset(channel, head)
             return head
 
-        head: Head = await self._write(
+        return await self._write(
             lambda store, now: store.remove_history(channel, now), finish=finish
         )
-        return head
 
     async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
         """Store the state at ``position``; see `Broker.put_snapshot`."""
         policy = lookup_policy(self._sink, channel)
-        snapshot: Snapshot = await self._write(
+        return await self._write(
             lambda store, now: store.put_snapshot(channel, state, position, now, policy),
             size=len(state),
         )
-        return snapshot
 
     async def get_snapshot(self, channel: str) -> Snapshot | None:
         """Return the stored state, if there is one."""
-        snapshot: Snapshot | None = await self._read(
-            lambda connection, _: read_snapshot(connection, channel)
-        )
-        return snapshot
+        return await self._read(lambda connection, _: read_snapshot(connection, channel))
 
     async def add_revocation(self, revocation: Revocation) -> None:
         """See `RevocationStore.add_revocation`."""
@@ -339,21 +333,17 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         return [Revocation(*row) for row in rows]
 
     async def _write_heads(
-        self, names: list[str], finish: Callable[[Any], Any] | None = None
+        self, names: list[str], finish: Callable[[dict[str, Head]], dict[str, Head]] | None = None
     ) -> dict[str, Head]:
         """Return heads, creating missing channels and recording their use."""
-        heads: dict[str, Head] = await self._write(
+        return await self._write(
             lambda store, now: {name: store.head(name, now) for name in names},
             finish=finish,
             size=len(names) * _CHANNEL_ROW_BYTES,
         )
-        return heads
 
     async def _read_existing_heads(self, names: list[str]) -> dict[str, Head] | None:
-        heads: dict[str, Head] | None = await self._read(
-            lambda connection, _: read_heads(connection, names, None)
-        )
-        return heads
+        return await self._read(lambda connection, _: read_heads(connection, names, None))
 
     def _require_running(self) -> None:
         if self._state != "runs":
@@ -361,17 +351,19 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
 
     async def _write(
         self,
-        work: Callable[[SqliteStore, float], Any],
+        work: Callable[[SqliteStore, float], _T],
         *,
-        finish: Callable[[Any], Any] | None = None,
+        finish: Callable[[_T], _T] | None = None,
         size: int = 0,
-    ) -> Any:
+    ) -> _T:
         self._require_running()
-        return await self._writer.do(Job(work, finish=finish, size=size))
+        result: _T = await self._writer.do(Job(work, finish=finish, size=size))
+        return result
 
-    async def _read(self, work: Callable[[sqlite3.Connection, float], Any]) -> Any:
+    async def _read(self, work: Callable[[sqlite3.Connection, float], _T]) -> _T:
         self._require_running()
-        return await self._reader.do(Job(work))
+        result: _T = await self._reader.do(Job(work))
+        return result
 
     def _on_availability(self, up: bool) -> None:
         """Notify the sink from the writer thread."""
@@ -391,12 +383,12 @@ def _append(
     source: str, append: Append[PublishRequest], store: SqliteStore, now: float
 ) -> list[_Outcome]:
     if append.expected is not None and store.read_checkpoint(source) != append.expected:
-        return [(_unavailable(one, "the checkpoint has changed"), None) for one in append.items]
+        return [(build_error(one, "the checkpoint has changed"), None) for one in append.items]
     outcomes: list[_Outcome] = []
     failed: set[str] = set()
     for request in append.items:
         if request.channel in failed:
-            outcomes.append((_unavailable(request, "an earlier event of the channel failed"), None))
+            outcomes.append((build_error(request, "an earlier event of the channel failed"), None))
             continue
         outcomes.append(store.append(request, now))
         if isinstance(outcomes[-1][0], PublishError):
@@ -404,9 +396,3 @@ def _append(
     if append.expected is not None and not failed:
         store.write_checkpoint(source, append.value)
     return outcomes
-
-
-def _unavailable(request: PublishRequest, problem: str, *, certain: bool = True) -> PublishError:
-    return PublishError(
-        channel=request.channel, code="broker_unavailable", error=problem, certain=certain
-    )

@@ -24,6 +24,7 @@ from tidegate.gateway.brokers.base import (
     PublishRequest,
     PublishResult,
     Snapshot,
+    build_error,
 )
 from tidegate.gateway.brokers.memory import KEEP_SECONDS, keep_seconds, make_epoch
 from tidegate.gateway.brokers.sqlite.rows import (
@@ -148,12 +149,8 @@ class SqliteStore:
             with self.savepoint():
                 return self._append(request, now)
         except ITEM_ERRORS as error:
-            return PublishError(
-                channel=request.channel,
-                code="broker_error",
-                error=f"the event cannot be stored: {error}",
-                certain=True,
-            ), None
+            problem = f"the event cannot be stored: {error}"
+            return build_error(request, problem, code="broker_error"), None
 
     def read_checkpoint(self, source: str) -> Checkpoint:
         """Return a writer's checkpoint, creating the store id if it is missing."""
