@@ -27,8 +27,6 @@ from tidegate.stream.requests import BadInput, raw_header
 from tidegate.stream.responses import refuse
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from starlette.requests import Request
     from starlette.responses import Response
 
@@ -36,8 +34,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.addresses import Proxies
     from tidegate.gateway.service import GatewayService
     from tidegate.gateway.subscription import StreamRequest
-
-    Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 class StreamAdmission:

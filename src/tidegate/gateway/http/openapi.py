@@ -519,8 +519,7 @@ def _parameter(
 
 
 def _channel() -> dict[str, Any]:
-    schema = {"type": "string", "pattern": _NAME_PATTERN}
-    return _parameter("channel", "A channel's name.", schema, where="path")
+    return _parameter("channel", "A channel's name.", _NAME, where="path")
 
 
 def _ref(shape: str) -> dict[str, str]:

@@ -14,7 +14,7 @@ from msgspec import UNSET, UnsetType
 from tidegate.errors import InvalidChannelName, InvalidEvent
 from tidegate.gateway.access.grant import SESSION
 from tidegate.gateway.brokers.base import HISTORY_LIMIT, PublishResult
-from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash
+from tidegate.gateway.cursor import epoch_hash, make_slot, name_hash
 from tidegate.gateway.names import checked_name
 from tidegate.gateway.position import is_position
 from tidegate.gateway.publishing import checked_tags
@@ -279,11 +279,7 @@ def parse_history_query(query: QueryParams) -> tuple[str | None, int]:
 
 
 def parse_presence_query(query: QueryParams) -> tuple[str, int]:
-    """Return the cursor and size of a presence page. ``?count=1`` makes the size 0.
-
-    Raises:
-        BadInput: a parameter is invalid.
-    """
+    """Return the cursor and size of a presence page. ``?count=1`` makes the size 0."""
     count, limit = one_of(query, "count"), page_limit(query)
     if count not in {None, "0", "1", "true", "false"}:
         raise BadInput("invalid_count", f"count must be 1 or 0, not {shown(count or '')}")
@@ -318,7 +314,7 @@ def outcome(result: PublishResult | PublishError) -> PublishOutcome:
 
 def channel_cursor(channel: str, epoch: str, position: str) -> str:
     """Return the cursor of a stream of one channel at a position."""
-    return CursorWriter([make_slot(name_hash(channel), epoch_hash(epoch), position)]).text()
+    return make_slot(name_hash(channel), epoch_hash(epoch), position).cursor()
 
 
 # -- helpers -------------------------------------------------------------------------------
