@@ -3,6 +3,7 @@ import asyncio
 import pytest
 from starlette.requests import ClientDisconnect, Request
 
+from tests.servers import eventually
 from tests.stream.driver import make_scope
 from tidegate.errors import AccessDenied
 from tidegate.stream import Drain
@@ -80,6 +81,37 @@ async def test_a_drain_interrupts_a_body_that_is_still_coming():
         with pytest.raises(BodyInterrupted):
             await task
     assert drain.open_streams == 0
+
+
+async def test_a_body_that_ends_during_a_drain_does_not_abort_it():
+    drain = Drain(seconds=0.3)
+    reads = []
+
+    async def receive():
+        await asyncio.wait(reads[:1])
+        return {"type": "http.request", "body": b"ab"}
+
+    ending = Request(make_scope(method="POST"), receive)
+    for request in request_of(ends=False), ending, request_of(ends=False):
+        reads.append(asyncio.create_task(read_body(request, 4, seconds=60, drain=drain)))
+    await eventually(lambda: drain.open_streams == 3)
+    await drain.drain()
+    first, _, last = await asyncio.gather(*reads, return_exceptions=True)
+    assert isinstance(first, BodyInterrupted)
+    assert isinstance(last, BodyInterrupted)
+
+
+async def test_a_body_read_can_be_interrupted_repeatedly():
+    drain = Drain()
+    task = asyncio.create_task(read_body(request_of(ends=False), 4, seconds=60, drain=drain))
+    await eventually(lambda: drain.open_streams)
+    drain.disconnect()
+    while not task.done():
+        await asyncio.sleep(0)
+        if task.cancelling():
+            drain.disconnect()
+    with pytest.raises(BodyInterrupted):
+        await task
 
 
 async def test_a_body_that_was_read_is_forgotten_by_the_drain():

@@ -162,8 +162,8 @@ class Drain:
                 # Closing thousands of streams must not block the event loop.
                 await asyncio.sleep(0)
                 until = loop.time() + _SLICE
-            closing_frame = self._closing_frame((number + self._rng()) / len(streams))
-            self._close(stream, closing_frame)
+            if stream in self._streams:  # It may have ended before its turn.
+                self._close(stream, self._closing_frame((number + self._rng()) / len(streams)))
         if not await self._all_ended(self._close_seconds):
             self.disconnect()
             if not await self._all_ended(_SETTLE_SECONDS):

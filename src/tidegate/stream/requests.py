@@ -167,8 +167,9 @@ class _BodyRead:
         self.disconnect()
 
     def disconnect(self) -> None:
-        self.interrupted = True
-        self.scope.reschedule(asyncio.get_running_loop().time())
+        if not self.scope.expired():
+            self.interrupted = True
+            self.scope.reschedule(asyncio.get_running_loop().time())
 
 
 async def read_body(
