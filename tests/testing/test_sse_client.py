@@ -84,6 +84,16 @@ async def test_a_stream_ends_and_has_its_head(client):
         assert stream.last_event_id == "3"
 
 
+async def test_an_app_that_returns_with_a_full_buffer_loses_no_event():
+    async with SseClient(APP).stream("/numbers?n=200") as stream:
+        seen = []
+        async for event in stream:
+            seen.append(event.data)
+            for _ in range(20):  # The app runs ahead.
+                await asyncio.sleep(0)
+    assert seen == [*range(1, 201), "plain text"]
+
+
 async def test_events_can_be_iterated(client):
     events = client.events("/numbers?n=1")
     assert [event.type async for event in events] == ["n", "message"]

@@ -192,6 +192,7 @@ class _AppResponse:
         self._begun = asyncio.Event()
         self._chunks: asyncio.Queue[bytes | None] = asyncio.Queue(_CHUNKS)
         self._asked = False
+        self._returned = False
         self._gone = asyncio.Event()
 
     async def receive(self) -> dict[str, Any]:
@@ -242,16 +243,18 @@ class _AppResponse:
 
     def ended(self) -> None:
         """End the body because the app has returned."""
-        if self._chunks.full():
-            self._chunks.get_nowait()
-        self._chunks.put_nowait(None)
+        self._returned = True
+        if self._chunks.empty():
+            self._chunks.put_nowait(None)
 
     def leave(self) -> None:
         """Disconnect the client."""
         self._gone.set()
 
     async def chunks(self) -> AsyncGenerator[bytes, None]:
-        while (chunk := await self._chunks.get()) is not None:
+        while not (self._returned and self._chunks.empty()):
+            if (chunk := await self._chunks.get()) is None:
+                return
             yield chunk
 
 
