@@ -85,15 +85,16 @@ async def test_a_drain_interrupts_a_body_that_is_still_coming():
 
 async def test_a_body_that_ends_during_a_drain_does_not_abort_it():
     drain = Drain(seconds=0.3)
-    reads = []
 
     async def receive():
         await asyncio.wait(reads[:1])
         return {"type": "http.request", "body": b"ab"}
 
     ending = Request(make_scope(method="POST"), receive)
-    for request in request_of(ends=False), ending, request_of(ends=False):
-        reads.append(asyncio.create_task(read_body(request, 4, seconds=60, drain=drain)))
+    reads = [
+        asyncio.create_task(read_body(request, 4, seconds=60, drain=drain))
+        for request in (request_of(ends=False), ending, request_of(ends=False))
+    ]
     await eventually(lambda: drain.open_streams == 3)
     await drain.drain()
     first, _, last = await asyncio.gather(*reads, return_exceptions=True)

@@ -7,7 +7,6 @@ import logging
 import math
 import threading
 import time
-from asyncio import _get_running_loop
 from contextlib import suppress
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
@@ -73,7 +72,7 @@ class MemoryBudget:
     def track(self, history: History) -> None:
         """Register a history, which will be trimmed on the caller's event loop. Idempotent."""
         with self._lock:
-            self._histories[history] = _get_running_loop()
+            self._histories[history] = _running_loop()
 
     def reserve(self, user: MemoryUser) -> None:
         """Register memory that cannot be trimmed and enforces its own limit."""
@@ -97,7 +96,7 @@ class MemoryBudget:
         if share is None:
             return
         excess = reserved + sum(sizes) - target
-        current = _get_running_loop()
+        current = _running_loop()
         for history, size in zip(histories, sizes, strict=True):
             if size <= share:
                 continue
@@ -129,6 +128,13 @@ def _fair_share(sizes: list[int], available: int) -> int | None:
             return share
         available -= size
     return None
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 history_budget: Final = MemoryBudget()
