@@ -18,10 +18,11 @@ from tidegate.backends.jetstream import StoreFull, digest, expire_after, map_con
 from tidegate.backends.nats import Outgoing
 from tidegate.errors import BrokerUnavailable, UnknownPayload
 from tidegate.events.codec import decode
-from tidegate.events.consumer import Consumer, Message
+from tidegate.events.consumer import Message
 from tidegate.events.dlq import describe_error
 from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.patterns import Pattern
+from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.jetstream.dead_letters import store_letter
 from tidegate.events.transports.jetstream.ordering import Delivery, KeyOrder, Survey
 from tidegate.events.transports.jetstream.store import ONLY_FOR, read_floor, translate_errors
@@ -47,7 +48,7 @@ _ERROR_PAUSE: Final = 0.25
 _ATTEMPTS_TTL: Final = 86_400.0
 
 
-class Subscription:
+class Subscription(GroupSubscription):
     """Feeds a `Consumer`, and is the `MessageSource` of its messages."""
 
     def __init__(
@@ -58,14 +59,7 @@ class Subscription:
         deliver: Deliver,
         outcomes: Counter[str],
     ) -> None:
-        self._wakeup = asyncio.Event()
-        self.consumer = Consumer(
-            spec,
-            deliver,
-            handler_timeout=config.handler_timeout,
-            outcomes=outcomes,
-            wake=self._wakeup.set,
-        )
+        super().__init__(spec, deliver, config.handler_timeout, outcomes)
         self._store = store
         self._connection = store.connection
         self._config = config
@@ -87,7 +81,6 @@ class Subscription:
         self._stream_created = self._instance = self._floor_time = ""
         self._generation = self._floor_generation = store.events.generation
         self._pull_limits: dict[str, int] = {}
-        self._leaving = False
 
     async def join(self) -> None:
         """Create the durable consumer if it is new, and apply ``claim_idle``."""
@@ -96,15 +89,6 @@ class Subscription:
         if config["ack_wait"] != (ack_wait := round(self._config.claim_idle * 1e9)):
             await self._store.configure_consumer("update", config | {"ack_wait": ack_wait})
             self._ack_wait = self._config.claim_idle
-
-    async def unsubscribe(self) -> None:
-        """Start no more handler calls. `run` returns once the running ones have finished."""
-        self.consumer.close()
-
-    def leave(self) -> None:
-        """Make `run` return without waiting for handlers."""
-        self._leaving = True
-        self.consumer.close()
 
     async def run(self) -> None:
         """Read until the subscription ends, then release what was not handled."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from msgspec.structs import asdict
@@ -18,22 +17,20 @@ from tidegate.errors import (
     InvalidConfig,
     TransportUnavailable,
 )
-from tidegate.events.shutdown import combine_errors
-from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
+from tidegate.events.transports.base import GroupInfo, StreamInfo
+from tidegate.events.transports.consumer_groups import GroupTransport
 from tidegate.events.transports.jetstream.dead_letters import JetStreamDeadLetters
 from tidegate.events.transports.jetstream.publisher import store_events
 from tidegate.events.transports.jetstream.retention import Retention
 from tidegate.events.transports.jetstream.store import Store, translate_errors
 from tidegate.events.transports.jetstream.subscription import Subscription
-from tidegate.events.transports.relay_target import RelayTarget
-from tidegate.health import Health, Monitored, Problems, describe_problem
+from tidegate.health import describe_problem
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tidegate.checkpoints import Append, Checkpoint
     from tidegate.config.events import EventsConfig
-    from tidegate.events.dispatch import Dispatcher
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
     from tidegate.events.transports.relay_target import Entry
 
@@ -43,7 +40,7 @@ _LEAVE_TIMEOUT: Final = 2.0
 _CHECK_INTERVAL: Final = 1.0
 
 
-class JetStreamTransport(RelayTarget, Monitored):
+class JetStreamTransport(GroupTransport[Subscription]):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
@@ -55,24 +52,15 @@ class JetStreamTransport(RelayTarget, Monitored):
         healthy: whether the stream's leader responded to the last periodic check.
     """
 
-    capabilities = Capabilities(
-        durable=True, ordered=True, at_least_once=True, supports_groups=True
-    )
-
     def __init__(self, url: str, *, name: str = "jetstream", **settings: Any) -> None:
         with translate_errors():
             overrides = {"events": {"transports": {"jetstream": settings}}}
             self._config = load_config(environ={}, overrides=overrides).events.transports.jetstream
             self._url = NatsUrl.parse(url)
-        self.name = name
-        self.healthy = False
-        self._problem = "The transport is not running."
+        super().__init__(name)
         self.dead_letters = JetStreamDeadLetters(self._get_store)
         self.attempt_timeout = self._config.handler_timeout + self._config.claim_idle
         self._store: Store | None = None
-        self._subscriptions: dict[asyncio.Task[None], Subscription] = {}
-        self._consuming = self._over_limit = False
-        self._outcomes: Counter[str] = Counter()
 
     @classmethod
     def from_config(cls, config: EventsConfig) -> Self:
@@ -82,11 +70,6 @@ class JetStreamTransport(RelayTarget, Monitored):
                 "[events.transports.jetstream] needs a server. Set url in [events.nats]."
             )
         return cls(config.nats.url, **asdict(config.transports.jetstream))
-
-    @property
-    def dispatchers(self) -> list[Dispatcher]:
-        """The dispatcher of each subscription."""
-        return [one.consumer.dispatcher for one in self._subscriptions.values()]
 
     async def start(self) -> None:
         """Connect. Raises `TransportUnavailable`, or `InvalidConfig` for an unsuitable server."""
@@ -100,25 +83,6 @@ class JetStreamTransport(RelayTarget, Monitored):
         self._store = store
         self.healthy = self._consuming = True
         store.connection.spawn(self._maintain(store))
-
-    async def stop_consuming(self, timeout: float) -> None:  # noqa: ASYNC109
-        """Stop reading and wait for running handlers. Publishing keeps working until `stop`."""
-        if not self._consuming:
-            return
-        self._consuming = False
-        stops = [one.consumer.stop(timeout) for one in self._subscriptions.values()]
-        results = await asyncio.gather(*stops, return_exceptions=True)
-        if problem := combine_errors(
-            [one for one in results if isinstance(one, Exception)], timeout
-        ):
-            raise problem
-
-    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
-        """Stop consuming, release unhandled events to their groups, and disconnect."""
-        try:
-            await self.stop_consuming(timeout)
-        finally:
-            await self._disconnect()
 
     async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
         """Store events in order. After one is rejected, the later ones of its key are too."""
@@ -173,23 +137,6 @@ class JetStreamTransport(RelayTarget, Monitored):
         ]
         return [StreamInfo(stream=store.events.name, length=length, groups=groups)]
 
-    def find_problems(self) -> Problems:
-        """Return the state of the server and of each handler."""
-        handlers = (
-            one.consumer.health.find_problems for one in self._subscriptions.copy().values()
-        )
-        return {
-            self.name: None if self.healthy else self._problem,
-            **Health(*handlers).find_problems(),
-        }
-
-    def readings(self) -> dict[str, Any]:
-        """Return the metrics, for ``gateway.metrics(transport.readings)``."""
-        return {
-            "events_consumed": {(name,): count for name, count in self._outcomes.copy().items()},
-            "event_streams_over_limit": int(self._over_limit),
-        }
-
     def _get_store(self) -> Store:
         if self._store is None:
             raise BusStopped
@@ -230,7 +177,7 @@ class JetStreamTransport(RelayTarget, Monitored):
                 await store.events.probe()
                 await store.check_consumers()
                 await retention.run_due()
-                self._over_limit = retention.over_limit
+                self._over_limit = {store.events.name} if retention.over_limit else set()
                 self.healthy = True
             except Exception as error:  # noqa: BLE001 - tried again after the interval
                 if self.healthy:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
 from tidegate.errors import BusStopped, TransportUnavailable
-from tidegate.events.consumer import Consumer
 from tidegate.events.patterns import Pattern, is_pattern
+from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.redis_stream.reader import Reader
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ _SHORT_BLOCK: Final = 0.05
 _ERROR_PAUSE: Final = 0.25
 
 
-class Subscription:
+class Subscription(GroupSubscription):
     """One Redis consumer. It holds one blocking connection, whatever the number of streams."""
 
     def __init__(
@@ -37,22 +37,14 @@ class Subscription:
         deliver: Deliver,
         outcomes: Counter[str],
     ) -> None:
+        super().__init__(spec, deliver, store.config.handler_timeout, outcomes)
         self.group = group
         self.readers: dict[str, Reader] = {}
-        self._wakeup = asyncio.Event()
-        self.consumer = Consumer(
-            spec,
-            deliver,
-            handler_timeout=store.config.handler_timeout,
-            outcomes=outcomes,
-            wake=self._wakeup.set,
-        )
         self._store = store
         self._name = f"{store.config.consumer_id}-{uuid4().hex}"
         self._pattern = Pattern(spec.pattern)
         self._watchers: set[asyncio.Task[None]] = set()
         self._watched: set[str] = set()
-        self._leaving = False
 
     async def join(self) -> None:
         """Create the group on the streams that are known now."""
@@ -70,15 +62,6 @@ class Subscription:
             if stream not in self.readers and self._pattern.matches(store.parse_key(stream)[0]):
                 self.readers[stream] = Reader(store, stream, self.group, self._name, self.consumer)
                 self._wakeup.set()
-
-    async def unsubscribe(self) -> None:
-        """Start no more handler calls. `run` returns once the running ones have finished."""
-        self.consumer.close()
-
-    def leave(self) -> None:
-        """Make `run` return without waiting for handlers."""
-        self._leaving = True
-        self.consumer.close()
 
     async def run(self, reapers: asyncio.Semaphore) -> None:
         """Read until the subscription ends, then release what was not handled."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import Counter, deque
+from collections import deque
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
@@ -23,20 +23,19 @@ from tidegate.errors import (
     TransportUnavailable,
 )
 from tidegate.events.codec import encode
-from tidegate.events.shutdown import combine_errors
-from tidegate.events.transports.base import Capabilities, GroupInfo, StreamInfo
+from tidegate.events.transports.base import GroupInfo, StreamInfo
+from tidegate.events.transports.consumer_groups import GroupTransport
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
 from tidegate.events.transports.redis_stream.store import RedisFull, Store
 from tidegate.events.transports.redis_stream.subscription import Subscription
-from tidegate.events.transports.relay_target import Entry, RelayTarget
-from tidegate.health import Health, Monitored, Problems, describe_problem
+from tidegate.health import describe_problem
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from tidegate.config.events import EventsConfig
-    from tidegate.events.dispatch import Dispatcher
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
+    from tidegate.events.transports.relay_target import Entry
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
@@ -47,7 +46,7 @@ _LEAVE_TIMEOUT: Final = 2.0
 _WARNING_INTERVAL: Final = 60.0
 
 
-class RedisStreamTransport(RelayTarget, Monitored):
+class RedisStreamTransport(GroupTransport[Subscription]):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
@@ -58,10 +57,6 @@ class RedisStreamTransport(RelayTarget, Monitored):
     Attributes:
         healthy: whether Redis responded to the last periodic check.
     """
-
-    capabilities = Capabilities(
-        durable=True, ordered=True, at_least_once=True, supports_groups=True
-    )
 
     def __init__(self, url: str, *, name: str = "redis_stream", **settings: Any) -> None:
         try:
@@ -75,17 +70,11 @@ class RedisStreamTransport(RelayTarget, Monitored):
                 f"idle_group_retention ({config.idle_group_retention:g} s) could delete active "
                 f"groups. Use at least three times block_timeout ({3 * config.block_timeout:g} s)."
             )
-        self.name = name
-        self.healthy = False
-        self._problem = "The transport is not running."
+        super().__init__(name)
         self.dead_letters = RedisDeadLetters(self._store)
         self.attempt_timeout = config.handler_timeout + config.claim_idle + config.claim_interval
         self._config = config
-        self._subscriptions: dict[asyncio.Task[None], Subscription] = {}
         self._maintenance: asyncio.Task[None] | None = None
-        self._consuming = False
-        self._outcomes: Counter[str] = Counter()
-        self._over_limit: set[str] = set()
         self._warn_at = 0.0
 
     @classmethod
@@ -97,36 +86,12 @@ class RedisStreamTransport(RelayTarget, Monitored):
             )
         return cls(config.redis.url, **asdict(config.transports.redis_stream))
 
-    @property
-    def dispatchers(self) -> list[Dispatcher]:
-        """The dispatcher of each subscription."""
-        return [one.consumer.dispatcher for one in self._subscriptions.values()]
-
     async def start(self) -> None:
         """Connect. Raises `TransportUnavailable` if Redis does not respond."""
         await self._store.open()
         self.healthy = self._consuming = True
         self._reapers = asyncio.Semaphore(self._config.reaper_concurrency)
         self._maintenance = asyncio.create_task(self._maintain(), name="tidegate stream upkeep")
-
-    async def stop_consuming(self, timeout: float) -> None:  # noqa: ASYNC109
-        """Stop reading and wait for running handlers. Publishing keeps working until `stop`."""
-        if not self._consuming:
-            return
-        self._consuming = False
-        stops = [one.consumer.stop(timeout) for one in self._subscriptions.values()]
-        results = await asyncio.gather(*stops, return_exceptions=True)
-        if problem := combine_errors(
-            [one for one in results if isinstance(one, Exception)], timeout
-        ):
-            raise problem
-
-    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
-        """Stop consuming, release unhandled entries to their groups, and disconnect."""
-        try:
-            await self.stop_consuming(timeout)
-        finally:
-            await self._disconnect()
 
     async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
         """Append events to their streams, in batches."""
@@ -210,23 +175,6 @@ class RedisStreamTransport(RelayTarget, Monitored):
         """List the streams with their groups."""
         found = await asyncio.gather(*map(self._inspect, await self._store.list_streams()))
         return [info for info in found if info is not None]
-
-    def find_problems(self) -> Problems:
-        """Return the state of the server and of each handler."""
-        handlers = (
-            one.consumer.health.find_problems for one in self._subscriptions.copy().values()
-        )
-        return {
-            self.name: None if self.healthy else self._problem,
-            **Health(*handlers).find_problems(),
-        }
-
-    def readings(self) -> dict[str, Any]:
-        """Return the metrics, for ``gateway.metrics(transport.readings)``."""
-        return {
-            "events_consumed": {(name,): count for name, count in self._outcomes.copy().items()},
-            "event_streams_over_limit": len(self._over_limit),
-        }
 
     async def _disconnect(self) -> None:
         tasks = [*self._subscriptions, *filter(None, [self._maintenance])]
