@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.base import BusContext
     from tidegate.events.transports.outbox.claims import Claim
-    from tidegate.events.transports.outbox.sender import Enqueue
+    from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
     from tidegate.events.transports.outbox.writer import Writer
 
 
@@ -89,7 +89,7 @@ class Relay:
         self._gateways: dict[Claim, RelayTarget] = {}
         self._standby: set[Claim] = set()
 
-    def add_lanes(self, counts: Counter[tuple[str, str]], queue: Enqueue | None) -> None:
+    def add_lanes(self, counts: Counter[tuple[str, str]], queue: HandlerQueue | None) -> None:
         """Create a lane for each transport. ``queue`` takes the rows for in-process handlers.
 
         A transport that no route names gets rows only while no other relay has a route for it.

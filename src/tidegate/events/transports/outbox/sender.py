@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict, deque
 from operator import is_
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.transports.base import BusContext
+    from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
     from tidegate.events.transports.outbox.row import Row
 
     Results = Sequence[BaseException | None]
@@ -193,27 +194,10 @@ def _find_owners(items: list[Item], frames: list[Frame], given: Sequence[Frame])
     ]
 
 
-class Enqueue(Protocol):
-    """A queue in the outbox's database, for the transports that ``targets`` names."""
-
-    targets: set[str]
-
-    def expect(self, target: str, frames: Sequence[Frame], /) -> None:
-        """Prepare for `enqueue`, in the bus's event loop."""
-
-    async def enqueue(
-        self, connection: AsyncConnection, target: str, events: Sequence[tuple[Row, Frame]], /
-    ) -> None:
-        """Add events in the transaction that records their delivery."""
-
-    def wake(self) -> None:
-        """Note that this transaction has committed."""
-
-
 class QueueSender(Sender):
     """Moves events to the queues of in-process handlers, in the transaction that records them."""
 
-    def __init__(self, target: str, context: BusContext, queue: Enqueue) -> None:
+    def __init__(self, target: str, context: BusContext, queue: HandlerQueue) -> None:
         super().__init__(target, context)
         self._queue = queue
         self._events: list[tuple[Row, Frame]] = []

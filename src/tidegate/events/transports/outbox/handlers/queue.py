@@ -18,6 +18,7 @@ from tidegate.events.patterns import Pattern
 from tidegate.events.transports.outbox.handlers.jobs import JobStore
 from tidegate.events.transports.outbox.handlers.registry import Identity
 from tidegate.events.transports.outbox.handlers.worker import Worker
+from tidegate.health import Health, Problems
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.lease import Lease
     from tidegate.events.transports.outbox.row import Row
     from tidegate.events.transports.outbox.writer import Writer
-    from tidegate.health import Problems
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
@@ -110,7 +110,10 @@ class HandlerQueue:
                 await self._registry.register(self._local())
 
     def expect(self, target: str, frames: Sequence[Frame]) -> None:
-        """Activate the unrouted subscriptions that match events which `enqueue` is about to get."""
+        """Activate the unrouted subscriptions that match events which `enqueue` is about to get.
+
+        Call it in the bus's event loop.
+        """
         types = {frame.envelope.type for frame in frames}
         for one in list(self._unrouted):
             if one.target == target and any(map(Pattern(one.pattern).matches, types)):
@@ -163,11 +166,8 @@ class HandlerQueue:
 
     def find_problems(self) -> Problems:
         """Return the state of the handlers that run jobs."""
-        found: dict[str, str | None] = {}
-        for worker, _ in self._running.copy().values():
-            for part, problem in worker.health.find_problems().items():
-                found[part] = found.get(part) or problem
-        return found
+        handlers = (worker.health.find_problems for worker, _ in self._running.copy().values())
+        return Health(*handlers).find_problems()
 
     @property
     def started(self) -> bool:
