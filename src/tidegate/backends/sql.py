@@ -21,6 +21,7 @@ from tidegate.errors import DatabaseUnavailable, InvalidConfig, MissingExtra, Sc
 
 try:
     import sqlalchemy as sa
+    from sqlalchemy.dialects import postgresql
     from sqlalchemy.ext.asyncio import create_async_engine
 except ImportError as error:
     raise MissingExtra("sqlalchemy", "sql") from error
@@ -234,6 +235,12 @@ class Database:
             )
         return sa.func.strftime("%Y-%m-%d %H:%M:%f000", "now", f"{offset:.3f} seconds", type_=time)
 
+    def insert_new(self, table: sa.Table) -> sa.Insert:
+        """Return an INSERT that skips the rows whose key exists."""
+        if self.dialect == "postgresql":
+            return postgresql.insert(table).on_conflict_do_nothing()
+        return table.insert().prefix_with("IGNORE" if self.dialect == "mysql" else "OR IGNORE")
+
     def missing_tables(self) -> SchemaMismatch:
         """Return the error for a database without Tidegate's tables."""
         return SchemaMismatch(f"Tidegate's tables are missing in {self}. {self.migration_advice}")
@@ -335,6 +342,18 @@ def _report_ignored(database: str, options: tuple[str, ...]) -> None:
 def as_utc(time: datetime) -> datetime:
     """Return a stored time in UTC. MySQL and SQLite return it without a zone."""
     return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
+
+
+def describe_connection(connection: sa.Connection) -> tuple[str, str | None, bool]:
+    """Return the dialect, the database name or SQLite path, and whether statements autocommit."""
+    pooled: Any = connection.connection
+    dialect = DIALECTS.get(connection.dialect.name, connection.dialect.name)
+    autocommit = connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
+    name = connection.engine.url.database
+    if dialect == "sqlite":
+        autocommit = autocommit and not pooled.driver_connection.in_transaction
+        name = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
+    return dialect, name, autocommit
 
 
 def describe_failure(error: BaseException) -> str:

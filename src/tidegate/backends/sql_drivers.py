@@ -87,7 +87,7 @@ class PostgresConnector:
         url = sa.URL.create("postgresql", url.username, url.password, database=url.database)
         self._url = url.set(query=query).difference_update_query(_FOREIGN_OPTIONS)
 
-    async def connect(self, **_: object) -> Any:
+    async def connect(self) -> Any:
         """Return a connection to the first host that responds and suits the URL."""
         url, options = self._url.difference_update_query(_LIBPQ_OPTIONS), {}
         if url.query.get("sslrootcert") == "system":
@@ -166,7 +166,7 @@ class MySqlConnector:
         self._mode = mode
         self._encrypt = mode not in (None, "disable")
 
-    async def connect(self, **_: object) -> Any:
+    async def connect(self) -> Any:
         """Return a connection."""
         url = self._url.set(drivername="mysql+asyncmy")
         dialect: Any = url.get_dialect()

@@ -66,8 +66,7 @@ class Store:
             ).returning(table.c.status)
         else:
             chosen = table.c.event_id.in_(sa.bindparam("ids", expanding=True))
-            ignore = "IGNORE" if database.dialect == "mysql" else "OR IGNORE"
-            self._insert = table.insert().prefix_with(ignore).values(values)
+            self._insert = database.insert_new(table).values(values)
         self._insert = self._insert.execution_options(preserve_rowcount=True)
         chosen &= table.c.group_name == group
         owned, processing = table.c.lock_id == lock, table.c.status == "processing"

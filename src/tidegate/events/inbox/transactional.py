@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from tidegate.backends.sql import DIALECTS, TIMEOUT, Database, describe_failure
+from tidegate.backends.sql import TIMEOUT, Database, describe_connection, describe_failure
 from tidegate.backends.sql_pool import borrow_connection
 from tidegate.backends.sql_watchdog import SILENT
 from tidegate.errors import EventBusError, InboxInProgress, InvalidConfig
@@ -225,15 +225,11 @@ class TransactionalInbox:
         return sessionmaker(self._sync_engine)
 
     def _check(self, session: Session) -> None:
+        database = self._database
         with session:
-            connection, database = session.connection(), self._database
-            dialect, name = DIALECTS.get(connection.dialect.name), connection.engine.url.database
-            pooled: Any = connection.connection
-            autocommit = connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
-            if dialect == "sqlite":
-                autocommit = autocommit and not pooled.driver_connection.in_transaction
-                path = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
-                name = str(Path(path).resolve()) if path else ":memory:"
+            dialect, name, autocommit = describe_connection(session.connection())
+        if dialect == "sqlite":
+            name = str(Path(name).resolve()) if name else ":memory:"
         if dialect != database.dialect or (name and database.name and name != database.name):
             raise InvalidConfig(
                 f"session_factory connects to the database {name!r}, but the inbox is in "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tidegate.backends.postgres_schema import quote_name
 from tidegate.channel.names import RESERVED_TYPES
 from tidegate.events.envelope import DLQ_PREFIX, MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_TYPE
 
@@ -62,7 +63,7 @@ END
 
 def build_publish_function(schema: str | None) -> str:
     """Return a PL/pgSQL block that installs the function beside the outbox table."""
-    prefix = "" if schema is None else '"' + schema.replace('"', '""').replace("'", "''") + '".'
+    prefix = "" if schema is None else quote_name(schema).replace("'", "''") + "."
     # An untyped literal selects the overload for text.
     return f"""
 DECLARE

@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
-from sqlalchemy.dialects import postgresql
 
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.tables import RELAY_VERSION
@@ -268,11 +267,7 @@ class Lease:
     async def _insert_missing(
         self, connection: AsyncConnection, table: sa.Table, keys: frozenset[int]
     ) -> None:
-        if self._database.dialect == "postgresql":
-            insert: sa.Insert = postgresql.insert(table).on_conflict_do_nothing()
-        else:
-            ignore = "IGNORE" if self._database.dialect == "mysql" else "OR IGNORE"
-            insert = table.insert().prefix_with(ignore)
+        insert = self._database.insert_new(table)
         if missing := keys.difference(await connection.scalars(sa.select(table))):
             await connection.execute(insert.values([{table.c[0].name: n} for n in sorted(missing)]))
 

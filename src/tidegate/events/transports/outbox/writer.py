@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.util import await_only
 
-from tidegate.backends.sql import DIALECTS, Database, is_missing_table
+from tidegate.backends.sql import DIALECTS, Database, describe_connection, is_missing_table
 from tidegate.errors import DatabaseUnavailable, MissingExtra, SchemaMismatch, TxRequired
 from tidegate.events.codec import encode
 from tidegate.events.transports.outbox.notifier import Notifier
@@ -172,13 +172,7 @@ class Writer:
         connection = tx if isinstance(tx, sa.Connection) else self._choose_connection(tx, rows)
         if not connection.in_transaction():
             connection.begin()
-        pooled: Any = connection.connection
-        dialect = DIALECTS.get(connection.dialect.name, connection.dialect.name)
-        autocommit = connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
-        name = connection.engine.url.database
-        if dialect == "sqlite":
-            autocommit = autocommit and not pooled.driver_connection.in_transaction
-            name = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
+        dialect, name, autocommit = describe_connection(connection)
         self._check(rows, dialect, name, autocommit=autocommit)
         self._prepare(connection, rows)
         session = tx if isinstance(tx, Session) else None

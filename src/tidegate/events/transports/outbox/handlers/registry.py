@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import uuid4
 
 import sqlalchemy as sa
-from sqlalchemy.dialects import postgresql
 
 from tidegate.backends.sql import TIMEOUT
 from tidegate.events.patterns import Pattern
@@ -294,7 +293,8 @@ class Registry:
         if ids:
             source = sa.select(*job.c[names], sa.literal(to.id))
             source = source.where(job.c.handler == rows[0].handler, job.c.id.in_(ids))
-            await connection.execute(self._insert_new(job).from_select([*names, "handler"], source))
+            insert = self._database.insert_new(job).from_select([*names, "handler"], source)
+            await connection.execute(insert)
             await self._update(connection, [to.id], revision=uuid4().hex)
         return ids
 
@@ -326,14 +326,9 @@ class Registry:
 
     async def _insert(self, connection: AsyncConnection, identity: Identity) -> None:
         times = dict.fromkeys(("created_at", "seen_at", "newest_peer_at"), self._database.now())
-        insert = self._insert_new(self._handler).values(id=identity.id, **identity._asdict())
+        insert = self._database.insert_new(self._handler)
+        insert = insert.values(id=identity.id, **identity._asdict())
         await connection.execute(insert.values(state="ended", successors="", revision="", **times))
-
-    def _insert_new(self, table: sa.Table) -> sa.Insert:
-        if self._database.dialect == "postgresql":
-            return postgresql.insert(table).on_conflict_do_nothing()
-        ignore = "IGNORE" if self._database.dialect == "mysql" else "OR IGNORE"
-        return table.insert().prefix_with(ignore)
 
     async def _update(self, connection: AsyncConnection, ids: Collection[str], **new: Any) -> None:
         handler = self._handler
