@@ -44,7 +44,11 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class Append(msgspec.Struct, Generic[_Item], frozen=True):
-    """Items for one partition. Without ``expected``, no checkpoint is compared or written."""
+    """Items for one partition.
+
+    Without ``expected``, no checkpoint is compared or written, and ``partition`` is ignored: each
+    item goes to its channel's partition.
+    """
 
     items: Sequence[_Item]
     partition: int = 0

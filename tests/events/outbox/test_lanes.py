@@ -22,6 +22,7 @@ from tests.events.outbox.support import (
     until_history,
     until_status,
 )
+from tests.redis_servers import redis_cluster
 from tests.servers import eventually
 from tidegate import Gateway
 from tidegate.events import Permanent, TransportUnavailable
@@ -255,6 +256,18 @@ async def test_a_gateway_with_another_broker_stands_by_until_the_first_stops(
         await second.publish(to_channels(20))
         await until_history(two, [20])
         assert await stream_status(two) == 200
+
+
+@pytest.mark.backends
+@sqlite_only
+async def test_a_database_without_the_new_tables_delivers_to_redis_cluster(url):
+    for table in Tables(sa.MetaData()).added:
+        await sql(url, f"DROP TABLE {table.name}")
+    with redis_cluster() as cluster:
+        async with Gateway(cluster.url) as gateway, live_bus(url, LiveTransport(gateway)) as bus:
+            await bus.publish_batch([to_channels(n, "a", "b") for n in range(10)], key="k")
+            for channel in "ab":
+                await until_history(gateway, list(range(10)), channel)
 
 
 async def test_a_database_without_the_new_tables_works_and_can_be_upgraded_live(url, caplog):

@@ -140,6 +140,27 @@ async def test_the_partitions_of_a_cluster_advance_over_http():
             assert {after[n].value for n in groups} == {"1"}
 
 
+@pytest.mark.backends
+async def test_events_and_gaps_without_a_checkpoint_reach_every_partition_of_a_cluster():
+    class Overriding(LiveTransport):
+        async def publish(self, frames):
+            return await super().publish(frames)
+
+    with redis_cluster() as cluster:
+        async with create_gateway(cluster.url) as gateway:
+            for transport in LiveTransport, Overriding:
+                names = [f"{transport.__name__}{n}" for n in range(5)]
+                entries = [
+                    *(entry(1, name) for name in names),
+                    *(Entry(None, name, "row-1") for name in names),
+                    *(entry(2, name) for name in names),
+                ]
+                async with started(transport(gateway)) as live:
+                    assert await append(live, *entries) == [None] * len(entries)
+                for name in names:
+                    assert await stored(gateway, name) == [1, RESYNC, 2]
+
+
 async def test_limits_and_namespaces_do_not_apply_to_gaps():
     gateway = create_gateway(max_event_bytes=1, namespaces=[Namespace()])
     async with gateway, started(LiveTransport(gateway)) as live:

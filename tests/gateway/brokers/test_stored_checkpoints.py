@@ -105,5 +105,9 @@ async def test_cluster_partitions_fail_independently():
             index = partition_of("a", 128)
             stored(await append(broker, (await broker.read_checkpoints("s"))[index], None, index))
             assert len((await broker.history("a")).publications) == 2
+            other = (await broker.read_checkpoints("s"))[index - 1]
+            for wrong in index - 1, 128:
+                assert codes(await append(broker, other, None, wrong)) == ["broker_unavailable"] * 2
+            assert (await broker.read_checkpoints("s"))[index - 1] == other
             redis.primaries[1].freeze()
             assert 40 < (await broker.read_checkpoints("s")).count(None) < 128

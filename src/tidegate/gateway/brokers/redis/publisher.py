@@ -14,6 +14,7 @@ from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.redis.layout import encode_policy, to_position
+from tidegate.gateway.brokers.redis.router import gather_all
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Sequence
@@ -121,11 +122,32 @@ class BatchPublisher:
         self, source: str, append: Append[PublishRequest]
     ) -> list[PublishResult | PublishError]:
         """Store events and their checkpoint in consecutive batches, without queueing."""
-        partition = self._router.layout.partitions[append.partition]
+        layout = self._router.layout
+        groups: dict[Partition, list[int]] = {}
+        for index, request in enumerate(append.items):
+            groups.setdefault(layout.locate(request.channel), []).append(index)
+        if append.expected is not None:
+            exists = 0 <= append.partition < len(layout.partitions)
+            if exists:
+                groups.setdefault(layout.partitions[append.partition], [])
+            if not exists or len(groups) > 1:  # The writer assumes other partitions.
+                return [build_error(request, _MISMATCH) for request in append.items]
         call = _Call(len(append.items), self._loop.create_future())
+        await gather_all(self._append_to(source, append, *group, call) for group in groups.items())
+        return call.results
+
+    async def _append_to(
+        self,
+        source: str,
+        append: Append[PublishRequest],
+        partition: Partition,
+        indexes: list[int],
+        call: _Call,
+    ) -> None:
         queue: deque[_Event] = deque()
         failed: set[str] = set()
-        for index, request in enumerate(append.items):
+        for index in indexes:
+            request = append.items[index]
             try:
                 if request.channel in failed:
                     call.set_result(index, build_error(request, _HELD_BACK))
@@ -158,7 +180,6 @@ class BatchPublisher:
                 expected = following
             if not queue:
                 break
-        return call.results
 
     async def _append_batch(
         self, partition: Partition, events: list[_Event], fence: list[str]
