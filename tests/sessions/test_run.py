@@ -154,6 +154,20 @@ async def test_a_cancelled_run_closes_its_generator_and_says_so(runs, channel):
     assert channel.last_event_id == 0
 
 
+async def test_a_run_cancelled_before_it_starts_closes_its_source(runs, channel):
+    source = Source()
+    numbers = source.numbers()
+    source.gate.release()
+    await anext(numbers)
+    source.gate.release()
+    run = runs.start("s", channel, numbers)
+    run.cancel()
+    with pytest.raises(RunCancelled):
+        await run.wait()
+    assert source.closed
+    assert channel.last_event_id == 0
+
+
 async def test_a_generator_under_which_something_was_cancelled_has_failed(runs, channel):
     async def broken():
         yield 1

@@ -39,6 +39,7 @@ class Run:
         self.error: BaseException | None = None
         self._channel = channel
         self._source = source
+        self._started = self._cancelled = False
         self.task = asyncio.get_running_loop().create_task(self._drive())
 
     @property
@@ -48,7 +49,9 @@ class Run:
 
     def cancel(self) -> None:
         """Cancel the run and close its generator."""
-        self.task.cancel()
+        self._cancelled = True
+        if self._started:  # A task cancelled before its first step would not close the source.
+            self.task.cancel()
 
     async def wait(self) -> None:
         """Wait for the run to end. Cancelling the wait does not cancel the run.
@@ -65,8 +68,12 @@ class Run:
             raise self.error
 
     async def _drive(self) -> None:
+        self._started = True
         try:
             try:
+                if self._cancelled:
+                    self.task.cancel()
+                    await asyncio.sleep(0)
                 await self._publish_all()
             finally:
                 close = getattr(self._source, "aclose", None)
