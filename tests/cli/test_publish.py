@@ -296,6 +296,7 @@ def test_a_server_that_goes_away_ends_it_with_the_lines_that_are_in_doubt(cli):
     done = cli(*arguments, stdin=b"a\nb\n", url=nowhere())
     assert done.returncode == 1
     assert done.stderr.startswith("tidegate: lines 1 to 2: ")
+    assert done.stderr.endswith("; lines 1 to 2 may have been published\n")
     done = cli(*arguments, stdin=b"a", url=nowhere())
     assert done.stderr.startswith("tidegate: line 1: ")
 

@@ -297,7 +297,8 @@ async def _send(publisher: TargetPublisher, batch: list[Record], sent: _Progress
     try:
         sent.last = await publisher.publish([record.event for record in batch])
     except RetryableError as error:
-        raise CommandFailed(f"{sent.in_flight}: {error}; {sent.describe_failure()}") from None
+        # A request without a response, or some of its events, may have been stored.
+        raise CommandFailed(f"{sent.in_flight}: {error}; {sent.describe_interruption()}") from None
     sent.in_flight = None
     sent.count += len(batch)
     sent.plain += sum(record.plain for record in batch)

@@ -308,7 +308,7 @@ class SessionTargetPublisher(TargetPublisher):
         await self._publisher.__aexit__(exc_type, exc, traceback)
 
     async def publish(self, events: list[dict[str, Any]]) -> int:
-        """Publish a non-empty batch atomically and return the last id. A retry may duplicate it."""
+        """Publish a non-empty batch in order and return the last id. A retry may duplicate it."""
         try:
             return await self._publish(events)
         except PublishRefused as refused:

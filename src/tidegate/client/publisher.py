@@ -136,9 +136,10 @@ class SessionPublisher:
         *,
         deadline: float = DEADLINE,
     ) -> int | None:
-        """Publish events atomically and in order, within `deadline` seconds.
+        """Publish events in order, within `deadline` seconds.
 
-        Each event is a mapping with ``type`` and optional ``data`` and ``meta``.
+        Each event is a mapping with ``type`` and optional ``data`` and ``meta``. All are validated
+        first. After every 64, other publishers' events or the session's deletion can intervene.
 
         Returns:
             The last event's id. An empty batch sends no request and returns ``None``.
