@@ -21,13 +21,14 @@ from tests.events.outbox.support import (
     until_history,
     until_status,
 )
-from tests.redis_servers import redis_server
+from tests.redis_servers import redis_cluster, redis_server
 from tests.servers import eventually, serve_app
 from tidegate import Gateway
 from tidegate.cli.app import run
 from tidegate.events import TransportUnavailable
 from tidegate.events.middleware import Middleware
 from tidegate.events.transports import LiveTransport, RedisStreamTransport
+from tidegate.gateway import Grant
 
 
 @pytest.fixture
@@ -245,3 +246,117 @@ async def test_resent_events_pass_through_the_middleware(url, server, gateway):
         await send(bus, 17, 27)
         server.restart()
         await until_history(gateway, [10, 20])
+
+
+CHANNELS = "abcde"
+
+
+async def deploy(url, broker, number, expected=None):
+    """Run a release that sends one event to each channel."""
+    gateway = Gateway(broker, drain_seconds=0)
+    async with gateway, live_bus(url, LiveTransport(gateway)) as bus:
+        await bus.publish_batch([to_channels(number, channel) for channel in CHANNELS])
+        await until_status(bus, backlog=0)
+        for channel in CHANNELS:
+            await until_history(gateway, expected or [number], channel)
+
+
+@pytest.mark.backends
+@sqlite_only
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_rollback_between_redis_and_redis_cluster_resends_every_channel(
+    url, server, order, caplog
+):
+    with redis_cluster() as cluster:
+        first, second = [server.url, cluster.url][::order]
+        await deploy(url, first, 0)
+        await deploy(url, second, 1)
+        await deploy(url, first, 2, [0, 1, 2])
+        await deploy(url, first, 3, [0, 1, 2, 3])
+    assert "older than the outbox's journal" not in caplog.text
+
+
+async def test_a_rollback_from_a_broker_without_checkpoints_leaves_one_gap(url, server):
+    await deploy(url, server.url, 0)
+    await deploy(url, "memory:", 1)
+    await deploy(url, server.url, 2, [0, "gap", 2])
+    await deploy(url, server.url, 3, [0, "gap", 2, 3])
+
+
+@sqlite_only
+async def test_an_emptied_broker_leaves_no_gap_at_the_next_start(url, server, gateway):
+    async with live_bus(url, LiveTransport(gateway)) as bus:
+        await send(bus, 0)
+        server.command("FLUSHALL")
+        await eventually(lambda: count(bus, "target_resets"))
+        await send(bus, 1)
+    async with live_bus(url, LiveTransport(gateway)) as bus:
+        await send(bus, 2)
+        await until_history(gateway, [1, 2])
+
+
+@sqlite_only
+async def test_a_loss_without_checkpoints_leaves_a_gap(url, server, gateway, caplog):
+    def authorize(request, channels):
+        return Grant(publish=["**", channels[0]])  # fails for the status request
+
+    with serve_app(Gateway(server.url, authorize=authorize, drain_seconds=0)) as node:
+        async with live_bus(url, LiveTransport(url=node)) as bus:
+            await send(bus, 0)
+            server.command("SAVE")
+            await send(bus, 1)
+            server.restart()
+            await until_history(gateway, [0, "gap"])
+    assert caplog.text.count("the relay cannot repair") == 1
+
+
+def rename(frame):
+    return replace(frame, envelope=replace(frame.envelope, id=f"x-{frame.envelope.id}"))
+
+
+class Around(Middleware):
+    """Calls a function for every target but the outbox."""
+
+    def __init__(self, function):
+        self.function = function
+
+    async def around_send(self, transport, frames, send):
+        return await (send(frames) if transport == "outbox" else self.function(frames, send))
+
+
+async def in_renamed_pairs(frames, send):
+    pairs = [list(map(rename, frames[start : start + 2])) for start in range(0, len(frames), 2)]
+    return [result for pair in pairs for result in await send(pair)]
+
+
+@sqlite_only
+async def test_events_whose_ids_middleware_changes_are_sent_and_resent(url, server, gateway):
+    server.command("SAVE")
+    async with live_bus(url, LiveTransport(gateway), middlewares=[Around(in_renamed_pairs)]) as bus:
+        await send(bus, *range(6))
+        await until_history(gateway, list(range(6)))
+        server.restart()
+        await send(bus, 6)
+        await until_history(gateway, list(range(7)))
+
+
+@sqlite_only
+async def test_copies_that_middleware_adds_are_sent(url, gateway):
+    async def copy(frames, send):
+        results = await send(frames)
+        assert not any(await send(list(map(rename, frames))))
+        return results
+
+    async with live_bus(url, LiveTransport(gateway), middlewares=[Around(copy)]) as bus:
+        await send(bus, 0, 1)
+        await until_history(gateway, [0, 1, 0, 1])
+
+
+@sqlite_only
+async def test_a_gap_goes_to_the_channel_that_middleware_chose(url, gateway):
+    async def redirect(frames, send):
+        return await send([replace(one, channels=("tenant.a",)) for one in frames])
+
+    async with live_bus(url, LiveTransport(gateway), middlewares=[Around(redirect)]) as bus:
+        await bus.publish_batch([to_channels(0), to_channels(1, text="x" * 3000), to_channels(2)])
+        await until_history(gateway, [0, "gap", 2], "tenant.a")

@@ -88,10 +88,13 @@ class Appender(Sender):
         if journal is None or (started < self._verify_at and not self._partitions.failed):
             return
         verified, self._verified, self._verify_at = self._verified, False, 0.0
-        if not verified or await self._partitions.read() != self._partitions.checkpoints:
+        current = verified and not self._has_moved(self._progress)
+        if not current or await self._partitions.read() != self._partitions.checkpoints:
             await self._load(journal)
             if behind := await self._compare(journal):
                 await self._resend(journal, behind)
+            if self._has_returned(self._progress):
+                await self._mark_absence(journal)
         self._verified, self._partitions.failed = True, False
         now = time.monotonic()  # a silent partition makes each read slow
         self._verify_at = now + _VERIFY_INTERVAL + min(2 * (now - started), self._timeout)
@@ -110,7 +113,7 @@ class Appender(Sender):
         gaps = {
             Sent(item.row.id, "", zlib.crc32(item.row.frame), 0, channel): item
             for item in (items if self.has_channels else ())
-            for channel in item.row.channels.split()
+            for channel in item.refused or item.row.channels.split()
             if channel not in item.accepted
         }
         if gaps:
@@ -144,22 +147,24 @@ class Appender(Sender):
         journaled = bool(self._partitions.checkpoints)
         for place, (item, frame) in enumerate(zip(items, frames, strict=True)):
             for channel in (self.has_channels and frame.channels) or ("",):
-                if channel in item.accepted or (repair and repair[item].channel != channel):
+                if repair and repair[item].channel != channel:
+                    continue
+                if item.is_own(frame) and channel in item.accepted:
                     continue
                 entries.append(Entry(frame, channel))
                 owners.append(place)
                 if journaled:
-                    row, event_id = item.row, frame.envelope.id if self._history else ""
+                    row, event_id = item.row, item.event_id if self._history else ""
                     checksum = zlib.crc32(row.frame)
                     records.append(Sent(row.id, event_id, checksum, len(row.frame), channel))
         results: list[BaseException | None] = [None] * len(items)
         number = None if repair else self._progress.batch + 1
         answers = await self._partitions.append(entries, records, number) if entries else []
         for place, entry, error in zip(owners, entries, answers, strict=True):
-            if error is None:
-                items[place].accepted.append(entry.channel)
-            else:
-                results[place] = _decisive(results[place], error)
+            item = items[place]
+            if item.is_own(frames[place]):
+                (item.accepted if error is None else item.refused).append(entry.channel)
+            results[place] = _decisive(results[place], error)
         return results
 
     async def _append_gaps(self, gaps: list[Sent], number: int | None) -> Results:
@@ -173,11 +178,37 @@ class Appender(Sender):
             # Another gateway had the events meanwhile, perhaps without this one noticing.
             self._transport.stand_by("Another gateway has relayed the outbox.")
             self._transport.stand_by(None)
-        if progress.destination != claim.destination:
+        if self._has_moved(progress) and not self._has_returned(progress):
             progress.destination = claim.destination
             await journal.save(self._lease_id, progress)
         self._progress = progress
         self._partitions = Partitions(self._transport, progress.source, self._timeout)
+
+    def _has_moved(self, progress: Progress) -> bool:
+        return self._claim.destination not in ("", progress.destination)
+
+    def _has_returned(self, progress: Progress) -> bool:
+        """Return whether the journal's store is back after a broker without checkpoints."""
+        claim, first = self._claim, progress.partitions.get(0)
+        known = first is not None and first.store == claim.destination
+        return known and claim.is_foreign(progress.destination)
+
+    async def _mark_absence(self, journal: Journal) -> None:
+        """Append a gap to each channel whose events may have gone to that other broker."""
+        progress = self._progress
+        # The same key for a channel on every page and attempt, so that it gets one gap.
+        checksum = zlib.crc32(progress.destination.encode())
+        async for names in journal.list_channels(progress.batch):
+            gaps = [Sent(progress.batch, "", checksum, 0, name) for name in names]
+            for error in await self._append_gaps(gaps, None):
+                if error is not None and not isinstance(error, Permanent):
+                    raise error
+        _LOG.warning(
+            "%s used another broker meanwhile. The channels that had events get a resync.",
+            self._target,
+        )
+        progress.destination = self._claim.destination
+        await journal.save(self._lease_id, progress)
 
     async def _compare(self, journal: Journal) -> dict[int, Position]:
         """Adopt the target's checkpoints, and return the partitions that are behind."""
@@ -192,6 +223,10 @@ class Appender(Sender):
         behind, new, emptied = {}, {}, []
         for index, checkpoint in found.items():
             recorded, position = progress.partitions.get(index), positions.get(index)
+            if recorded and recorded.store == self._claim.destination != checkpoint.store:
+                # Emptied or restored. The old id must not look like another broker later.
+                self._claim.destinations.append(checkpoint.store)
+                progress.destination = checkpoint.store
             if recorded is None or (recorded.store != checkpoint.store and position is None):
                 if recorded is not None and recorded.batch > recorded.base:
                     emptied.append(recorded.base)
@@ -202,7 +237,10 @@ class Appender(Sender):
             recorded.store, recorded.base = checkpoint.store, min(recorded.base, position.batch)
             partitions.stored[index] = position.listed()
             partitions.unrecorded[index] = position.unrecorded(recorded.batch)
-            if not position.includes(recorded.batch, recorded.digest):
+            # Higher indexes are those of a broker with more partitions that was used meanwhile.
+            covered = range(index, max(progress.partitions) + 1, len(partitions.checkpoints))
+            wanted = filter(None, map(progress.partitions.get, covered))
+            if not all(position.includes(one.batch, one.digest) for one in wanted):
                 behind[index] = position
         if emptied:
             await self._report_empty(journal, min(emptied))
@@ -237,15 +275,19 @@ class Appender(Sender):
         _LOG.warning("%s has lost events that it had accepted. Sending them again.", self._target)
         recorded, start = self._progress.partitions, min(one.batch for one in behind.values())
         reached, expired = {index: one.batch for index, one in behind.items()}, False
+        oldest = 0
         while start <= self._progress.batch and (page := await journal.read(start)):
+            oldest = oldest or page[0][0]
             entries: list[Sent] = []
             for number, _, body in page:
                 start, batch = number + 1, msgspec.msgpack.decode(body, type=Batch)
-                for index in batch.entries.keys() & behind.keys():
-                    own, stored = batch.entries[index], self._partitions.stored[index]
+                for original, own in batch.entries.items():
+                    if (index := original % len(self._partitions.checkpoints)) not in behind:
+                        continue
+                    stored, previous = self._partitions.stored[index], batch.previous[original]
                     if not behind[index].includes(number, Position.of(number, own).digest):
                         entries += [one for one in own if one.fingerprint() not in stored]
-                        expired |= batch.previous[index] > max(reached[index], recorded[index].base)
+                        expired |= max(reached[index], recorded[index].base) < previous < oldest
                         reached[index] = number
                 if len(entries) >= _REPAIR_ENTRIES:
                     break

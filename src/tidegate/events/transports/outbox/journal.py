@@ -21,7 +21,7 @@ from tidegate.events.transports.outbox.lease import LeaseLost
 from tidegate.events.transports.outbox.store import CHUNK
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import AsyncIterator, Sequence
     from datetime import datetime
 
     from sqlalchemy.ext.asyncio import AsyncConnection
@@ -187,6 +187,20 @@ class Journal:
                     await search(table, table.c.event_id.in_(ids), recent=recent)
         return found
 
+    async def list_channels(self, batch: int) -> AsyncIterator[set[str]]:
+        """Yield, a page at a time, the channels of rows that may have been sent after a batch."""
+        outbox, history = self._tables.outbox, self._tables.history
+        last = await self.read(batch, 1)
+        recent = history.c.completed_at >= last[0][1] - _CLOCK_MARGIN if last else sa.true()
+        # In this order, because rows move to the history meanwhile.
+        for table, condition in (outbox, outbox.c.delivered.is_not(None)), (history, recent):
+            query = sa.select(*table.c["id", "channels"]).where(condition).order_by("id")
+            after = 0
+            while rows := await self._fetch(query.where(table.c.id > after).limit(CHUNK)):
+                after = rows[-1].id
+                if names := {name for row in rows for name in row.channels.split()}:
+                    yield names
+
     @unit_of_work
     async def prune(self, seconds: float) -> None:
         """Delete the batches that are older than ``seconds``."""
@@ -200,6 +214,11 @@ class Journal:
                 if (last := await connection.scalar(expired)) is None:
                     return
                 await connection.execute(journal.delete().where(self._own, journal.c.batch <= last))
+
+    @unit_of_work
+    async def _fetch(self, query: sa.Select[Any]) -> Sequence[sa.Row[Any]]:
+        async with self._database.connect() as connection:
+            return (await connection.execute(query)).all()
 
     def _insert(self, *conditions: sa.ColumnElement[bool]) -> sa.Insert:
         journal = self._tables.journal

@@ -45,6 +45,8 @@ class Item(msgspec.Struct, eq=False):
         accepted: the channels that have the event.
         delay: seconds until the retry of a failed row.
         note: replaces the row's last error.
+        event_id: the id before any middleware.
+        refused: the channels that failed in this attempt, as middleware named them.
     """
 
     row: Row
@@ -53,6 +55,8 @@ class Item(msgspec.Struct, eq=False):
     accepted: list[str] = []
     delay: float = 0.0
     note: str | None = None
+    event_id: str = ""
+    refused: list[str] = []
 
     @classmethod
     def load(cls, row: Row, target: str) -> Item:
@@ -61,6 +65,10 @@ class Item(msgspec.Struct, eq=False):
             return cls(row, row.status, row.attempts)
         state = row.states()[target]
         return cls(row, state.status, state.attempts, row.accepted_channels(target))
+
+    def is_own(self, frame: Frame) -> bool:
+        """Return whether a frame is this row's event. One with another id is only a guess."""
+        return frame.envelope.id == self.event_id
 
 
 def decode_row(row: Row) -> Frame:
@@ -153,18 +161,22 @@ class Sender:
     ) -> Results:
         """Pass a batch to ``deliver``. Middleware may replace, drop, split or repeat its frames."""
         accepted: set[Item] = set()
+        seen: set[Item] = set()
+        for item, frame in zip(items, frames, strict=True):
+            item.event_id = frame.envelope.id
 
         async def via(given: Sequence[Frame]) -> Results:
             if len(given) == len(frames) and all(map(is_, given, frames)):
                 owners, results = items, await deliver(items, given)
             else:
-                owners = _find_owners(items, frames, given)
+                owners = _find_owners(items, given, seen)
                 ready = self._in_turn(items, accepted.union(owners))
                 indexes = [index for index, item in enumerate(owners) if item in ready]
                 answers = iter(
                     await deliver([owners[i] for i in indexes], [given[i] for i in indexes])
                 )
                 results = [next(answers) if item in ready else NotSent() for item in owners]
+            seen.update(owners)
             accepted.update(item for item, one in zip(owners, results, strict=True) if one is None)
             return results
 
@@ -183,13 +195,21 @@ class Sender:
         return ready
 
 
-def _find_owners(items: list[Item], frames: list[Frame], given: Sequence[Frame]) -> list[Item]:
-    """Match frames to items by event id, or by position where middleware has changed the id."""
+def _find_owners(items: list[Item], given: Sequence[Frame], seen: set[Item]) -> list[Item]:
+    """Match frames to items by event id.
+
+    Where middleware has changed the id, take the next item that it has not passed on yet, or else
+    the one at the same position.
+    """
     by_id: dict[str, deque[Item]] = defaultdict(deque)
-    for item, frame in zip(items, frames, strict=True):
-        by_id[frame.envelope.id].append(item)
+    for item in items:
+        by_id[item.event_id].append(item)
+    ids = {frame.envelope.id for frame in given}
+    unseen = (item for item in items if item not in seen and item.event_id not in ids)
     return [
-        same.popleft() if (same := by_id[frame.envelope.id]) else items[min(index, len(items) - 1)]
+        same.popleft()
+        if (same := by_id[frame.envelope.id])
+        else next(unseen, items[min(index, len(items) - 1)])
         for index, frame in enumerate(given)
     ]
 
