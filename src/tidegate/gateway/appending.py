@@ -72,6 +72,7 @@ class Appender:
         publish: publishes where there are no checkpoints.
         intercepted: ``publish`` is application code, which must see every event.
         record: called with the results of events that bypass ``publish``.
+        watch: called with those of them that no checkpoint covers, to detect their loss.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class Appender:
         publish: Callable[[Sequence[PublishRequest]], Awaitable[_Results]],
         intercepted: bool = False,
         record: Callable[[_Results], None] | None = None,
+        watch: Callable[[Sequence[PublishRequest], _Results], None] | None = None,
     ) -> None:
         self._broker = broker
         self._namespaces = namespaces
@@ -92,6 +94,7 @@ class Appender:
         self._publish = publish
         self._intercepted = intercepted
         self._record = record
+        self._watch = watch
         self._nonce = secrets.token_hex(8)
 
     @property
@@ -135,9 +138,11 @@ class Appender:
             if (store := self.store) is None:
                 return [await self._append_unchecked(one) for one in chunk]
             results = await store.append(source, chunk)
-            if self._record is not None:
-                for some in results:
+            for one, some in zip(chunk, results, strict=True):
+                if self._record is not None:
                     self._record(some)
+                if self._watch is not None and one.expected is None:
+                    self._watch(one.items, some)
             return [_keep_errors(some) for some in results]
 
         # Brokers with checkpoints pace their own deliveries, and `publish` paces the others.

@@ -182,6 +182,7 @@ class GatewayService:
             publish=self.publish_encoded,
             intercepted=overrides(self, GatewayService, "publish_encoded"),
             record=self.node.counts.published,
+            watch=self.node.losses.record,
         )
         async with AsyncExitStack() as stack:
             stack.callback(self._mark_stopped)

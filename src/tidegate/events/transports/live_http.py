@@ -40,7 +40,7 @@ class HttpAppender:
     def __init__(self, url: str, token: str | None) -> None:
         self._url = url
         self._poster = Poster(token=token, retries=False, max_response=_MAX_RESPONSE)
-        self._warned = False
+        self._warned: set[str] = set()
         self.absent = False
 
     async def aclose(self) -> None:
@@ -53,9 +53,15 @@ class HttpAppender:
             return await self._post("status", {"source": source}, RelayStatus)
         except PublishRefused as error:
             # An `authorize` callback may fail on a request that names no channel.
-            if self.absent or error.code == "access_unavailable":
-                return RelayStatus()
-            raise
+            if error.code == "access_unavailable":
+                self._warn(
+                    "%s could not authorize a request without channels, so the relay cannot repair "
+                    "the broker's losses. Check the gateway's log and its authorize callback.",
+                    redact_url(self._url),
+                )
+            elif not self.absent:
+                raise
+            return RelayStatus()
 
     async def append(self, source: str, appends: Sequence[Append[RelayedEvent]]) -> Errors:
         """See `Appender.append`."""
@@ -89,9 +95,8 @@ class HttpAppender:
             return await self._poster.post(url, body, expected, DEADLINE, idempotent=True)
         except PublishRefused as error:
             self.absent = error.status in _ABSENT
-            if self.absent and not self._warned:
-                self._warned = True
-                _log.warning(
+            if self.absent:
+                self._warn(
                     "%s returned %d (%s), so the relay cannot repair the broker's losses or report "
                     "dead rows to clients. Upgrade the gateway, let proxies pass /v1/relay/, and "
                     "set events.transports.live.token to an API key or the server's token.",
@@ -100,6 +105,11 @@ class HttpAppender:
                     error.message,
                 )
             raise
+
+    def _warn(self, message: str, *args: object) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            _log.warning(message, *args)
 
 
 def _size_of(item: RelayedEvent) -> int:
