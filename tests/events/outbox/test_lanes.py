@@ -258,6 +258,18 @@ async def test_a_gateway_with_another_broker_stands_by_until_the_first_stops(
         assert await stream_status(two) == 200
 
 
+async def test_rows_that_failed_before_an_upgrade_are_retried_in_their_channels_order(url):
+    """Until then, each key had its own retries."""
+    await commit_backlog(url, [("first", "a"), ("first", "a"), ("second", "a"), ("third", "a")])
+    failed = "UPDATE tidegate_outbox SET status = 'failed', failed_key = event_key, due_at"
+    await sql(url, f"{failed} = '2001-01-02 00:00:00.000000' WHERE id = 1")
+    await sql(url, f"{failed} = '2001-01-01 00:00:00.000000' WHERE id = 3")
+    gateway = Gateway()
+    async with gateway, live_bus(url, LiveTransport(gateway)) as bus:
+        await until_status(bus, backlog=0)
+        await until_history(gateway, [0, 1, 2, 3])
+
+
 @pytest.mark.backends
 @sqlite_only
 async def test_a_database_without_the_new_tables_delivers_to_redis_cluster(url):

@@ -75,18 +75,20 @@ class Holds:
             self._first = {}
         while True:
             rows, now = await store.read_aside(after, blocked=rebuild)
-            released = []
+            changed = []
             for row in rows:
                 state = row.states()[store.target]
-                if state.status == "failed":
+                # A failed row can be held too: before an upgrade, each key had its own retries.
+                held = (rebuild or state.status != "failed") and self.blocks(row)
+                if state.status == "failed" and not held:
                     self.add_failed(row)
                     if state.due <= now:
                         due.append((state.due, row.id))
-                elif not self.blocks(row):
-                    released.append(Item.load(row, store.target))
-                    released[-1].status = "pending"
-            if released:
-                await store.record(released)
+                elif state.status == "failed" or not held:
+                    changed.append(Item.load(row, store.target))
+                    changed[-1].status = "blocked" if held else "pending"
+            if changed:
+                await store.record(changed)
             due = heapq.nsmallest(_MAX_DUE, due)
             if len(rows) < CHUNK:
                 break
