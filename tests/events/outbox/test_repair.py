@@ -3,8 +3,10 @@
 import asyncio
 import re
 import shutil
+import socket
 import sqlite3
 from contextlib import AsyncExitStack, closing
+from uuid import uuid4
 
 import pytest
 from msgspec.structs import replace
@@ -284,6 +286,31 @@ async def test_a_rollback_from_a_broker_without_checkpoints_leaves_one_gap(url, 
 
 
 @sqlite_only
+async def test_a_remote_relay_that_outlasts_such_a_rollback_leaves_the_gap(url, server, gateway):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        live = LiveTransport(url=f"http://127.0.0.1:{listener.getsockname()[1]}")
+        async with live_bus(url, live) as bus:
+            for number, broker in enumerate([server.url, "memory:", server.url]):
+                node = Gateway(broker, allow_unauthenticated=True, drain_seconds=0)
+                with serve_app(node, listener=listener.dup()):
+                    await send(bus, number)
+    await until_history(gateway, [0, "gap", 2])
+
+
+@sqlite_only
+async def test_a_denied_channel_does_not_stall_such_a_rollback(url, server, gateway):
+    def authorize(request, channels):
+        return Grant(publish="a", admin=True)
+
+    await deploy(url, server.url, 0)
+    await deploy(url, "memory:", 1)
+    with serve_app(Gateway(server.url, authorize=authorize, drain_seconds=0)) as node:
+        async with live_bus(url, LiveTransport(url=node)) as bus:
+            await send(bus, 2)
+    await until_history(gateway, [0, "gap", 2])
+
+
+@sqlite_only
 async def test_an_emptied_broker_leaves_no_gap_at_the_next_start(url, server, gateway):
     async with live_bus(url, LiveTransport(gateway)) as bus:
         await send(bus, 0)
@@ -338,6 +365,38 @@ async def test_events_whose_ids_middleware_changes_are_sent_and_resent(url, serv
         server.restart()
         await send(bus, 6)
         await until_history(gateway, list(range(7)))
+
+
+@sqlite_only
+async def test_an_event_that_cannot_be_traced_to_its_row_is_repaired_with_a_gap(
+    url, server, gateway
+):
+    async def rewrite(frames, send):
+        return await in_renamed_pairs([replace(one, body=one.body + b" ") for one in frames], send)
+
+    server.command("SAVE")
+    async with live_bus(url, LiveTransport(gateway), middlewares=[Around(rewrite)]) as bus:
+        await send(bus, 0, 1, 2)
+        await until_history(gateway, [0, 1, 2])
+        server.restart()
+        await until_history(gateway, ["gap"])
+
+
+@sqlite_only
+async def test_a_retry_under_a_new_id_skips_the_channel_that_has_the_event(url, server, gateway):
+    async def randomize(frames, send):
+        envelopes = [replace(one.envelope, id=uuid4().hex) for one in frames]
+        return await send([replace(f, envelope=e) for f, e in zip(frames, envelopes, strict=True)])
+
+    def authorize(request, channels):
+        return Grant(publish="a", admin=True)
+
+    with serve_app(Gateway(server.url, authorize=authorize, drain_seconds=0)) as node:
+        live = LiveTransport(url=node)
+        async with live_bus(url, live, middlewares=[Around(randomize)], max_retries=2) as bus:
+            await bus.publish(to_channels(0, "a", "b"))
+            await until_status(bus, dead=1)
+    await until_history(gateway, [0])
 
 
 @sqlite_only

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 import time
 import zlib
 from functools import partial
@@ -88,13 +89,15 @@ class Appender(Sender):
         if journal is None or (started < self._verify_at and not self._partitions.failed):
             return
         verified, self._verified, self._verify_at = self._verified, False, 0.0
-        current = verified and not self._has_moved(self._progress)
-        if not current or await self._partitions.read() != self._partitions.checkpoints:
+        if not verified or await self._partitions.read() != self._partitions.checkpoints:
             await self._load(journal)
             if behind := await self._compare(journal):
                 await self._resend(journal, behind)
-            if self._has_returned(self._progress):
-                await self._mark_absence(journal)
+        if self.has_channels and (first := self._progress.partitions.get(0)):
+            if not self._partitions.checkpoints:
+                await self._note_absence(journal, first)
+            elif first.absence:
+                await self._mark_absence(journal, first)
         self._verified, self._partitions.failed = True, False
         now = time.monotonic()  # a silent partition makes each read slow
         self._verify_at = now + _VERIFY_INTERVAL + min(2 * (now - started), self._timeout)
@@ -155,8 +158,8 @@ class Appender(Sender):
                 owners.append(place)
                 if journaled:
                     row, event_id = item.row, item.event_id if self._history else ""
-                    checksum = zlib.crc32(row.frame)
-                    records.append(Sent(row.id, event_id, checksum, len(row.frame), channel))
+                    size = len(row.frame) if item.is_own(frame) else 0  # or repair it with a gap
+                    records.append(Sent(row.id, event_id, zlib.crc32(row.frame), size, channel))
         results: list[BaseException | None] = [None] * len(items)
         number = None if repair else self._progress.batch + 1
         answers = await self._partitions.append(entries, records, number) if entries else []
@@ -178,36 +181,39 @@ class Appender(Sender):
             # Another gateway had the events meanwhile, perhaps without this one noticing.
             self._transport.stand_by("Another gateway has relayed the outbox.")
             self._transport.stand_by(None)
-        if self._has_moved(progress) and not self._has_returned(progress):
+        if progress.destination != claim.destination:
             progress.destination = claim.destination
             await journal.save(self._lease_id, progress)
         self._progress = progress
         self._partitions = Partitions(self._transport, progress.source, self._timeout)
 
-    def _has_moved(self, progress: Progress) -> bool:
-        return self._claim.destination not in ("", progress.destination)
+    async def _note_absence(self, journal: Journal, first: Partition) -> None:
+        """Record that events now go to another broker, which keeps no checkpoints."""
+        if first.absence:
+            return
+        async with asyncio.timeout(self._timeout):
+            identity = await self._transport.identify()
+        if identity not in ("", first.store):
+            first.absence = 1 + secrets.randbits(31)
+            await journal.save(self._lease_id, self._progress)
 
-    def _has_returned(self, progress: Progress) -> bool:
-        """Return whether the journal's store is back after a broker without checkpoints."""
-        claim, first = self._claim, progress.partitions.get(0)
-        known = first is not None and first.store == claim.destination
-        return known and claim.is_foreign(progress.destination)
-
-    async def _mark_absence(self, journal: Journal) -> None:
+    async def _mark_absence(self, journal: Journal, first: Partition) -> None:
         """Append a gap to each channel whose events may have gone to that other broker."""
         progress = self._progress
-        # The same key for a channel on every page and attempt, so that it gets one gap.
-        checksum = zlib.crc32(progress.destination.encode())
+        # Without checkpoints, which a refused gap would invalidate. Keys drop the repeats.
+        unchecked = Partitions(self._transport, progress.source, self._timeout)
         async for names in journal.list_channels(progress.batch):
-            gaps = [Sent(progress.batch, "", checksum, 0, name) for name in names]
-            for error in await self._append_gaps(gaps, None):
+            entries = [Entry(None, name, f"absence-{first.absence}") for name in names]
+            async with asyncio.timeout(self._timeout):
+                errors = await unchecked.append(entries, (), None)
+            for error in errors:
                 if error is not None and not isinstance(error, Permanent):
                     raise error
         _LOG.warning(
             "%s used another broker meanwhile. The channels that had events get a resync.",
             self._target,
         )
-        progress.destination = self._claim.destination
+        first.absence = 0
         await journal.save(self._lease_id, progress)
 
     async def _compare(self, journal: Journal) -> dict[int, Position]:
@@ -223,10 +229,6 @@ class Appender(Sender):
         behind, new, emptied = {}, {}, []
         for index, checkpoint in found.items():
             recorded, position = progress.partitions.get(index), positions.get(index)
-            if recorded and recorded.store == self._claim.destination != checkpoint.store:
-                # Emptied or restored. The old id must not look like another broker later.
-                self._claim.destinations.append(checkpoint.store)
-                progress.destination = checkpoint.store
             if recorded is None or (recorded.store != checkpoint.store and position is None):
                 if recorded is not None and recorded.batch > recorded.base:
                     emptied.append(recorded.base)

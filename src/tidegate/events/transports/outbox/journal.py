@@ -70,12 +70,15 @@ class Partition(msgspec.Struct, array_like=True):
         base: the last batch before this store was first used.
         batch: the last batch that it accepted, or ``base``.
         digest: of that batch's checkpoint.
+        absence: in the first partition, a random number from when a broker without checkpoints
+            took this store's place, until the gaps for that time are stored.
     """
 
     store: str
     base: int
     batch: int
     digest: int = 0
+    absence: int = 0
 
 
 class Progress(msgspec.Struct):

@@ -46,6 +46,7 @@ class Item(msgspec.Struct, eq=False):
         delay: seconds until the retry of a failed row.
         note: replaces the row's last error.
         event_id: the id before any middleware.
+        sent_as: the id after middleware, if the event could be recognized.
         refused: the channels that failed in this attempt, as middleware named them.
     """
 
@@ -56,6 +57,7 @@ class Item(msgspec.Struct, eq=False):
     delay: float = 0.0
     note: str | None = None
     event_id: str = ""
+    sent_as: str = ""
     refused: list[str] = []
 
     @classmethod
@@ -67,8 +69,8 @@ class Item(msgspec.Struct, eq=False):
         return cls(row, state.status, state.attempts, row.accepted_channels(target))
 
     def is_own(self, frame: Frame) -> bool:
-        """Return whether a frame is this row's event. One with another id is only a guess."""
-        return frame.envelope.id == self.event_id
+        """Return whether a frame is this row's event, and not a copy or a guess."""
+        return frame.envelope.id == self.sent_as
 
 
 def decode_row(row: Row) -> Frame:
@@ -163,13 +165,13 @@ class Sender:
         accepted: set[Item] = set()
         seen: set[Item] = set()
         for item, frame in zip(items, frames, strict=True):
-            item.event_id = frame.envelope.id
+            item.event_id = item.sent_as = frame.envelope.id
 
         async def via(given: Sequence[Frame]) -> Results:
             if len(given) == len(frames) and all(map(is_, given, frames)):
                 owners, results = items, await deliver(items, given)
             else:
-                owners = _find_owners(items, given, seen)
+                owners = _find_owners(items, frames, given, seen)
                 ready = self._in_turn(items, accepted.union(owners))
                 indexes = [index for index, item in enumerate(owners) if item in ready]
                 answers = iter(
@@ -195,23 +197,36 @@ class Sender:
         return ready
 
 
-def _find_owners(items: list[Item], given: Sequence[Frame], seen: set[Item]) -> list[Item]:
-    """Match frames to items by event id.
+def _find_owners(
+    items: list[Item], frames: list[Frame], given: Sequence[Frame], seen: set[Item]
+) -> list[Item]:
+    """Match frames to items by event id, and set ``sent_as`` where middleware has changed it.
 
-    Where middleware has changed the id, take the next item that it has not passed on yet, or else
-    the one at the same position.
+    Such a frame is recognized by its body, or by its position in a whole batch. Any other is
+    attributed to the next item that has not been ``seen``, or to the one at its position.
     """
-    by_id: dict[str, deque[Item]] = defaultdict(deque)
-    for item in items:
-        by_id[item.event_id].append(item)
     ids = {frame.envelope.id for frame in given}
-    unseen = (item for item in items if item not in seen and item.event_id not in ids)
-    return [
-        same.popleft()
-        if (same := by_id[frame.envelope.id])
-        else next(unseen, items[min(index, len(items) - 1)])
-        for index, frame in enumerate(given)
-    ]
+    by_id: dict[str, deque[Item]] = defaultdict(deque)
+    by_body: dict[int, deque[Item]] = defaultdict(deque)
+    free: dict[Item, None] = {}
+    for item, frame in zip(items, frames, strict=True):
+        by_id[item.event_id].append(item)
+        if item not in seen and item.event_id not in ids:
+            by_body[id(frame.body)].append(item)
+            free[item] = None
+    whole = not seen and len(given) == len(items)
+    owners = []
+    for index, frame in enumerate(given):
+        if same := by_id[frame.envelope.id]:
+            owner = same.popleft() if len(same) > 1 else same[0]
+        elif (same := by_body[id(frame.body)]) or (whole and items[index] in free):
+            owner = same.popleft() if same else items[index]
+            owner.sent_as = frame.envelope.id
+        else:
+            owner = next(iter(free), items[min(index, len(items) - 1)])
+        free.pop(owner, None)
+        owners.append(owner)
+    return owners
 
 
 class QueueSender(Sender):
