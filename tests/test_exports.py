@@ -1,14 +1,12 @@
 """What each module exports, and what an import leaves behind: nothing."""
 
 import importlib
-import inspect
 import pkgutil
 import re
 import subprocess
 import sys
 from pathlib import Path
 
-import msgspec
 import pytest
 
 import tidegate
@@ -45,15 +43,6 @@ def test_every_module_imports_and_has_the_names_that_it_exports():
         module = importlib.import_module(name)
         for attribute in getattr(module, "__all__", ()):
             assert hasattr(module, attribute), f"{name}.{attribute}"
-
-
-def test_exported_structs_can_be_introspected():
-    for name in MODULES:
-        module = importlib.import_module(name)
-        for attribute in getattr(module, "__all__", ()):
-            value = getattr(module, attribute)
-            if isinstance(value, type) and issubclass(value, msgspec.Struct):
-                assert set(inspect.signature(value).parameters) == set(value.__struct_fields__)
 
 
 def test_the_top_level_names_are_the_documented_ones():

@@ -9,7 +9,7 @@ from __future__ import annotations
 import secrets
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Sequence  # noqa: TC003 - msgspec reads the annotations
 from typing import Final, Generic, TypeVar
 
 import msgspec

@@ -19,7 +19,7 @@ from tidegate.config.field_types import (
     strings,
 )
 from tidegate.config.section import Section
-from tidegate.namespace import (
+from tidegate.namespace import (  # noqa: TC001 - hints are read at run time
     Namespace,
     Recovery,
     SlowPolicy,

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import inspect
 import logging
-from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
@@ -24,7 +23,7 @@ from tidegate.events.transports.base import Frame
 from tidegate.events.transports.memory import MemoryTransport
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from tidegate.events.middleware.base import Middleware

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -18,14 +17,15 @@ from tidegate.channel.names import (
     STREAM_ERROR,
     STREAM_OPEN,
 )
-from tidegate.gateway.brokers.base import Publication
 from tidegate.gateway.cursor import Slot
 from tidegate.gateway.position import ZERO
 from tidegate.sse.raw import encode_raw
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from tidegate.channel.frames import ResyncReason
-    from tidegate.gateway.brokers.base import Snapshot
+    from tidegate.gateway.brokers.base import Publication, Snapshot
 
 
 _text: Final = msgspec.json.Encoder().encode

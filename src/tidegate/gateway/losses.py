@@ -16,11 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.gateway.brokers.base import (
-    HISTORY_LIMIT,
-    HistoryPolicy,
-    PublishError,
-)
+from tidegate.gateway.brokers.base import HISTORY_LIMIT, PublishError
 from tidegate.gateway.brokers.memory import keep_seconds
 from tidegate.gateway.continuity import find
 from tidegate.gateway.gaps import encode_gap
@@ -32,6 +28,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import (
         Broker,
         Head,
+        HistoryPolicy,
         PublishRequest,
         PublishResult,
     )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
-from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -21,7 +20,7 @@ from tidegate.gateway.names import checked_name
 from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from tidegate.gateway.brokers.base import Broker, HistoryPolicy, PublishResult
     from tidegate.gateway.namespaces import Namespaces

@@ -8,11 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
-from tidegate.events.envelope import Envelope
-from tidegate.events.transports.base import Receipt
-
 if TYPE_CHECKING:
-    from tidegate.events.transports.base import Frame
+    from tidegate.events.envelope import Envelope
+    from tidegate.events.transports.base import Frame, Receipt
 
 
 Answers = Sequence[BaseException | None]

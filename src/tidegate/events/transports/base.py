@@ -6,21 +6,21 @@ Every transport must pass `tidegate.testing.check_transport`.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from datetime import datetime
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NotRequired, Protocol, TypedDict
 
 import msgspec
 
-from tidegate.config import Config
 from tidegate.events.capabilities import Capabilities
-from tidegate.events.envelope import Envelope
-from tidegate.events.retry import Retry
-from tidegate.events.router import Router
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
 
+    from tidegate.config import Config
+    from tidegate.events.envelope import Envelope
+    from tidegate.events.retry import Retry
+    from tidegate.events.router import Router
 
 __all__ = [
     "BusContext",

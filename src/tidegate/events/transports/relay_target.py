@@ -7,7 +7,7 @@ from typing import ClassVar
 import msgspec
 
 from tidegate.checkpoints import CheckpointStore
-from tidegate.events.transports.base import Frame
+from tidegate.events.transports.base import Frame  # noqa: TC001 - msgspec reads the annotations
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):

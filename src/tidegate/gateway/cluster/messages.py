@@ -6,10 +6,10 @@ from typing import Literal
 
 import msgspec
 
-from tidegate.gateway.cluster.stats import NodeStats
+from tidegate.gateway.cluster.stats import NodeStats  # noqa: TC001
 from tidegate.gateway.listings import (
-    ChannelState,
-    StreamState,
+    ChannelState,  # noqa: TC001
+    StreamState,  # noqa: TC001 - msgspec reads the hints
 )
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.health import Fault
+from tidegate.health import Fault  # noqa: TC001 - msgspec reads the hints
 
 if TYPE_CHECKING:
     from tidegate.gateway.node import Node

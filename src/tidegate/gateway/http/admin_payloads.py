@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from tidegate.gateway.cluster.base import NodeInfo
+from tidegate.gateway.cluster.base import NodeInfo  # noqa: TC001 - msgspec reads the hints
 from tidegate.gateway.http.payloads import one_of, page_limit
 from tidegate.stream.requests import BadInput, decoded
 

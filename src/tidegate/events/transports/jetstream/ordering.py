@@ -14,12 +14,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.events.envelope import Envelope
-
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from tidegate.backends.jetstream import Stream
+    from tidegate.events.envelope import Envelope
 
 
 _MAX_SUBJECTS: Final = 50_000

@@ -7,25 +7,24 @@ from __future__ import annotations
 
 import uuid
 import zlib
-from collections.abc import Callable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import sqlalchemy as sa
 
-from tidegate.backends.postgres_staging import StagedCall
 from tidegate.backends.sql import as_utc
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.transports.outbox.lease import LeaseLost
 from tidegate.events.transports.outbox.store import CHUNK
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
     from datetime import datetime
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
+    from tidegate.backends.postgres_staging import StagedCall
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.outbox.lease import Lease
 

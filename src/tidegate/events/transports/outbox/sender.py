@@ -12,7 +12,6 @@ import msgspec
 from tidegate.errors import BusStopped, QueueFull, TransportUnavailable
 from tidegate.events.codec import decode
 from tidegate.events.transports.base import Frame, rounds_by_key
-from tidegate.events.transports.outbox.row import Row
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Hashable, Sequence
@@ -21,6 +20,7 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import BusContext
     from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
+    from tidegate.events.transports.outbox.row import Row
 
     Results = Sequence[BaseException | None]
     Effect = Callable[[AsyncConnection], Awaitable[object]]

@@ -12,7 +12,7 @@ import msgspec
 from tidegate.backends.jetstream import EXPECTED, Conflict, digest, expire_after, map_concurrently
 from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.brokers.base import PublishError, PublishRequest, PublishResult, build_error
+from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.nats.group_commit import GroupCommit
 from tidegate.gateway.brokers.nats.records import encode_event, first_sequence
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from tidegate.backends.jetstream import Stored
     from tidegate.backends.jetstream_checkpoints import FencedWriter
+    from tidegate.gateway.brokers.base import PublishRequest
     from tidegate.gateway.brokers.nats.store import ChannelStore
 
 

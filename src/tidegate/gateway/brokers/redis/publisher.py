@@ -12,7 +12,7 @@ import msgspec
 from tidegate.backends.redis_router import was_not_executed
 from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.brokers.base import PublishError, PublishRequest, PublishResult, build_error
+from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.redis.layout import encode_policy, to_position
 from tidegate.gateway.brokers.redis.router import gather_all
 
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Sequence
 
     from tidegate.checkpoints import Append
+    from tidegate.gateway.brokers.base import PublishRequest
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.brokers.redis.router import Router
 

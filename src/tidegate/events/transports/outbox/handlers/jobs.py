@@ -9,7 +9,6 @@ import msgspec
 import sqlalchemy as sa
 
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
-from tidegate.events.transports.base import Frame
 from tidegate.events.transports.outbox.handlers.registry import matching
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS, build_row
 
@@ -19,6 +18,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.sql.tables import Tables
+    from tidegate.events.transports.base import Frame
     from tidegate.events.transports.outbox.writer import Writer
 
 
