@@ -1,5 +1,5 @@
 // The blocks of Django's {% live %} tag. They are marked by comments, which are valid anywhere:
-// <!--tidegate TAG CHANNEL SIGNATURE--> ... <!--/tidegate-->
+// <!--tidegate TAG CHANNEL SIGNATURE every=SECONDS--> ... <!--/tidegate-->
 import { listSiblings, morph } from "./morph.js";
 
 export interface Block {
@@ -7,6 +7,8 @@ export interface Block {
   tag: string;
   channel?: string;
   signature?: string;
+  /** Seconds between refreshes by the clock. */
+  every?: number;
   start: Comment;
   end: Comment;
   nested: boolean;
@@ -21,8 +23,10 @@ export function findBlocks(page: Document): Block[] {
     if (comment.data.startsWith("tidegate ")) starts.push(comment);
     const start = comment.data === "/tidegate" && starts.pop();
     if (!start) continue;
-    const [, tag = "", channel, signature] = start.data.split(" ");
-    blocks.push({ tag, channel, signature, start, end: comment, nested: starts.length > 0 });
+    const [marker = "", seconds] = start.data.split(" every=");
+    const [, tag = "", channel, signature] = marker.split(" ");
+    const every = Number(seconds) || undefined;
+    blocks.push({ tag, channel, signature, every, start, end: comment, nested: starts.length > 0 });
   }
   return blocks;
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from contextlib import suppress
 from typing import Any, Final
 
 from django import template
@@ -16,13 +17,17 @@ from tidegate.live.channels import ChannelTemplate, encode_channel
 
 register: Final = template.Library()
 
+_MAX_EVERY: Final = 7 * 86400
+"""A browser's timer overflows after 24 days."""
+
 
 class _LiveNode(template.Node):  # type: ignore[misc]
-    def __init__(self, parts: list[Any], nodelist: Any, tag: int) -> None:
+    def __init__(self, parts: list[Any], nodelist: Any, tag: int, every: Any) -> None:
         self.nodelist = nodelist
         self._parts = {f"p{index}": part for index, part in enumerate(parts)}
         self._channel = ChannelTemplate(":".join(f"{{{name}}}" for name in self._parts))
         self._tag = tag
+        self._every = every
 
     def render(self, context: Any) -> str:
         content: str = self.nodelist.render(context)
@@ -39,11 +44,22 @@ class _LiveNode(template.Node):  # type: ignore[misc]
             encode_channel(channel)  # fail here rather than in the browser
             marker = " ".join([marker, *sign_channel(request, channel)])
             script = _render_script(context, request)
+        if self._every is not None and (every := self._every.resolve(context, True)) is not None:
+            marker += f" every={_parse_every(every):g}"
+            script = script or _render_script(context, request)
         return f"<!--tidegate {marker}-->{content}<!--/tidegate-->{script}"
 
 
 def _parse_live(parser: Any, token: Any) -> _LiveNode:
-    parts = [parser.compile_filter(part) for part in token.split_contents()[1:]]
+    words = token.split_contents()[1:]
+    every = None
+    if words and words[-1].startswith("every="):
+        every = parser.compile_filter(words.pop().removeprefix("every="))
+        if not (every.is_var and every.var.lookups) and not every.filters:
+            _parse_every(
+                every.resolve(template.Context())
+            )  # a literal fails when the template loads
+    parts = [parser.compile_filter(part) for part in words]
     if not parts:
         raise template.TemplateSyntaxError(
             '{% live %} needs a channel, as in {% live "user" user.pk %}.'
@@ -60,7 +76,17 @@ def _parse_live(parser: Any, token: Any) -> _LiveNode:
     earlier.append(token.contents)
     name = getattr(parser.origin, "template_name", "")
     tag = zlib.crc32(f"{name} {token.contents} {earlier.count(token.contents)}".encode())
-    return _LiveNode(parts, nodelist, tag)
+    return _LiveNode(parts, nodelist, tag, every)
+
+
+def _parse_every(value: Any) -> float:
+    with suppress(TypeError, ValueError):
+        if 0 < (seconds := float(value)) <= _MAX_EVERY:
+            return seconds
+    raise template.TemplateSyntaxError(
+        f"{{% live %}} got every={value!r}. Pass a number of seconds above 0 and up to "
+        f"{_MAX_EVERY}, as in every=60."
+    )
 
 
 register.tag("live", _parse_live)
