@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     )
     from tidegate.events import EventBus, event
     from tidegate.gateway import Gateway, GatewayEvent, GatewaySubscription, Namespace
+    from tidegate.live.channels import channel_name
     from tidegate.live.live import Live
     from tidegate.sessions import Sessions
     from tidegate.stream import Drain, EventStream
@@ -53,6 +54,7 @@ __all__ = [
     "Sessions",
     "SubscriptionStatistics",
     "TidegateError",
+    "channel_name",
     "connect",
     "connect_sync",
     "event",
@@ -72,6 +74,7 @@ _LAZY_EXPORTS: Final = {
     "Publisher": "tidegate.client",
     "SessionView": "tidegate.client",
     "Sessions": "tidegate.sessions",
+    "channel_name": "tidegate.live.channels",
     "connect": "tidegate.client",
     "connect_sync": "tidegate.client",
     "event": "tidegate.events",

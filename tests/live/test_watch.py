@@ -344,7 +344,7 @@ def test_bad_arguments_are_explained(live, engine, models):
         (lambda: Live(engine, broker="amqp://x"), "broker URL"),
         (lambda: live.watch(dict, channel="a"), "not a mapped class"),
         (lambda: live.watch(models.Item, channel="user:{owner}"), "no column 'owner'.*owner_id"),
-        (lambda: live.watch(models.Item, channel="user:{owner.id}"), "template"),
+        (lambda: live.watch(models.Item, channel="user:{owner.}"), "template"),
         (lambda: live.watch(models.Item, channel=[]), "template"),
         (lambda: live.watch(models.Item, channel="a", fields=["nope"]), "no column 'nope'"),
         (lambda: live.channels(list), "application or router"),

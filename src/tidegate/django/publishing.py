@@ -16,7 +16,7 @@ from tidegate.django.recording import record_on_commit
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.outbox.writer import Writer
-from tidegate.live.frames import LiveEvent, build_frame, build_outbox_row
+from tidegate.live.frames import LiveEvent, build_explicit_frame, build_outbox_row
 from tidegate.live.recording import is_capturing
 
 # isort: split
@@ -66,7 +66,7 @@ def write_events(alias: str, events: Sequence[LiveEvent]) -> None:
             f"No relay reads the database {alias!r}, so its events would be lost. "
             'Add it to TIDEGATE["DATABASES"], and let your routers migrate "tidegate" there.'
         )
-    frames = [build_frame(event) for event in events]
+    frames = [build_explicit_frame(event) for event in events]
     connection = connections[alias]
     # Tests may count their on_commit callbacks, and a relay also polls.
     writer = _get_writer(build_url(connection), notify=not is_test_database(connection))

@@ -11,7 +11,7 @@ from tidegate.errors import InvalidEvent
 from tidegate.events.declaration import RawEvent
 from tidegate.events.publisher import Options, Preparer, encode_frame
 from tidegate.events.transports.outbox.writer import build_row
-from tidegate.live.channels import encode_channel
+from tidegate.live.channels import check_explicit_name, encode_channel
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
@@ -26,6 +26,12 @@ class LiveEvent(NamedTuple):
     channel: str
     type: str
     data: Any = None
+
+
+def build_explicit_frame(event: LiveEvent) -> Frame:
+    """Like `build_frame`, for an event that the application publishes by hand."""
+    check_explicit_name(event.channel)
+    return build_frame(event)
 
 
 def build_frame(event: LiveEvent) -> Frame:

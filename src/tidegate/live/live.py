@@ -15,7 +15,7 @@ from sqlalchemy.orm import Mapper, Session, scoped_session
 
 from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.engines import describe_engine
-from tidegate.live.frames import LiveEvent, build_frame
+from tidegate.live.frames import LiveEvent, build_explicit_frame
 from tidegate.live.models import ModelEvents
 from tidegate.live.outbox import Outbox
 from tidegate.live.recording import record
@@ -163,7 +163,7 @@ class Live:
         if isinstance(tx, Session):
             add_event(tx, self._outbox, event)
         elif isinstance(tx, sa.Connection):
-            frame = build_frame(event)
+            frame = build_explicit_frame(event)
             self._outbox.write(tx, [frame])
             record(event, frame)
         else:

@@ -1,37 +1,52 @@
-"""The events that a change to a watched model's row causes."""
+"""The events that changes to a watched model's rows cause, in either ORM."""
 
 from __future__ import annotations
 
+import logging
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
 
 from tidegate.errors import ConfigError
 from tidegate.events.envelope import check_type
 from tidegate.live.channels import ChannelTemplate
-from tidegate.live.frames import LiveEvent
+from tidegate.live.frames import LiveEvent, build_frame
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+
+    from tidegate.events.transports.base import Frame
 
     _Values = Mapping[str, Any]
 
 
+MAX_ROW_EVENTS: Final = 100
+"""A statement that changes more rows of one channel publishes ``NAME.changed`` there instead."""
+
+_LOG: Final = logging.getLogger("tidegate.live")
 _WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 
 class ModelEvents:
-    """Maps a row's old and new values to events.
+    """A watched model's settings, which map a row's old and new values to events.
 
     Args:
         model: the class name. ``OrderLine`` publishes ``order_line.created`` and so on.
         channel: one or more channel templates.
         keys: the primary key's attributes.
         fields: other attributes to send.
-        columns: all attributes that templates and ``fields`` may name.
+        columns: all attributes that templates, ``fields`` and ``ignore`` may name. The caller
+            checks a template's paths through relations, which contain a dot.
         name: replaces the prefix that ``model`` gives.
+        ignore: attributes whose changes publish nothing.
 
     Attributes:
-        needed: the attributes that `list_events` reads.
+        sent: the attributes in an event's data, starting with the keys.
+        channel_fields: the attributes and paths in the templates.
+        needed: both of these, which are the values that a row must have.
 
     Raises:
         ConfigError: a template is malformed, or an attribute is unknown.
@@ -47,38 +62,128 @@ class ModelEvents:
         fields: str | Iterable[str] = (),
         columns: Collection[str],
         name: str | None = None,
+        ignore: str | Iterable[str] = (),
     ) -> None:
         texts = channel if isinstance(channel, list | tuple) and channel else [channel]
-        self._templates = [ChannelTemplate(text) for text in texts]
-        self._name = name or _WORD_BOUNDARY.sub("_", model).lower()
-        check_type(f"{self._name}.created")
-        self._keys = tuple(keys)
-        self._sent = (*keys, *([fields] if isinstance(fields, str) else fields))
-        in_channels = [field for template in self._templates for field in template.fields]
-        self.needed = tuple(dict.fromkeys([*self._sent, *in_channels]))
-        for field in self.needed:
+        self.templates = [ChannelTemplate(text) for text in texts]
+        self.name = name or _WORD_BOUNDARY.sub("_", model).lower()
+        check_type(f"{self.name}.created")
+        self.keys = tuple(keys)
+        self.sent = tuple(dict.fromkeys([*keys, *_list_names(fields)]))
+        self.ignored = _list_names(ignore)
+        self.channel_fields = tuple(dict.fromkeys(f for one in self.templates for f in one.fields))
+        self.needed = tuple(dict.fromkeys([*self.sent, *self.channel_fields]))
+        own_fields = [field for field in self.channel_fields if "." not in field]
+        for field in *self.sent, *own_fields, *self.ignored:
             if field not in columns:
                 raise ConfigError(
-                    f"{model} has no column {field!r}. In channel and fields, use the names "
-                    f"{', '.join(columns)}."
+                    f"{model} has no column {field!r}. In channel, fields and ignore, use the "
+                    f"names {', '.join(columns)}."
                 )
+            if field in self.ignored and field in (*keys, *own_fields):
+                raise ConfigError(
+                    f"{model} cannot ignore {field!r}, because it identifies the row or chooses "
+                    "its channel. Remove it from ignore."
+                )
+        self._warned = False
+
+    def list_channels(self, row: _Values | None) -> list[str]:
+        """Return the channels of a row, before `encode_channel`."""
+        names = [] if row is None else [template.fill(row) for template in self.templates]
+        return [name for name in dict.fromkeys(names) if name]
 
     def list_events(self, old: _Values | None, new: _Values | None) -> list[LiveEvent]:
-        """Return a change's events. ``old`` is ``None`` for an insert, and ``new`` for a delete.
+        """Return one row's events."""
+        changes = ChangeSet(self, summarize=False)
+        changes.add(old, new)
+        return [event for _, event, _ in changes.build_frames()]
+
+    def encode(self, event: LiveEvent) -> tuple[LiveEvent, Frame]:
+        """Build an event's frame, with the key alone if the row's values do not fit into one."""
+        try:
+            return event, build_frame(event)
+        except Exception as error:  # noqa: BLE001 - a value may raise anything while it is encoded
+            if not self._warned:
+                self._warned = True
+                _LOG.warning(
+                    "An event %s carries only its primary key, because the row's values cannot be "
+                    "sent: %s. Remove large and non-JSON columns from fields. Logged only once.",
+                    event.type,
+                    str(error).rstrip("."),
+                )
+        event = event._replace(data={key: _make_encodable(event.data[key]) for key in self.keys})
+        return event, build_frame(event)
+
+
+class _Change(NamedTuple):
+    action: str
+    row: _Values
+    names: Sequence[str]
+
+
+class ChangeSet:
+    """Collects the rows that a statement or a flush changes in one watched model.
+
+    Args:
+        events: the model's settings.
+        summarize: whether `MAX_ROW_EVENTS` applies. Memory then grows only with the channels.
+    """
+
+    def __init__(self, events: ModelEvents, *, summarize: bool) -> None:
+        self._events = events
+        self._limit = MAX_ROW_EVENTS if summarize else float("inf")
+        self._counts: Counter[str] = Counter()
+        # In the order of `add`. It stops growing for a channel that is over the limit.
+        self._changes: list[tuple[Any, str, _Change]] = []
+
+    def add(self, old: _Values | None, new: _Values | None, tag: Any = None) -> None:
+        """Add a row. ``old`` is ``None`` for an insert, and ``new`` for a delete.
 
         A channel that the row has left receives only the primary key. A changed primary key is a
-        delete and an insert.
+        delete and an insert. The ``tag`` is returned with the row's events.
         """
-        if old is None or new is None or any(old[key] != new[key] for key in self._keys):
-            return [*self._build("deleted", old), *self._build("created", new)]
-        current = self._build("updated", new)
-        channels = {event.channel for event in current}
-        left = self._build("updated", old, self._keys)
-        return [event for event in left if event.channel not in channels] + current
+        events = self._events
+        after = events.list_channels(new)
+        before = after if old is new else events.list_channels(old)
+        for channel in after if before == after else {*before, *after}:
+            self._counts[channel] += 1
+        if old is not None and new is not None and all(old[k] == new[k] for k in events.keys):
+            left = [channel for channel in before if channel not in after]
+            self._keep(tag, left, "updated", old, events.keys)
+            self._keep(tag, after, "updated", new, events.sent)
+            return
+        if old is not None:
+            self._keep(tag, before, "deleted", old, events.sent)
+        if new is not None:
+            self._keep(tag, after, "created", new, events.sent)
 
-    def _build(self, action: str, row: _Values | None, sent: Sequence[str] = ()) -> list[LiveEvent]:
-        if row is None:
-            return []
-        data = {field: row[field] for field in sent or self._sent}
-        channels = dict.fromkeys(template.fill(row) for template in self._templates)
-        return [LiveEvent(one, f"{self._name}.{action}", data) for one in channels if one]
+    def build_frames(self) -> Iterator[tuple[Any, LiveEvent, Frame]]:
+        """Yield each event with its row's tag and its frame. No value of a row makes this fail."""
+        prefix, summarized = self._events.name, set()
+        for tag, channel, (action, row, names) in self._changes:
+            if (count := self._counts[channel]) <= self._limit:
+                event = LiveEvent(channel, f"{prefix}.{action}", {one: row[one] for one in names})
+            elif channel in summarized:
+                continue
+            else:
+                summarized.add(channel)
+                event = LiveEvent(channel, f"{prefix}.changed", {"count": count})
+            yield tag, *self._events.encode(event)
+
+    def _keep(
+        self, tag: Any, channels: list[str], action: str, row: _Values, names: Sequence[str]
+    ) -> None:
+        for channel in channels:
+            if self._counts[channel] <= self._limit:
+                self._changes.append((tag, channel, _Change(action, row, names)))
+
+
+def _list_names(names: str | Iterable[str]) -> tuple[str, ...]:
+    return (names,) if isinstance(names, str) else tuple(names)
+
+
+def _make_encodable(value: object) -> object:
+    with suppress(Exception):
+        if len(msgspec.json.encode(value)) < 10_000:
+            return value
+    return str(value)[:10_000].encode(errors="replace").decode()

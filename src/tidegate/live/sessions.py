@@ -12,7 +12,7 @@ from weakref import WeakSet
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, SessionTransaction
 
-from tidegate.live.frames import LiveEvent, build_frame
+from tidegate.live.frames import LiveEvent, build_explicit_frame
 from tidegate.live.recording import is_capturing, record
 
 if TYPE_CHECKING:
@@ -71,8 +71,8 @@ def add_change(session: Session, row: Hashable, change: Change) -> None:
 
 
 def add_event(session: Session, outbox: Outbox, event: LiveEvent) -> None:
-    """Publish an event in the session's transaction. Raises as `build_frame` does."""
-    frame, queue = build_frame(event), _open_queue(session)
+    """Publish an event in the session's transaction. Raises as `build_explicit_frame` does."""
+    frame, queue = build_explicit_frame(event), _open_queue(session)
     transaction = _get_transaction(session, queue)
     queue.unwritten.append(_Entry(outbox, event, frame, transaction))
     # A session on its caller's connection may never commit by itself.
@@ -122,7 +122,7 @@ def _build_entries(changes: list[Change], transaction: SessionTransaction) -> It
         for event in change.list_events():
             if event not in seen:
                 seen.append(event)
-                frame = build_frame(event)
+                frame = build_explicit_frame(event)
                 yield _Entry(change.outbox, event, frame, transaction, change.connection)
 
 

@@ -13,7 +13,7 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
 
 from tidegate.django.signing import sign_channel
-from tidegate.live.channels import ChannelTemplate, encode_channel
+from tidegate.live.channels import ChannelTemplate, check_explicit_name
 
 register: Final = template.Library()
 
@@ -41,7 +41,7 @@ class _LiveNode(template.Node):  # type: ignore[misc]
         )
         marker, script = f"{self._tag:x}", ""
         if channel is not None:
-            encode_channel(channel)  # fail here rather than in the browser
+            check_explicit_name(channel)  # fail here rather than in the browser
             marker = " ".join([marker, *sign_channel(request, channel)])
             script = _render_script(context, request)
         if self._every is not None and (every := self._every.resolve(context, True)) is not None:

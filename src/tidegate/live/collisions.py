@@ -1,0 +1,81 @@
+"""Finds channel templates that can give rows of different owners the same name."""
+
+from __future__ import annotations
+
+import string
+from functools import cache
+from itertools import combinations
+from typing import TYPE_CHECKING, Final
+from uuid import UUID
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from tidegate.live.channels import ChannelTemplate
+
+    _Pattern = tuple[tuple[frozenset[str], bool], ...]
+    """For each position of a name, the characters that it allows and whether it repeats."""
+
+
+_TEXT: Final = frozenset(string.printable)
+_ALPHABETS: Final[dict[object, frozenset[str]]] = {
+    int: frozenset(string.digits),
+    UUID: frozenset("0123456789abcdef-"),
+}
+
+
+def find_collisions(templates: Iterable[tuple[ChannelTemplate, Mapping[str, object]]]) -> list[str]:
+    """Return a warning for each template, or pair of them, whose names are ambiguous.
+
+    Templates that differ only in their fields' names share their channels on purpose.
+
+    Args:
+        templates: each with the Python types of its fields. A field without one counts as text.
+    """
+    typed = {one.text: (one, _list_alphabets(one, types)) for one, types in templates}
+    warnings = [
+        f"The channel template {text!r} can give different values the same name, so one user may "
+        "receive another's events. Separate its fields with colons."
+        for text, (template, alphabets) in typed.items()
+        if any(
+            set(between) <= left & right
+            for between, left, right in zip(
+                template.literals[1:], alphabets, alphabets[1:], strict=False
+            )
+        )
+    ]
+    warnings += [
+        f"The channel templates {first[0].text!r} and {second[0].text!r} can give the same name, "
+        "so one user may receive another's events. Start them with different prefixes."
+        for first, second in combinations(typed.values(), 2)
+        if first[0].literals != second[0].literals
+        and _overlap(_build_pattern(*first), _build_pattern(*second))
+    ]
+    return warnings
+
+
+def _list_alphabets(template: ChannelTemplate, types: Mapping[str, object]) -> list[frozenset[str]]:
+    text = _TEXT - {":"} if len(template.fields) > 1 else _TEXT
+    return [_ALPHABETS.get(types.get(field), text) for field in template.fields]
+
+
+def _build_pattern(template: ChannelTemplate, alphabets: list[frozenset[str]]) -> _Pattern:
+    pattern = [(frozenset(character), False) for character in template.literals[0]]
+    for alphabet, literal in zip(alphabets, template.literals[1:], strict=True):
+        pattern += [(alphabet, True), *((frozenset(character), False) for character in literal)]
+    return tuple(pattern)
+
+
+def _overlap(first: _Pattern, second: _Pattern) -> bool:
+    @cache
+    def match_from(left: int, right: int) -> bool:
+        if left == len(first) or right == len(second):
+            return (left, right) == (len(first), len(second))
+        (one, one_repeats), (other, other_repeats) = first[left], second[right]
+        return bool(one & other) and (
+            match_from(left + 1, right + 1)
+            or (one_repeats and match_from(left, right + 1))
+            or (other_repeats and match_from(left + 1, right))
+        )
+
+    return match_from(0, 0)
