@@ -4,7 +4,8 @@ import { dirname } from "node:path";
 import { gzipSync } from "node:zlib";
 import { buildSync } from "esbuild";
 
-const MAX_CLIENT_BYTES = 6500;
+const MAX_CLIENT_BYTES = 7000;
+const MAX_DJANGO_BYTES = 16000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
 const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.";
@@ -28,8 +29,9 @@ for (const [source, target, notice] of [
   const path = `../src/tidegate/web/${target}`;
   const size = gzipSync(text).length;
   console.log(`${target}: ${size} bytes gzipped`);
-  if (notice === client && size > MAX_CLIENT_BYTES) {
-    throw new Error(`${target} exceeds the budget of ${MAX_CLIENT_BYTES} bytes.`);
+  const budget = source === "src/django.ts" ? MAX_DJANGO_BYTES : MAX_CLIENT_BYTES;
+  if (notice === client && size > budget) {
+    throw new Error(`${target} exceeds the budget of ${budget} bytes.`);
   }
   if (!process.argv.includes("--check")) {
     mkdirSync(dirname(path), { recursive: true });

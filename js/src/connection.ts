@@ -1,12 +1,20 @@
 import { RESYNC } from "./chain.js";
 import { Decoder, type ServerSentEvent } from "./decoder.js";
 import { TidegateError, wrapError } from "./errors.js";
-import type { Address, Options, Outcome, Status, StreamEvent } from "./types.js";
+import { describeLogin } from "./login.js";
+import { choosePollDelay, claimSlot } from "./slots.js";
+import type { Address, ConnectionOptions, Options, Outcome, Status, StreamEvent } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
 const MAX_RETRY_MS = 3_600_000;
 /** With the backoff, these take about five minutes. */
 export const MAX_PROXY_RETRIES = 20;
+/** How long the application has to renew a rejected token. */
+const RENEWAL_MS = 60_000;
+/** With the jitter and the request itself, rejected tokens are retried within 5 s. */
+const MAX_RENEWAL_DELAY_MS = 3000;
+/** Runs and sessions do not always mark the end of a replay, so a poll reads for this long. */
+const CATCH_UP_MS = 3000;
 /** Runs use the raw format, and are recognized by their ids: a record number and a cursor. */
 const RUN_ID = /^\d+_1.{5}\..{24}$/;
 const RUN_END = "end";
@@ -23,12 +31,26 @@ export class Connection {
   proxyRetries = 0;
   #address: Address;
   #url: URL;
-  #options: Options;
+  #options: ConnectionOptions;
   #token: string | undefined;
   /** Whether the current request's token was not fetched for it, so a newer one may exist. */
   #cached = false;
-  /** Whether the previous request was refused despite a new token. */
-  #rejected = false;
+  /** Set while consecutive requests are unauthorized: their number, duration and latest time. */
+  #rejected: { count: number; ms: number; at: number } | undefined;
+  /** The login of the current request, if it is known. */
+  #login: string | undefined;
+  /** The login and channels of the latest request that opened. A refusal clears it. */
+  #identity: string | undefined;
+  /** Whether the current request has delivered what it missed, so that a poll could end. */
+  #caughtUp = false;
+  /** Aborted to release the slot. */
+  #slot: AbortController | undefined;
+  /** Set between two polls. The status stays "open". */
+  #resting = false;
+  /** Set while the page is frozen, as in the back/forward cache. */
+  #frozen = false;
+  /** Aborted on close, to remove the page's listeners. */
+  #closing = new AbortController();
   #started = false;
   #attempt = 0;
   #retryMs = 3000;
@@ -37,7 +59,7 @@ export class Connection {
   /** Aborted to end the current request or delay. */
   #interrupt = new AbortController();
 
-  constructor(url: Address, options: Options) {
+  constructor(url: Address, options: ConnectionOptions) {
     this.#address = url;
     this.#url = buildUrl(url, options);
     this.#options = options;
@@ -50,17 +72,20 @@ export class Connection {
 
   setChannels(channels: string | readonly string[]): void {
     this.channels = checkChannels(channels);
+    this.#resting = false;
     this.#interrupt.abort();
     if (this.status === "open") this.#setStatus("connecting");
   }
 
   close(): void {
+    this.#closing.abort();
     this.#interrupt.abort();
     this.#setStatus("closed");
   }
 
   /** Ends when the connection is closed. Throws fatal errors and reports the others. */
   async *frames(): AsyncGenerator<StreamEvent> {
+    this.#watchPage();
     while (this.status !== "closed") {
       this.#interrupt = new AbortController();
       const { signal } = this.#interrupt;
@@ -70,14 +95,22 @@ export class Connection {
         await sleep(MAX_RETRY_MS, signal);
         continue;
       }
+      if (this.#frozen || this.#resting) {
+        await sleep(this.#frozen ? MAX_RETRY_MS : choosePollDelay(), signal);
+        this.#resting = false;
+        continue;
+      }
       try {
         yield* this.#read(signal);
       } catch (cause) {
         if (signal.aborted) continue;
         const error = wrapError(cause, "network");
-        if (error.fatal) throw error;
+        if (error.fatal) {
+          this.#closing.abort();
+          throw error;
+        }
         // Other errors reset this, because a refreshed token can expire during a long outage.
-        this.#rejected = (error.status === 401 || error.status === 403) && !this.#cached;
+        if (error.status !== 401 && error.status !== 403) this.#rejected = undefined;
         this.#options.onError?.(error);
       }
       if (signal.aborted) continue;
@@ -88,15 +121,67 @@ export class Connection {
     }
   }
 
+  #watchPage(): void {
+    if (!globalThis.document) return;
+    const { signal } = this.#closing;
+    const setFrozen = (frozen: boolean) => () => {
+      if (this.#frozen === frozen) return;
+      this.#frozen = frozen;
+      this.#resting = false;
+      this.#interrupt.abort();
+      if (this.status === "open") this.#setStatus("reconnecting");
+    };
+    const onVisibility = () => {
+      if (this.#caughtUp) this.#holdOrRest();
+      else if ((this.#resting || this.#frozen) && !document.hidden) {
+        this.#resting = this.#frozen = false;
+        this.#interrupt.abort();
+      }
+    };
+    globalThis.addEventListener?.("pagehide", setFrozen(true), { signal });
+    globalThis.addEventListener?.("pageshow", setFrozen(false), { signal });
+    document.addEventListener("freeze", setFrozen(true), { signal });
+    document.addEventListener("resume", setFrozen(false), { signal });
+    document.addEventListener("visibilitychange", onVisibility, { signal });
+  }
+
+  /** Keeps the current request open if it gets a slot, and otherwise ends it as a poll. */
+  async #holdOrRest(): Promise<void> {
+    this.#slot?.abort();
+    this.#slot = new AbortController();
+    const { signal } = this.#slot;
+    if ((await claimSlot(this.#url, this.#options.keepOpen, signal)) || signal.aborted) return;
+    this.#resting = true;
+    this.#interrupt.abort();
+  }
+
   async *#read(signal: AbortSignal): AsyncGenerator<StreamEvent> {
     const request = new AbortController();
-    signal.addEventListener("abort", () => request.abort());
+    let timer: ReturnType<typeof setTimeout> | undefined;
+    // Also called on abort, because a slow consumer delays the `finally` block.
+    const release = () => {
+      request.abort();
+      clearTimeout(timer);
+      this.#caughtUp = false;
+      this.#slot?.abort();
+    };
+    const finishCatchUp = () => {
+      if (this.#caughtUp || request.signal.aborted) return;
+      this.#caughtUp = true;
+      this.#holdOrRest();
+    };
+    signal.addEventListener("abort", release);
     // Only these waits are timed, so a slow consumer is not mistaken for a stall.
     const watch = <T>(work: Promise<T>) => withTimeout(work, signal, this.#options.stallTimeoutMs);
+    const { tail, from } = Object.fromEntries(this.#url.searchParams);
+    const replays = this.cursor || tail || from;
+    /** How many channels have yet to send replay_complete. Unknown before stream_open. */
+    let replaying = Number.NaN;
     try {
       const response = await watch(this.#request(request.signal));
       if (response.status === 204 || !response.body) return this.close();
       this.cursor ||= response.headers.get("Last-Event-ID") ?? "";
+      timer = setTimeout(finishCatchUp, CATCH_UP_MS);
       // Sessions send this header instead of a stream_open frame.
       if (response.headers.has("Tidegate-Epoch")) this.#opened();
       const reader = response.body.getReader();
@@ -124,19 +209,24 @@ export class Connection {
             return;
           }
           if (frame.id === RUN_END) this.outcome = { status: type.slice("run_".length), ...data };
-          this.#opened();
+          const isControl = frame.id === undefined;
+          const starts = isControl && type === "stream_open" ? data.channels : undefined;
+          this.#opened(starts);
           yield frame;
           this.cursor = frame.cursor;
+          if (starts) replaying = replays ? Object.keys(starts).length : 0;
+          if (isControl && type === "replay_complete") replaying--;
+          if (replaying === 0) finishCatchUp();
           if (this.outcome || (type === "session_closed" && !frame.channel)) return this.close();
         }
       }
     } finally {
-      request.abort();
+      release();
     }
   }
 
   async #request(signal: AbortSignal): Promise<Response> {
-    const { getToken, cacheToken, credentials } = this.#options;
+    const { getToken, cacheToken, credentials, send = fetch } = this.#options;
     this.#cached = this.#token != null;
     const token = `${this.#token ?? (await getToken?.()) ?? ""}`.trim();
     signal.throwIfAborted();
@@ -153,8 +243,11 @@ export class Connection {
     query.delete("channel");
     for (const name of this.channels ?? []) query.append("channel", name);
 
-    const response = await fetch(this.#url, { headers, credentials, signal, cache: "no-store" });
+    const response = await send(this.#url, { headers, credentials, signal, cache: "no-store" });
     const { status } = response;
+    this.#login = describeLogin(token, this.#options, response);
+    // While the stream is refused, the page may load the data of another login.
+    if (status === 401 || status === 403) this.#identity = undefined;
     const contentType = response.headers.get("Content-Type") ?? "";
     if (status === 204) return response;
     if (status === 200 && /^text\/event-stream\s*(;|$)/i.test(contentType)) return response;
@@ -175,7 +268,7 @@ export class Connection {
       return this.#request(signal);
     }
     const unauthorized = status === 401 || (status === 403 && !token);
-    if (unauthorized && !this.#rejected) retry = this.#discardToken();
+    if (unauthorized) retry = this.#awaitRenewal();
     const message = body?.error ?? `${this.#url.pathname} returned HTTP ${status}.`;
     throw new TidegateError(body?.code ?? "http_error", message, !retry, status);
   }
@@ -188,11 +281,30 @@ export class Connection {
     return true;
   }
 
-  #opened(): void {
+  /** Schedules a request with a new token. Returns false once that has failed for too long. */
+  #awaitRenewal(): boolean {
+    const now = Date.now();
+    const { count, ms, at } = this.#rejected ?? { count: 0, ms: 0, at: now };
+    // A long step means that the device slept, so the application could not renew the token.
+    this.#rejected = { count: count + 1, ms: ms + Math.min(now - at, RENEWAL_MS / 6), at: now };
+    if (this.#rejected.ms >= RENEWAL_MS || !this.#discardToken()) return false;
+    this.#retryOnceMs = Math.min(500 * count, MAX_RENEWAL_DELAY_MS);
+    return true;
+  }
+
+  /** `starts` are the channels of a stream_open frame, which sessions and runs do not send. */
+  #opened(starts?: Record<string, { recovered?: boolean }>): void {
+    if (starts || this.status !== "open") {
+      const names = Object.keys(starts ?? {}).sort();
+      const identity = this.#login && names.length ? `${this.#login} ${names}` : undefined;
+      const recovered = names.every((name) => starts?.[name]?.recovered);
+      if (!identity || identity !== this.#identity || !recovered) this.#options.onRestart?.();
+      this.#identity = identity;
+    }
     this.#started = true;
     this.proxyRetries = MAX_PROXY_RETRIES;
     this.#attempt = 0;
-    this.#rejected = false;
+    this.#rejected = undefined;
     this.#setStatus("open");
   }
 

@@ -17,7 +17,7 @@ export interface Followed<T> {
  * Calls `follow` while the component is mounted. Callbacks need not be memoized.
  *
  * A new `url`, `channels`, `tags`, `token` or `headers` opens a new stream and discards the data.
- * A null `url` opens none. A change in `dependencies` loads again on the same stream.
+ * A null `url` opens none. A change in `dependencies` loads at once on the same stream.
  */
 export function useFollow<T>(
   url: string | URL | null,

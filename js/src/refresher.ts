@@ -1,9 +1,15 @@
 // Decides when a Django page is refreshed. All of its blocks share one stream.
-import { type Follower, follow } from "./follow.js";
+import { findBlocks } from "./blocks.js";
+import { watchChanges } from "./follow.js";
+import { createLoader } from "./loader.js";
 import { backoff } from "./waits.js";
 
 /** With the backoff, these take about four minutes. */
 const MAX_RECHECKS = 20;
+/** Frequent swaps must not keep every fetch from being shown. */
+const MAX_DISCARDS = 2;
+/** Most replicas have caught up by then. */
+const USUAL_LAG_MS = 1500;
 
 export interface Fetched {
   /** Null if the page is gone or forbidden. */
@@ -12,9 +18,15 @@ export interface Fetched {
   doubtful: boolean;
 }
 
+interface Marker {
+  channel?: string;
+  signature?: string;
+  every?: number;
+}
+
 export interface LivePage<T extends Fetched> {
   /** Returns the blocks to keep current. */
-  listBlocks(): { channel?: string; signature?: string; every?: number }[];
+  listBlocks(): Marker[];
   /** Rejects if the request should be retried. */
   fetchPage(context: { signal: AbortSignal }): Promise<T>;
   /** Updates the blocks. Returns whether it emptied a block that had a signature. */
@@ -29,73 +41,177 @@ export interface Refresher {
   sync(): void;
 }
 
+type Timer = ReturnType<typeof setTimeout> | undefined;
+
+const readAddress = () => location.href.split("#")[0];
+
+function mapSignatures(blocks: Marker[]): Map<string, string> {
+  return new Map(
+    blocks.flatMap((one) => (one.signature ? [[`${one.channel}`, one.signature]] : [])),
+  );
+}
+
 export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher {
-  let follower: Follower | undefined;
+  // It outlives the streams, so loads are paced even if each one changes the channels.
+  const loader = createLoader({ load, onData: show }, console.warn);
+  let stream: ReturnType<typeof watchChanges> | undefined;
+  /** The channels of the stream. Empty once it is closed. */
   let followed = "";
-  let refused = false;
+  /** Consecutive refusals of the stream, and consecutive doubtful responses. */
   let refusals = 0;
   let rechecks = 0;
-  let timer: ReturnType<typeof setTimeout> | undefined;
+  /** Whether sync() was called during the current fetch, and how many fetches that has cost. */
+  let overtaken = false;
+  let discards = 0;
+  /** The signatures in the latest response, with the address and the time of its request. */
+  let latest: { signatures: Map<string, string>; address?: string; at: number } | undefined;
+  /** Resumes a stream request that waits for new signatures. */
+  let onRenewed: (() => void) | undefined;
+  /** From the stream's headers; zero if absent. */
+  let lifetimeMs = 0;
+  let lagMs = 0;
+  let startTimer: Timer;
+  let clockTimer: Timer;
+  let lagTimers: Timer[] = [];
 
-  function listSigned(): Map<string, string> {
-    const blocks = live.listBlocks().filter(({ signature }) => signature);
-    return new Map(
-      blocks.map(({ channel = "", signature }) => [channel, `${channel}.${signature}`]),
+  /** Omits a channel that only a POST or a partial had: nothing renews its signature. */
+  function listSigned(): [string, string][] {
+    const own = mapSignatures(live.listBlocks());
+    const signatures = latest && latest.address === readAddress() ? latest.signatures : own;
+    return [...signatures].filter(([channel]) => own.has(channel));
+  }
+
+  function listChannels(): string {
+    return `${listSigned()
+      .map(([channel]) => channel)
+      .sort()}`;
+  }
+
+  /** Returns Infinity if no block refreshes by the clock. */
+  function findClockMs(): number {
+    return 1000 * Math.min(...live.listBlocks().map(({ every }) => every ?? Infinity));
+  }
+
+  async function load(context: { signal: AbortSignal }) {
+    overtaken = false;
+    const [address, at] = [readAddress(), Date.now()];
+    // A visit may have replaced the page since this load was requested.
+    const needed = rechecks > 0 || live.listBlocks().length > 0;
+    return { address, at, fetched: needed ? await live.fetchPage(context) : undefined };
+  }
+
+  function show({ address, at, fetched }: Awaited<ReturnType<typeof load>>): void {
+    if (!fetched) return;
+    if (address !== readAddress() || (overtaken && discards++ < MAX_DISCARDS)) {
+      loader.invalidate();
+      return;
+    }
+    discards = 0;
+    const { page, doubtful } = fetched;
+    latest = { signatures: mapSignatures(page ? findBlocks(page) : []), address, at };
+    onRenewed?.();
+    const emptied = page !== null && live.apply(page, fetched);
+    const channels = listChannels();
+    const clockMs = page ? findClockMs() : Infinity;
+    const stopped = !channels && clockMs === Infinity;
+    if (stopped && !rechecks) document.dispatchEvent(new Event("tidegate:stop"));
+    // Without Content-Length, a truncated page looks like one that has fewer blocks.
+    rechecks = !channels && (doubtful || emptied) ? rechecks + 1 : 0;
+
+    clearTimeout(clockTimer);
+    const recheckMs = rechecks && rechecks <= MAX_RECHECKS ? backoff(rechecks - 1) : Infinity;
+    const delay = Math.min(clockMs, recheckMs);
+    if (delay < Infinity) clockTimer = setTimeout(loader.invalidate, delay);
+
+    if (channels && channels === followed) {
+      if (emptied) loader.invalidate();
+      return;
+    }
+    stop();
+    if (channels) startTimer = setTimeout(start, refusals && backoff(refusals - 1));
+  }
+
+  /** Refreshes now, and again when a replica must have caught up. A later change restarts that. */
+  function invalidate(): void {
+    loader.invalidate();
+    if (!lagMs) return;
+    lagTimers.forEach(clearTimeout);
+    lagTimers = [USUAL_LAG_MS, lagMs + 1000].map((ms) => setTimeout(loader.invalidate, ms));
+  }
+
+  /** Requests the stream. Only a refresh renews signatures, because the view authorizes them. */
+  async function send(url: URL, init: RequestInit): Promise<Response> {
+    // A signature's time is rounded down to the second.
+    if (latest && lifetimeMs && Date.now() - latest.at > 0.9 * lifetimeMs - 1000) {
+      loader.invalidate();
+      await new Promise<void>((resolve) => {
+        onRenewed = resolve;
+      });
+    }
+    const query = new URLSearchParams(url.search);
+    for (const signed of listSigned()) query.append("signed", signed.join("."));
+    const response = await fetch(new URL(`?${query}`, url), init);
+    if (response.ok) {
+      lifetimeMs = 1000 * Number(response.headers.get("Tidegate-Signature-Lifetime"));
+      lagMs = 1000 * Number(response.headers.get("Tidegate-Replica-Lag"));
+    }
+    return response;
+  }
+
+  function stop(): void {
+    stream?.close();
+    followed = "";
+    for (const timer of [startTimer, ...lagTimers]) clearTimeout(timer);
+  }
+
+  /** Opens a stream, which causes a refresh even if it fails. */
+  function start(): void {
+    stop();
+    followed = listChannels();
+    if (!followed) return;
+    stream = watchChanges(
+      new URL(".", import.meta.url),
+      {
+        send,
+        // A hidden tab then renders at most once per poll.
+        keepOpen: false,
+        onStatus(status) {
+          if (status === "open") refusals = 0;
+        },
+        onError(error) {
+          if (error.status !== 403) console.warn(error);
+          if (!error.fatal || !error.status) return;
+          // After a 403, the page has new signatures. Other refusals can end with a deploy.
+          refusals++;
+          followed = "";
+          loader.invalidate();
+        },
+      },
+      { invalidate, retry: loader.retry },
     );
   }
 
-  function buildStreamUrl(): URL {
-    const url = new URL(".", import.meta.url);
-    for (const signed of listSigned().values()) url.searchParams.append("signed", signed);
-    return url;
-  }
-
-  function show(fetched: T): void {
-    const { page, doubtful } = fetched;
-    const emptied = page !== null && live.apply(page, fetched);
-    const channels = page ? [...listSigned().keys()].sort().join() : "";
-    if (!channels && !rechecks) document.dispatchEvent(new Event("tidegate:stop"));
-    // Without Content-Length, a truncated page looks like one that has fewer blocks.
-    rechecks = !channels && (doubtful || emptied) ? rechecks + 1 : 0;
-    if (channels && channels === followed && !refused) {
-      if (emptied) follower?.refresh();
-      return;
-    }
-    follower?.close();
-    clearTimeout(timer);
-    if (channels) timer = setTimeout(start, refused ? backoff(refusals++) : 0);
-    else if (rechecks && rechecks <= MAX_RECHECKS) timer = setTimeout(start, backoff(rechecks - 1));
-  }
-
-  function start(): void {
-    follower?.close();
-    clearTimeout(timer);
-    followed = [...listSigned().keys()].sort().join();
-    refused = false;
-    // Hidden tabs would use up the browser's six connections per host.
-    if (!(followed || rechecks) || document.hidden) return;
-    follower = follow(buildStreamUrl, {
-      load: live.fetchPage,
-      onData: show,
-      onStatus(status) {
-        if (status === "open") refusals = 0;
-      },
-      onError(error) {
-        if (error.status !== 403) console.warn(error);
-        if (!error.fatal || !error.status) return;
-        // After a 403, the page has new signatures. Other refusals can end with a deploy.
-        refused = true;
-        follower?.refresh();
-      },
-    });
-  }
-
-  document.addEventListener("visibilitychange", start);
-  start();
-  return {
-    sync() {
-      rechecks = 0;
+  function sync(): void {
+    overtaken = true;
+    rechecks = 0;
+    clearTimeout(clockTimer);
+    if (listChannels() !== followed) {
       start();
-    },
-  };
+      if (followed) return;
+    }
+    if (isLive()) loader.invalidate();
+  }
+
+  function isLive(): boolean {
+    return live.listBlocks().some(({ signature, every }) => signature || every);
+  }
+
+  // The user may have logged in or out in another tab.
+  document.addEventListener("visibilitychange", () => {
+    if (document.hidden || !(rechecks || isLive())) return;
+    if (stream?.status === "closed") followed = "";
+    loader.invalidate();
+  });
+  sync();
+  return { sync };
 }

@@ -3,6 +3,7 @@
 import { Chain } from "./chain.js";
 import { Connection, checkChannels, MAX_PROXY_RETRIES } from "./connection.js";
 import { type TidegateError, wrapError } from "./errors.js";
+import { readClaims } from "./login.js";
 import { connect, type Stream } from "./stream.js";
 import type { Options, Status, StreamEvent } from "./types.js";
 import { withTimeout } from "./waits.js";
@@ -30,16 +31,7 @@ const LOCK_CHECK_MS = 100;
 const MISSING_NAME = /^(|undefined|null|NaN|false|\[object .*)$/;
 
 const listChannels = (entry: string) => entry.split("\n").slice(2);
-
-/** Returns the unverified `sub` claim if the token is a JWT. */
-function readSubject(token: string | null): unknown {
-  try {
-    const claims = token?.split(".")[1] ?? "";
-    return JSON.parse(atob(claims.replaceAll("-", "+").replaceAll("_", "/"))).sub ?? undefined;
-  } catch {
-    return undefined;
-  }
-}
+const readSubject = (token: string | null) => readClaims(token)?.sub ?? undefined;
 
 /** Like `connect`, which it falls back to where Web Locks are unavailable. */
 export function connectShared(url: string | URL, options: SharedOptions): SharedStream {
@@ -159,11 +151,21 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
 
   async function lead(signal: AbortSignal): Promise<void> {
     while (!signal.aborted) {
+      let rejections = 0;
       const own = new Connection(url, {
         ...options,
+        keepOpen: true, // Other tabs may be visible.
         getToken: options.getToken && fetchToken,
         lastEventId: cursor,
-        onStatus: (next) => next === "reconnecting" && broadcast(next),
+        onStatus(next) {
+          if (next === "open") rejections = 0;
+          if (next === "reconnecting") broadcast(next);
+        },
+        onError(error) {
+          options.onError?.(error);
+          // The other tabs may have valid tokens, so they must not wait for this one's.
+          if (error.status === 401 && ++rejections > 1) leave();
+        },
       });
       if (cursor) own.proxyRetries = MAX_PROXY_RETRIES; // The previous leader had a stream.
       connection = own;

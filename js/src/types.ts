@@ -54,6 +54,11 @@ export interface Options {
   reviver?: Parameters<typeof JSON.parse>[1];
   /** Reconnect after this long without data or a heartbeat. Default: 45,000. */
   stallTimeoutMs?: number;
+  /**
+   * Over HTTP/1.1, a stream polls if the browser is short of connections. True never polls, and
+   * false always polls in a hidden tab.
+   */
+  keepOpen?: boolean;
   /** Closes the stream when aborted. */
   signal?: AbortSignal;
   /** Reloads state after a resync. The result is delivered as a `channel_snapshot`. */
@@ -64,4 +69,12 @@ export interface Options {
   onControl?: (frame: StreamEvent) => void;
   onStatus?: (status: Status) => void;
   onError?: (error: TidegateError) => void;
+}
+
+/** Not public. */
+export interface ConnectionOptions extends Options {
+  /** Called when a request opens, unless it has the previous login and channels, and no gap. */
+  onRestart?: () => void;
+  /** Replaces `fetch`. */
+  send?: (url: URL, init: RequestInit) => Promise<Response>;
 }

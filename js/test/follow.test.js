@@ -25,6 +25,7 @@ async function start(t, options) {
   );
   const onData = t.mock.fn(emit("data"));
   const follower = follow(`http://127.0.0.1:${server.address().port}`, {
+    minInterval: 0,
     ...{ load, onData, onEvent: emit("event"), onError: emit("error"), ...options },
   });
   t.after(() => {

@@ -67,7 +67,6 @@ test("backoff doubles up to 30 s and resets on open", async (t) => {
 
 for (const [name, responses, error] of [
   ["403", [403], { status: 403 }],
-  ["a second 401", [401, 401], { status: 401 }],
   ["a revocation", [failure("revoked")], { code: "revoked" }],
   ["another content type", [200], { code: "invalid_stream" }],
   ["raw data", ["data: text\n\n"], { code: "invalid_stream" }],

@@ -25,9 +25,13 @@ def sign_channel(request: Any, channel: str) -> tuple[str, str]:
 def verify_channels(request: Any, signed: list[str]) -> list[str]:
     """Return the channels in ``NAME.SIGNATURE`` strings. Raises Django's ``BadSignature``."""
     signer = _build_signer(request)
-    # A page renews its signatures each time that its stream opens, so one must outlast a stream.
-    max_age = 2 * read_settings().max_age
+    max_age = read_lifetime()
     return [unquote(signer.unsign(one, max_age=max_age)) for one in signed]
+
+
+def read_lifetime() -> float:
+    """Return the seconds for which a signature is valid. It outlasts one stream."""
+    return 2 * read_settings().max_age
 
 
 def _build_signer(request: Any) -> _Signer:

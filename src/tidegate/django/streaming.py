@@ -32,12 +32,14 @@ _TIMEOUT: Final = 120.0
 _tasks: Final[set[asyncio.Task[None]]] = set()
 
 
-def open_stream(request: Any, channels: list[str], user: str | None) -> Any:
+def open_stream(
+    request: Any, channels: list[str], user: str | None, headers: dict[str, str]
+) -> Any:
     """Return the response for authorized channels. Call it from a synchronous view."""
     is_asgi = hasattr(request, "scope")
     runtime = get_runtime(async_to_sync(_get_loop)() if is_asgi else None)
     scope = request.scope if can_defer(request) else _build_scope(request)
-    opening = runtime.service.stream(Request(scope), channels, user=user)
+    opening = runtime.service.stream(Request(scope), channels, user=user, headers=headers)
     stream = runtime.submit(opening).result(_TIMEOUT)
     if can_defer(request):
         return DeferredResponse(stream, request)

@@ -7,18 +7,19 @@ from importlib.resources import files
 from typing import Any, Final, TypeVar
 
 from django.core.signing import BadSignature
-from django.db import connections
+from django.db import connections, router
 from django.http import HttpResponse, JsonResponse
 from django.utils.cache import get_conditional_response, set_response_etag
 from django.views.decorators.http import require_GET, require_safe
 
 from tidegate.backends.sql import IN_MEMORY
 from tidegate.django.databases import list_aliases, read_name
-from tidegate.django.signing import verify_channels
+from tidegate.django.signing import read_lifetime, verify_channels
 
 _View = TypeVar("_View")
 
 _MAX_CHANNELS: Final = 100
+_REPLICA_LAG_SECONDS: Final = 5
 _DEVELOPMENT_SERVERS: Final = ("WSGIServer/", "Werkzeug/")
 
 
@@ -70,7 +71,16 @@ def serve_stream(request: Any) -> Any:
     # Imported here, so that management commands and WSGI workers do not load the gateway.
     from tidegate.django.streaming import open_stream  # noqa: PLC0415
 
-    return open_stream(request, channels, None if user is None else str(user))
+    return open_stream(request, channels, None if user is None else str(user), _build_headers())
+
+
+def _build_headers() -> dict[str, str]:
+    """Tell js/src/refresher.ts when the page needs a refresh that no event announces."""
+    headers = {"Tidegate-Signature-Lifetime": str(read_lifetime())}
+    # Django does not mark replicas, and any view can choose another database.
+    if router.routers or len(connections.settings) > 1:
+        headers["Tidegate-Replica-Lag"] = str(_REPLICA_LAG_SECONDS)
+    return headers
 
 
 def _can_stream(request: Any) -> bool:

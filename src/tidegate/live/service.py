@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextvars
+import hashlib
 import logging
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
@@ -183,7 +185,9 @@ class LiveService:
             return refuse(request.scope, "broker_unavailable", standby)
         place = self.gateway.place_of(request, Grant(user=user), names)
         source = self.gateway.subscribe(*names)
-        return EventStream(source, request, place=place, **self._stream_options | options)
+        headers = {"Tidegate-Login": _hash_login(request, user), **(options.get("headers") or {})}
+        options = self._stream_options | options | {"headers": headers}
+        return EventStream(source, request, place=place, **options)
 
     def _find_task(self) -> asyncio.Task[None] | None:
         task = self._task
@@ -209,6 +213,17 @@ class LiveService:
             cause, missing, _ = self._problem.partition(" Create them with ")
             advice = f" {self.migration_advice}" if missing else ""
             _LOG.error("Live updates are not running: %s%s", cause, advice, exc_info=trace)
+
+
+def _hash_login(request: Request, user: str | None) -> str:
+    """Hash the credentials that scripts cannot read, so that `follow` notices a new login."""
+    login = request.headers.getlist("cookie") if user is None else [user]
+    scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
+    if scheme.lower() == "basic":
+        with suppress(ValueError):
+            # Without the password, which could be guessed from the hash.
+            login.append(repr(base64.b64decode(credentials).partition(b":")[0]))
+    return hashlib.sha256(repr(login).encode()).hexdigest()[:16]
 
 
 def _choose_broker(url: str, schema: str | None) -> str:

@@ -1,0 +1,50 @@
+// Over HTTP/1.1, all tabs share six connections per host. A stream stays open only while it holds
+// a slot, which is a Web Lock. The others poll, so ordinary requests always get a connection.
+
+const VISIBLE_SLOTS = 4;
+const HIDDEN_SLOTS = 1;
+
+/** Returns whether the stream may stay open. If it got a slot, `signal` releases that. */
+export async function claimSlot(
+  { origin }: URL,
+  keepOpen: boolean | undefined,
+  signal: AbortSignal,
+): Promise<boolean> {
+  if (keepOpen || !globalThis.document || isMultiplexed(origin)) return true;
+  const { hidden } = document;
+  if (hidden && keepOpen === false) return false;
+  try {
+    for (let n = 0; n < (hidden ? HIDDEN_SLOTS : VISIBLE_SLOTS) && !signal.aborted; n++) {
+      if (await tryLock(`tidegate ${origin} ${hidden ? "hidden" : "visible"} ${n}`, signal)) {
+        return true;
+      }
+    }
+    return false;
+  } catch {
+    // Web Locks need HTTPS or localhost. Without them, assume that few tabs are visible.
+    return !hidden;
+  }
+}
+
+/** Returns the milliseconds until a stream without a slot connects again. */
+export function choosePollDelay(): number {
+  return (document.hidden ? 10_000 : 1000) * (0.8 + 0.4 * Math.random());
+}
+
+function tryLock(name: string, signal: AbortSignal): Promise<boolean> {
+  return new Promise((resolve, reject) => {
+    const hold = (lock: Lock | null) => {
+      resolve(lock !== null);
+      if (!lock || signal.aborted) return;
+      return new Promise((release) => signal.addEventListener("abort", release));
+    };
+    navigator.locks.request(name, { ifAvailable: true }, hold).catch(reject);
+  });
+}
+
+/** Another origin reveals its protocol only with Timing-Allow-Origin. */
+function isMultiplexed(origin: string): boolean {
+  return (performance.getEntries() as PerformanceResourceTiming[]).some(
+    ({ name, nextHopProtocol }) => name.startsWith(`${origin}/`) && /^h[23]/.test(nextHopProtocol),
+  );
+}

@@ -1,0 +1,71 @@
+// A clock and a server in memory, for behaviour that takes minutes.
+
+/** With the mock timers of Node 20, clearing a timer that has fired cancels another one. */
+function replaceClock(t) {
+  const timers = new Set();
+  const originals = [Date.now, setTimeout, clearTimeout];
+  let now = 0;
+  Date.now = () => now;
+  globalThis.clearTimeout = (timer) => timers.delete(timer);
+  globalThis.setTimeout = (run, ms = 0) => {
+    const timer = { run, at: now + ms };
+    timers.add(timer);
+    return timer;
+  };
+  t.after(() => {
+    [Date.now, globalThis.setTimeout, globalThis.clearTimeout] = originals;
+  });
+  return (ms) => {
+    now += ms;
+    for (const timer of timers) if (timer.at <= now && timers.delete(timer)) timer.run();
+  };
+}
+
+/** Replaces the timers and `fetch`. Each request opens `server.channels` unless `status` is set. */
+export function simulate(t) {
+  const tick = replaceClock(t);
+  let seed = 1;
+  t.mock.method(Math, "random", () => {
+    seed = (seed * 16807) % 2147483647;
+    return seed / 2147483647;
+  });
+  let body;
+  let position = 0;
+  const write = (frame) =>
+    body.enqueue(Buffer.from(`id: c${position}\ndata: ${JSON.stringify({ v: 1, ...frame })}\n\n`));
+  const server = {
+    channels: ["a"],
+    recovered: true,
+    headers: {},
+    status: 0,
+    /** The time and the signal of each request. */
+    requests: [],
+    publish: () => write({ id: `${++position}`, type: "tick", channel: "a" }),
+    end: () => body.close(),
+  };
+  t.mock.method(globalThis, "fetch", async (_, { headers, signal }) => {
+    server.requests.push({ at: Date.now(), signal });
+    if (server.status) return new Response(null, { status: server.status });
+    const stream = new ReadableStream({ start: (controller) => (body = controller) });
+    const resumes = headers.has("Last-Event-ID");
+    const start = { position: "", recovered: resumes && server.recovered };
+    const channels = Object.fromEntries(server.channels.map((name) => [name, start]));
+    write({ type: "stream_open", data: { channels, denied: {} } });
+    for (const channel of resumes ? server.channels : []) {
+      write({ type: "replay_complete", data: { channel } });
+    }
+    const type = { "Content-Type": "text/event-stream" };
+    return new Response(stream, { headers: { ...type, ...server.headers } });
+  });
+
+  async function wait(ms) {
+    for (let passed = 0; passed < ms; passed += 10) {
+      await new Promise(setImmediate);
+      tick(10);
+    }
+    await new Promise(setImmediate);
+  }
+  return { server, wait, tick };
+}
+
+export const listGaps = (times) => times.slice(1).map((time, n) => time - times[n]);
