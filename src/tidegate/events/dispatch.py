@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import random
 from collections import deque
 from collections.abc import Callable
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 OnDispatchFailure = Callable[[BaseException, "Frame", int], None]
 """Called with the error, the frame and the attempt count when a frame will not be handled."""
+
+_LOG: Final = logging.getLogger("tidegate.events")
 
 _BURST: Final = 64
 """A worker yields to the event loop after this many consecutive events."""
@@ -251,6 +254,10 @@ class Dispatcher:
 
     def _left(self, task: asyncio.Task[None]) -> None:
         """Replace a worker that was cancelled before it began."""
+        # The event loop has already raised these two. asyncio would log them again much later.
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, SystemExit | KeyboardInterrupt):
+            _LOG.error("A dispatcher's worker failed.", exc_info=error)
         if task in self._running and self._aborted is None:
             del self._running[task]
             if self._queue or self._due:

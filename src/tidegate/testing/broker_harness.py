@@ -8,14 +8,14 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishRequest, PublishResult
 from tidegate.testing.report import CheckSkipped
 from tidegate.testing.sinks import RecordingSink
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Sequence
+    from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
 
     from tidegate.gateway.brokers.base import (
         Broker,
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from tidegate.testing.clocks import ManualClock
     from tidegate.testing.faults import BrokerFaults
 
+
+_T = TypeVar("_T")
 
 Check = Callable[["BrokerHarness"], Awaitable[None]]
 """A contract check. Reports show its name and the first line of its docstring."""
@@ -60,6 +62,22 @@ class BrokerHarness:
         self._run = f"{time.time_ns():x}"
         self._serial = 0
         self.clock = clock
+        self._tasks: list[asyncio.Task[Any]] = []
+
+    def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Start a task that is cancelled when a broker of this check stops."""
+        task = asyncio.create_task(work)
+        self._tasks.append(task)
+        return task
+
+    async def cancel_tasks(self) -> None:
+        """Cancel the tasks that a failed check left, and discard their further errors."""
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            task.cancel()
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        if running := [task for task in tasks if not task.done()]:
+            await asyncio.wait(running, timeout=self.patience)
 
     def channel(self) -> str:
         """Return an unused channel name."""
@@ -84,7 +102,10 @@ class BrokerHarness:
             await broker.start(sink)
             yield broker
         finally:
-            await broker.stop()
+            try:
+                await self.cancel_tasks()
+            finally:
+                await broker.stop()
 
     @asynccontextmanager
     async def broker(self) -> AsyncIterator[tuple[Broker, RecordingSink]]:

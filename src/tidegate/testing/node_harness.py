@@ -51,6 +51,7 @@ class NodeHarness:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self._harness.cancel_tasks()
         await self.node.stop()
         await self.broker.stop()
 

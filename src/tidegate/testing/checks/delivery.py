@@ -62,8 +62,7 @@ async def a_subscriber_gets_every_event_after_the_head(harness: BrokerHarness) -
             names = harness.channels(16)
             done = asyncio.Event()
             publishers = [
-                asyncio.ensure_future(_publish_until(harness, broker, name, size, done))
-                for name in names
+                harness.spawn(_publish_until(harness, broker, name, size, done)) for name in names
             ]
             heads: dict[str, Head] = {}
             try:
@@ -203,8 +202,7 @@ async def removing_while_others_publish_leaves_one_chain(harness: BrokerHarness)
         start = (await broker.subscribe([channel]))[channel]
         done = asyncio.Event()
         publishers = [
-            asyncio.ensure_future(_publish_until(harness, broker, channel, 1000, done))
-            for _ in range(2)
+            harness.spawn(_publish_until(harness, broker, channel, 1000, done)) for _ in range(2)
         ]
         try:
             for _ in range(8):
@@ -242,7 +240,7 @@ async def nodes_share_one_history(harness: BrokerHarness) -> None:
         assert (await two.subscribe([channel]))[channel] == start, "the nodes disagree on the head"
         done = asyncio.Event()
         publishers = [
-            asyncio.ensure_future(_publish_until(harness, broker, channel, 1000, done))
+            harness.spawn(_publish_until(harness, broker, channel, 1000, done))
             for broker in (one, two, one)
         ]
         await asyncio.sleep(0.05)

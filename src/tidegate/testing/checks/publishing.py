@@ -190,7 +190,7 @@ async def cancelled_publishes_leave_a_chain(harness: BrokerHarness) -> None:
         channel = harness.channel()
         kept: list[asyncio.Task[list[PublishResult | PublishError]]] = []
         for n in range(80):
-            task = asyncio.ensure_future(broker.publish(requests_for(channel, [n])))
+            task = harness.spawn(broker.publish(requests_for(channel, [n])))
             for _ in range(harness.rng.randrange(4)):
                 await asyncio.sleep(0)
             if n % 2:

@@ -192,8 +192,8 @@ async def page_and_head_are_read_at_once(harness: BrokerHarness) -> None:
         for size in (3, 1000):
             channel = harness.channel()
             done = asyncio.Event()
-            publisher = asyncio.ensure_future(_publish_many(harness, broker, channel, size, done))
-            readers = [asyncio.ensure_future(_read_many(broker, channel, done)) for _ in range(3)]
+            publisher = harness.spawn(_publish_many(harness, broker, channel, size, done))
+            readers = [harness.spawn(_read_many(broker, channel, done)) for _ in range(3)]
             try:
                 await publisher
                 await asyncio.gather(*readers)

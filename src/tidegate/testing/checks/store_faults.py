@@ -49,11 +49,11 @@ async def _fault_during_burst(harness: BrokerHarness, hurt: str, heal: str) -> N
         node.open(watch, [channel])
         await node.until(lambda: watch.held, "the stream opens")
         over = asyncio.Event()
-        publishing = asyncio.ensure_future(_publish_steadily(harness, node.broker, channel, over))
+        publishing = harness.spawn(_publish_steadily(harness, node.broker, channel, over))
         try:
             await node.until(lambda: watch.events.get(channel, 0) >= 20, "events arrive")
             await getattr(harness.faults, hurt)()
-            reading = asyncio.ensure_future(node.broker.history(channel, limit=1))
+            reading = harness.spawn(node.broker.history(channel, limit=1))
             await asyncio.wait([reading], timeout=0.3)
             await getattr(harness.faults, heal)()
             with contextlib.suppress(BrokerUnavailable, asyncio.CancelledError):

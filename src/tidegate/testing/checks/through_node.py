@@ -84,7 +84,7 @@ async def streams_start_at_any_moment(harness: BrokerHarness) -> None:
     async with NodeHarness(harness) as node:
         names = harness.channels(12)
         watches: list[StreamWatch] = []
-        publishing = asyncio.ensure_future(_publish_in_turn(harness, node, names))
+        publishing = harness.spawn(_publish_in_turn(harness, node, names))
         try:
             while not publishing.done():
                 watch = StreamWatch()
