@@ -4,20 +4,23 @@
 #   PYTHON=/usr/bin/python3.12   the interpreter for a new .venv
 #   ARGS="-k replay -x"          arguments for pytest, the demo or a benchmark
 #   WORKERS=8                    parallel test processes
-#   SEED=1                       fix the test order and Hypothesis's inputs
+#   SEED=random                  another test order and other random inputs; or a number (default 1)
 
 PY := .venv/bin/python
 NPM_RUN := PATH="$(CURDIR)/.venv/bin:$$PATH" npm --prefix js run --silent
 # Tests spend half their time waiting. The failover tests of the other tiers need a core each.
-WORKERS ?= $(if $(filter test,$@),4,2)
+WORKERS ?= $(if $(filter test test-slow,$@),4,2)
 ARGS ?=
-SEED ?=
+SEED ?= 1
 FUZZERS ?= sse cursor cloudevents publish request
 
-SEED_OPTIONS := $(if $(SEED),--randomly-seed=$(SEED) --hypothesis-seed=$(SEED))
+# pytest prints the number, as "Using --randomly-seed=N". SEED=N repeats that run.
+SEED_NUMBER := $(if $(filter random,$(SEED)),$(strip $(shell od -An -N3 -tu4 /dev/urandom)),$(or $(SEED),1))
+SEEDED_PY := PYTHONHASHSEED=$(SEED_NUMBER) $(PY)
+SEED_OPTIONS := --randomly-seed=$(SEED_NUMBER) --hypothesis-seed=$(SEED_NUMBER)
 # Distributing by file starts each file's servers and browser only once. tests/conftest.py orders them.
 PYTEST = -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(SEED_OPTIONS)
-DEFAULT_TIER := -m "not backends and not long"
+QUICK_AND_SLOW := -m "not backends and not long"
 
 # `make cover` requires 100 % branch coverage of these modules.
 EVENTS := src/tidegate/events
@@ -39,37 +42,42 @@ help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: demo
-demo: venv ## start the demo and print its URL
+demo: venv-runtime ## start the demo and print its URL
 	@$(PY) -m tidegate demo $(ARGS)
 
 .PHONY: demo-cluster
-demo-cluster: venv-databases venv-proxies
+demo-cluster:
+	@scripts/bootstrap.sh test databases proxies
 	@$(PY) -m scripts.demo_cluster $(ARGS)
 
 .PHONY: screenshot
-screenshot: venv-test
+screenshot: venv-slow
 	$(PY) -m scripts.screenshot $(ARGS)
 	$(PY) -m scripts.screenshot_dashboard
 
 .PHONY: test
-test: venv-test ## test every feature on SQLite, Redis, PostgreSQL and Chromium
-	$(PY) $(PYTEST) $(DEFAULT_TIER) $(ARGS)
+test: venv-test ## run the quick tests, and each feature once on SQLite, PostgreSQL, Redis and Chromium
+	$(SEEDED_PY) $(PYTEST) -m "not slow and not backends and not long" --ignore-slow-files $(ARGS)
+
+.PHONY: test-slow
+test-slow: venv-slow ## run the other tests on SQLite, PostgreSQL, Redis and Chromium
+	$(SEEDED_PY) $(PYTEST) -m "slow and not backends and not long" $(ARGS)
 
 .PHONY: test-backends
 test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, NATS, proxies and other ASGI servers
-	$(PY) $(PYTEST) -m "backends and not long" $(ARGS)
+	$(SEEDED_PY) $(PYTEST) -m "backends and not long" $(ARGS)
 
 .PHONY: test-long
 test-long: venv-backends ## run the full-size randomized, load and soak tests
 	@scripts/bootstrap.sh mysql
-	$(PY) $(PYTEST) -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
+	$(SEEDED_PY) $(PYTEST) -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
 
 .PHONY: test-minimum
 test-minimum: venv-databases
-	$(PY) scripts/check_minimum_versions.py $(SEED_OPTIONS) $(DEFAULT_TIER) $(ARGS)
+	$(SEEDED_PY) scripts/check_minimum_versions.py $(SEED_OPTIONS) $(QUICK_AND_SLOW) $(ARGS)
 
 .PHONY: docs
-docs: venv ## build the manual into build/site and check its links
+docs: venv-docs ## build the manual into build/site and check its links
 	@rm -rf build/site docs/api
 	$(PY) -m sphinx --quiet --fail-on-warning --conf-dir docs . build/site
 	@cp -R docs/images build/site/docs/  # Sphinx does not copy the images of a <picture>
@@ -121,13 +129,13 @@ js: venv-npm ## format the JavaScript and rebuild the client that the server shi
 .PHONY: cover
 cover: venv-databases ## require 100 % branch coverage of sse, channel and the event bus core
 	@$(PY) -m coverage erase
-	$(PY) -m coverage run $(PYTEST) $(DEFAULT_TIER) $(GATED_TESTS)
+	$(SEEDED_PY) -m coverage run $(PYTEST) $(QUICK_AND_SLOW) $(GATED_TESTS)
 	@$(PY) -m coverage combine --quiet
 	$(PY) -m coverage report --include='$(GATED)' --fail-under=100
 
 .PHONY: test-only
-test-only: venv-test ## run the tests selected by ARGS in one process
-	$(PY) -m pytest $(SEED_OPTIONS) $(DEFAULT_TIER) $(ARGS)
+test-only: venv-slow ## run the quick and slow tests selected by ARGS in one process
+	$(SEEDED_PY) -m pytest $(SEED_OPTIONS) $(QUICK_AND_SLOW) $(ARGS)
 
 .PHONY: mutants
 mutants: venv
@@ -150,9 +158,15 @@ clean: ## remove .venv, caches and build output
 	rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench/results bench/streams/build
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: venv venv-npm venv-databases venv-brokers venv-test venv-backends venv-proxies venv-bench
+.PHONY: venv venv-runtime venv-docs venv-npm venv-databases venv-brokers venv-test venv-slow venv-backends venv-bench
 venv:
 	@scripts/bootstrap.sh
+
+venv-runtime:
+	@scripts/bootstrap.sh runtime
+
+venv-docs:
+	@scripts/bootstrap.sh docs
 
 venv-npm:
 	@scripts/bootstrap.sh npm
@@ -161,6 +175,9 @@ venv-databases:
 	@scripts/bootstrap.sh databases
 
 venv-test:
+	@scripts/bootstrap.sh test compiler browser curl databases npm
+
+venv-slow:
 	@scripts/bootstrap.sh compiler browser curl databases npm
 
 venv-brokers:
@@ -168,9 +185,6 @@ venv-brokers:
 
 venv-backends:
 	@scripts/bootstrap.sh compiler browser curl databases backends nats promtool proxies npm
-
-venv-proxies:
-	@scripts/bootstrap.sh proxies
 
 venv-bench:
 	@scripts/bootstrap.sh compiler databases nats bench

@@ -3,6 +3,15 @@
 #
 #   scripts/bootstrap.sh [GROUP...]
 #
+# Python packages. Installing one group never removes another.
+#
+#   runtime     only Tidegate and its dependencies
+#   test        also what `make test` needs
+#   docs        also Sphinx
+#   dev         everything; the default if none of these four is named
+#
+# Other programs:
+#
 #   compiler    gcc and Python's headers; makes the optional C extension required
 #   browser     Chromium
 #   curl        curl
@@ -26,7 +35,7 @@ cd "$(dirname "$0")/.."
 
 VENV=.venv
 LOCK=requirements/dev.txt
-STAMP=$VENV/.tidegate-stamp
+STAMPS=$VENV/.tidegate-stamps # a file with the fingerprint for each installed group
 NATS_MODULE=github.com/nats-io/nats-server/v2@v2.14.7
 CENTRIFUGO_MODULE=github.com/centrifugal/centrifugo/v6@v6.9.1
 C_PART=src/tidegate/stream/engine/_writes
@@ -243,11 +252,19 @@ fingerprint() { # what .venv depends on; a moved checkout needs a new editable i
 }
 
 compiled() { # also true if the extension is not required
-    [ -z "$COMPILER" ] || [ -e "$C_PART.abi3.so" ]
+    [ -z "$COMPILER" ] || "$VENV/bin/python" -I -c 'import importlib.machinery, os, sys
+sys.exit(not any(os.path.exists(sys.argv[1] + s) for s in importlib.machinery.EXTENSION_SUFFIXES))' "$C_PART"
+}
+
+installed() { # GROUP
+    [ -r "$STAMPS/$1" ] && recent "$VENV/bin/python" && [ "$(cat "$STAMPS/$1")" = "$(fingerprint)" ]
 }
 
 fresh() {
-    [ -r "$STAMP" ] && recent "$VENV/bin/python" && [ "$(cat "$STAMP")" = "$(fingerprint)" ] && compiled
+    for group in $PYTHON_GROUPS; do
+        installed dev || installed "$group" || return 1
+    done
+    compiled
 }
 
 has_headers() {
@@ -276,15 +293,27 @@ install_python_side() {
         "$PY" -I -m venv --clear "$VENV" || die "$PY could not make $VENV"
     fi
     [ -z "$COMPILER" ] || need_headers
-    rm -f "$STAMP" "$C_PART".*.so
-    pip="$VENV/bin/python -m pip --disable-pip-version-check --no-input"
-    say "installing the pinned tools and Tidegate itself into $VENV"
+    say "installing into $VENV:$PYTHON_GROUPS"
+    set --
+    if ! installed runtime || ! compiled; then
+        rm -rf "$STAMPS" "$C_PART".*.so
+        set -- -e '.[all]'
+    fi
+    for group in $PYTHON_GROUPS; do
+        [ "$group" = runtime ] || set -- "$@" --group "$group"
+    done
+    pip="$VENV/bin/python -m pip --disable-pip-version-check --no-input install -q --no-compile -c $LOCK"
     # Dependency groups need a pip newer than the one that old Pythons bundle.
-    $pip install -q -c "$LOCK" pip || die "pip could not update itself (see above)"
-    $pip install -q -c "$LOCK" --group dev --group docs -e '.[all]' || die "pip could not install (see above)"
+    case "$*" in *--group*) $pip pip || die "pip could not update itself (see above)" ;; esac
+    $pip "$@" || die "pip could not install (see above)"
+    # Compiling takes longer than installing, so the smaller groups leave it to the first import.
+    # Like pip, ignore the templates and samples that are not valid Python.
+    case "$PYTHON_GROUPS" in *dev*) "$VENV/bin/python" -I -m compileall -qq -j 0 "$VENV/lib" >/dev/null 2>&1 || true ;; esac
     compiled || die "$C_PART.c could not be compiled; $VENV/bin/python -m pip install -v -e . says why"
-    fingerprint >"$STAMP.new"
-    mv "$STAMP.new" "$STAMP"
+    mkdir -p "$STAMPS"
+    for group in runtime $PYTHON_GROUPS; do
+        fingerprint >"$STAMPS/$group"
+    done
     say "ready"
 }
 
@@ -310,8 +339,10 @@ install_npm() {
 
 COMPILER=
 NPM=
+PYTHON_GROUPS=
 for need in "$@"; do
     case "$need" in
+        runtime | test | docs | dev) PYTHON_GROUPS="$PYTHON_GROUPS $need" ;;
         compiler)
             # Other platforms do not build the extension.
             if [ "$(uname -s)" = Linux ]; then
@@ -333,6 +364,11 @@ for need in "$@"; do
         *) die "unknown group: $need" ;;
     esac
 done
+: "${PYTHON_GROUPS:= dev}"
+case "$NPM$PYTHON_GROUPS" in
+    1*test* | 1*dev*) ;;
+    1*) die "the group npm needs Node, which the groups test and dev install; add one of them" ;;
+esac
 
 fresh && npm_fresh js && npm_fresh tests/interop && exit 0
 if command -v flock >/dev/null 2>&1; then

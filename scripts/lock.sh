@@ -11,11 +11,13 @@ trap 'rm -rf "$work"' EXIT INT TERM
 "$python" -I -m venv "$work/venv"
 pip="$work/venv/bin/python -m pip --disable-pip-version-check --no-input"
 $pip install -q --upgrade pip
-$pip install -q --group dev --group docs '.[all]'
+$pip install -q --group dev '.[all]'
 {
     echo "# Constraints for the tools and the extras, written by scripts/lock.sh. Do not edit by hand."
     $pip freeze --all --exclude tidegate --exclude setuptools
-} >"$work/dev.txt"
+} >"$work/frozen.txt"
+# No release of NumPy has wheels for both Python 3.11 and 3.15, and compiling it takes minutes.
+sed 's/^numpy==.*/&; python_version < "3.15"/' "$work/frozen.txt" >"$work/dev.txt"
 if grep -q ' @ ' "$work/dev.txt"; then
     echo "lock: a package did not come from an index:" >&2
     grep ' @ ' "$work/dev.txt" >&2

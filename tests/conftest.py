@@ -12,6 +12,8 @@ from hypothesis import HealthCheck, settings
 
 from tests.certificates import make_certificate
 
+pytest_plugins = ["tests.leaks", "tests.tiers"]
+
 # These Hypothesis checks would fail on a busy machine or with an unlucky seed.
 settings.register_profile(
     "shared",
@@ -42,12 +44,6 @@ def pytest_collection_modifyitems(items):
     """Start with the files that have few tests. They are the slowest, and would finish alone."""
     counts = Counter(item.path for item in items)
     items.sort(key=lambda item: counts[item.path])
-
-
-def pytest_collection_finish():
-    """Keep the collected tests out of garbage collections, which many tests trigger."""
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -110,6 +110,7 @@ asyncio.run(asyncio.wait_for(serve(), 20))
 """
 
 
+@pytest.mark.slow
 def test_it_changes_nothing_of_a_third_party():
     """No monkey-patch: each attribute of what we build on is the same object before and after."""
     run_python(
@@ -186,6 +187,7 @@ except ImportError as error:
     assert f"pip install 'tidegate[{extra}]'" in message
 
 
+@pytest.mark.slow
 def test_what_is_for_users_tests_needs_no_extra_of_the_rest():
     """Only the contract of brokers stands on the gateway."""
     out = run_python(

@@ -114,6 +114,7 @@ async def test_client_runs_commands(deploy):
             assert await client.get("key") == b"value"
 
 
+@pytest.mark.slow
 def test_missing_library_names_the_extra():
     code = "import sys, tidegate; sys.modules['redis'] = None; tidegate.Gateway('redis://host')"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)

@@ -97,6 +97,7 @@ async def test_broken_idle_connections_are_replaced(proxy, state):
             await asyncio.gather(a(), b(), c())
 
 
+@pytest.mark.slow
 async def test_a_call_long_after_a_silence_waits_for_a_slow_handshake():
     with redis_server() as server, proxy_to(("127.0.0.1", server.port)) as proxy:
         router = RedisRouter(RedisUrl.parse(proxy.url.replace("http", "redis")), [0], timeout=2)
@@ -135,6 +136,7 @@ async def test_wait_replicas_acknowledges_only_replicated_events():
             await asyncio.gather(a(), b())
 
 
+@pytest.mark.slow
 async def test_a_node_that_starts_on_an_emptied_redis_voids_no_ticket():
     async def authorize(request, channels):
         return Grant(user="ada", subscribe=("a",)) if "x-user" in request.headers else None

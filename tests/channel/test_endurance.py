@@ -13,6 +13,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.slow
 async def test_joins_at_random_cursors_see_no_gap_and_no_repetition(events):
     rng = random.Random(20_261)
     channel = Channel(ring_size=2_000, max_subscribers=1_000, max_queued=100_000)

@@ -30,6 +30,7 @@ def test_every_command_has_help(command, capfd):
     assert "Raises:" not in shown
 
 
+@pytest.mark.slow
 def test_help_is_shown_whatever_the_encoding_lacks():
     done = tidegate("tail", "--help", PYTHONIOENCODING="ascii")
     assert done.returncode == 0
@@ -136,6 +137,7 @@ def test_ctrl_c_while_a_module_is_imported_ends_it_with_130_and_without_a_word(m
     assert (done.returncode, done.stdout, done.stderr) == (130, b"", b"")
 
 
+@pytest.mark.slow
 def test_help_that_nobody_reads_ends_quietly():
     process = subprocess.Popen(
         [sys.executable, "-m", "tidegate", "--help"],

@@ -63,6 +63,7 @@ def test_nothing_in_a_message_commands_the_terminal(capsys, raw, shown):
     assert capsys.readouterr() == ("", f"tidegate: {shown}\n{shown}\n\x1b[2m{shown}\x1b[0m\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("redirections", "status", "stderr"),
     [
@@ -78,6 +79,7 @@ def test_help_that_cannot_be_written(option, redirections, status, stderr):
     assert (done.returncode, done.stdout, done.stderr) == (status, "", stderr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("redirections", ["2>/dev/full", "2>&-"])
 def test_a_complaint_that_cannot_be_written_changes_no_status(redirections):
     done = redirected(redirections, "tail")

@@ -39,6 +39,7 @@ def test_a_plain_node_only_lacks_http2(node, capfd):
     assert output.endswith("5 ok, 1 warn, 1 skip\n")
 
 
+@pytest.mark.slow
 def test_mistakes_name_their_fix(node, doctor):
     assert "--token" in doctor(node, "--token", "wrong")["connection"]
     assert "--token" in doctor(node, "--token", make_token())["buffering"]

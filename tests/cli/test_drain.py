@@ -37,6 +37,7 @@ def test_it_ends_the_streams_and_then_the_server(cli):
         assert f"no running server found on port {url.address[1]}" in again.stderr
 
 
+@pytest.mark.slow
 def test_a_server_with_a_file_of_its_own_is_found_by_that(cli, tmp_path, folder):
     path = tmp_path / "node.pid"
     with serve_process("--pid-file", str(path)) as url:

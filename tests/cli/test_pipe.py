@@ -232,6 +232,7 @@ async def test_a_signal_goes_to_the_commands_group(served, session_id, number):
     assert served.pairs(session_id) == CAUGHT
 
 
+@pytest.mark.slow
 def test_a_process_that_gets_a_signal_still_publishes_the_rest(served, session_id):
     command = catching(signal.SIGTERM)
     with process("pipe", f"session/{session_id}", "--", *command, url=served.url) as pipe:
@@ -280,6 +281,7 @@ async def test_a_signal_ends_the_wait_for_what_a_process_left_behind_says(
     assert events[-1] == ("exit", {"code": 0})
 
 
+@pytest.mark.slow
 async def test_what_a_process_left_behind_says_is_published_for_some_seconds(served, session_id):
     async with piping(served.url, session_id, python(TALKER)) as running:
         assert await ended(running) == 0
@@ -291,6 +293,7 @@ async def test_what_a_process_left_behind_says_is_published_for_some_seconds(ser
 # -- a difficult reader of the echo --------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_echo_that_nobody_reads_does_not_stop_the_publishing(served, session_id):
     source = "for n in range(5000): print(n)"
     arguments = ["pipe", f"session/{session_id}", "--", *python(source)]
@@ -300,6 +303,7 @@ def test_an_echo_that_nobody_reads_does_not_stop_the_publishing(served, session_
     assert len(served.pairs(session_id)) == 5001
 
 
+@pytest.mark.slow
 def test_a_signal_ends_the_wait_for_an_echo_that_is_not_read(served, session_id):
     # More than the pipe of our output takes, and less than our own queue.
     source = "print('x' * 100_000)"
@@ -428,6 +432,7 @@ def test_a_refusal_in_the_middle_lets_the_command_run_on(session_id, cli):
     assert app.bodies == 1
 
 
+@pytest.mark.slow
 async def test_a_server_that_does_not_answer_holds_the_command_back(session_id, tmp_path):
     app = Stubborn()
     app.status = 202
@@ -466,6 +471,7 @@ async def test_a_signal_after_the_commands_end_gives_up_on_a_server_that_is_away
     assert "1 line of the output could not be published" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 async def test_one_signal_stops_the_pipe_during_an_outage(session_id, number):
     app = Stubborn()
@@ -486,6 +492,7 @@ async def test_a_signal_gives_up_on_telling_a_server_that_there_is_no_such_comma
             assert await ended(running) == 127
 
 
+@pytest.mark.slow
 def test_an_echo_that_cannot_be_written_is_said_and_does_not_stop_the_publishing(
     served, session_id
 ):
@@ -498,6 +505,7 @@ def test_an_echo_that_cannot_be_written_is_said_and_does_not_stop_the_publishing
     assert served.pairs(session_id) == [out("a"), ("exit", {"code": 0})]
 
 
+@pytest.mark.slow
 def test_closed_descriptors_are_not_mistaken_for_others(served, session_id):
     source = "import sys; print('a'); print('b', file=sys.stderr); print(sys.stdin.read(), end='')"
     arguments = ["pipe", f"session/{session_id}", "--", *python(source)]
@@ -582,6 +590,7 @@ def test_with_data_each_line_is_there_once_though_the_server_dies(tmp_path, numb
     assert len(history) == 901
 
 
+@pytest.mark.slow
 def test_what_is_lost_is_announced_to_a_channel_once(tmp_path, fifo, capfd):
     port = free_port()
     url = f"http://127.0.0.1:{port}"

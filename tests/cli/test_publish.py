@@ -69,6 +69,7 @@ def test_a_standard_input_that_is_closed_is_one_sentence(cli, option):
     assert done.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_standard_input_that_cannot_be_read_is_one_sentence(served, session_id):
     arguments = ["publish", f"session/{session_id}", "--stdin"]
     done = redirected("0>/dev/null", *arguments, url=served.url)
@@ -78,6 +79,7 @@ def test_a_standard_input_that_cannot_be_read_is_one_sentence(served, session_id
     )
 
 
+@pytest.mark.slow
 def test_an_id_that_cannot_be_written_is_one_sentence(served, session_id):
     arguments = ["publish", f"session/{session_id}", "t"]
     done = redirected(">/dev/full", *arguments, url=served.url)
@@ -88,6 +90,7 @@ def test_an_id_that_cannot_be_written_is_one_sentence(served, session_id):
     assert served.pairs(session_id) == [("t", None)]
 
 
+@pytest.mark.slow
 def test_a_closed_stdout_or_a_full_stderr_changes_nothing(served, session_id):
     arguments = ["publish", f"session/{session_id}"]
     done = redirected(">&-", *arguments, "t", url=served.url)
@@ -164,6 +167,7 @@ class OneAnswer:
                 await receive()
 
 
+@pytest.mark.slow
 def test_ctrl_c_says_what_was_published_and_what_may_have_been():
     app = OneAnswer()
     with serve_app(app) as url, process("publish", "session/a", "--stdin", url=url) as run:
@@ -355,6 +359,7 @@ def test_lines_for_a_channel_may_have_tags_versions_and_keys(cli, served, channe
     assert (payload["tags"], payload["version"]) == ({"a": "b"}, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "deaths"),
     [

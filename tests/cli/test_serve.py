@@ -50,6 +50,7 @@ def test_it_serves_what_its_options_say_and_ends_with_status_0(tmp_path):
     assert not re.search("^ERROR|\x1b|Traceback", url.output, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_an_address_that_cannot_be_told_is_one_sentence():
     done = redirected(">/dev/full", "serve", "--port", "0")
     assert (done.returncode, done.stderr) == (
@@ -98,6 +99,7 @@ def test_settings_that_make_no_sense_are_one_sentence(cli, monkeypatch, tmp_path
 # -- channels and the configuration --------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_flags_go_before_the_environment_and_that_before_the_file(cli, tmp_path):
     file = tmp_path / "tidegate.toml"
     file.write_text(
@@ -167,6 +169,7 @@ def test_a_variable_that_is_no_setting_is_one_sentence(cli):
     assert "TIDEGATE__SERVER__PROT: there is no key prot" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["uvicorn", "starlette"])
 def test_a_missing_package_of_the_server_is_named_with_its_pip_line(package):
     source = f"import sys; sys.modules[{package!r}] = None; from tidegate.cli import main; main()"
@@ -182,6 +185,7 @@ def test_a_missing_package_of_the_server_is_named_with_its_pip_line(package):
     )
 
 
+@pytest.mark.slow
 def test_its_log_is_json_where_that_is_asked_for():
     with serve_process("--event-ring-size", "2000000", "--log-format", "json") as url:
         # Without a token or --dev, sessions are open and channels are closed.
@@ -194,6 +198,7 @@ def test_its_log_is_json_where_that_is_asked_for():
     assert ("warning", "tidegate.server") in {(line["level"], line["logger"]) for line in told}
 
 
+@pytest.mark.slow
 def test_the_log_level_broker_and_dev_options_override_the_defaults_and_the_file(tmp_path):
     file = tmp_path / "tidegate.toml"
     file.write_text('[gateway]\ndata = "history"\n[namespaces.room]\n')

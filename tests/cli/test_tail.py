@@ -62,6 +62,7 @@ def test_json_is_the_envelope_in_one_line(cli, served, session_id):
     assert (envelope["id"], envelope["v"], envelope["data"]) == (1, 1, "é\u2028")
 
 
+@pytest.mark.slow
 def test_a_character_that_stdout_cannot_have_is_escaped(served, session_id):
     served.publish(session_id, ("note", "é€"))
     arguments = ["tail", f"session/{session_id}", "--from-start", "-n1"]
@@ -144,6 +145,7 @@ def server_on(port):
         yield Served(url, app)
 
 
+@pytest.mark.slow
 def test_a_session_that_a_restart_took_is_waited_for(session_id):
     port = free_port()
     arguments = ["tail", f"session/{session_id}", "--from-start", "-n", "2", "--json"]
@@ -236,6 +238,7 @@ def test_after_an_eviction_it_comes_back_and_prints_each_event_once(cli, session
     assert "retrying in " in done.stderr
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_it_with_130_and_without_a_word(served, session_id):
     served.publish(session_id, ("n", 0))
     with process("tail", f"session/{session_id}", url=served.url) as run:
@@ -244,6 +247,7 @@ def test_ctrl_c_ends_it_with_130_and_without_a_word(served, session_id):
         assert end_of(run) == (130, "")
 
 
+@pytest.mark.slow
 def test_a_reader_that_goes_away_ends_it_at_once_and_without_a_word(served, session_id):
     served.publish(session_id, ("n", 0))
     with process("tail", f"session/{session_id}", url=served.url) as run:
@@ -252,6 +256,7 @@ def test_a_reader_that_goes_away_ends_it_at_once_and_without_a_word(served, sess
         assert end_of(run) == (141, "")
 
 
+@pytest.mark.slow
 def test_an_event_that_cannot_be_written_is_one_sentence(served, session_id):
     served.publish(session_id, ("n", 0))
     arguments = ["tail", f"session/{session_id}", "--from-start", "-n1"]

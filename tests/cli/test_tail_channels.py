@@ -98,6 +98,7 @@ def test_without_a_place_it_begins_now_and_ctrl_c_names_the_cursor(served, chann
     assert cursor_in(stderr)
 
 
+@pytest.mark.slow
 def test_channels_that_are_not_served_are_named(cli):
     settings = ServerSettings(port=0, token="t", namespaces=(Namespace(name="room"),))
     with serve_app(create_app(settings)) as url:
@@ -135,6 +136,7 @@ def publish(url, channel, numbers):
     return answer.json()["results"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
 )
@@ -161,6 +163,7 @@ def test_with_data_nothing_is_lost_or_repeated_over_a_restart(port, tmp_path, nu
     assert "state_resync_required" not in stderr
 
 
+@pytest.mark.slow
 def test_without_data_a_restart_is_a_new_epoch_and_that_is_told(port):
     url = f"http://127.0.0.1:{port}"
     with process("tail", "room:1", "--from-beginning", "-n", "2", "--json", url=url) as run:
@@ -175,6 +178,7 @@ def test_without_data_a_restart_is_a_new_epoch_and_that_is_told(port):
     assert '"reason":"epoch_reset"' in stderr
 
 
+@pytest.mark.slow
 def test_a_restored_backup_is_told_to_whoever_knows_more_than_it(cli, port, tmp_path):
     url = f"http://127.0.0.1:{port}"
     data = tmp_path / "data"

@@ -22,6 +22,7 @@ def run(code):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_a_broken_httpx_is_not_called_missing(tmp_path):
     (tmp_path / "httpx.py").write_text("import not_there_at_all\n", encoding="utf-8")
     run(

@@ -101,10 +101,12 @@ publisher.publish("a", "n")
 """
 
 
+@pytest.mark.slow
 def test_close_returns_in_an_atexit_handler(node):
     subprocess.run([sys.executable, "-c", AT_EXIT, str(node)], check=True, timeout=120)
 
 
+@pytest.mark.slow
 def test_fork_while_another_thread_publishes(node, url):
     subprocess.run([sys.executable, "-c", FORK, url], check=True, timeout=120)
     for name in ("before", "during", "closes", "exits", "drops", "after"):

@@ -424,6 +424,7 @@ async def test_what_get_token_raises_comes_out_and_the_next_event_asks_again():
             assert (await anext(stream)).id == 1
 
 
+@pytest.mark.slow
 async def test_silence_is_a_dead_stream_and_a_heartbeat_a_living_one():
     def silent(peer):
         peer.stream(frame(1))

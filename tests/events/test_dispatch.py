@@ -371,6 +371,7 @@ async def test_a_worker_that_was_cancelled_without_any_work_leaves_its_place():
     assert handler.data == [1]
 
 
+@pytest.mark.slow
 def test_a_program_that_fails_without_a_stop_ends():
     code = """
 import asyncio

@@ -21,6 +21,7 @@ def frozen_hub():
     return hub(LONG_HISTORY, monotonic=lambda: 0.0)
 
 
+@pytest.mark.slow
 async def test_a_client_overtakes_a_fast_channel_without_pauses():
     async with frozen_hub() as h:
         await h.publish("a", *range(5000))
@@ -77,6 +78,7 @@ async def test_a_node_heals_a_long_gap_without_pauses():
         await reader.events(*range(5000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [DetachProtocol, "h11"])
 @pytest.mark.parametrize(("count", "clients"), [(300, 1), (9000, 1), (9000, 2)])
 def test_a_burst_from_the_broker_does_not_evict_an_http_client(protocol, count, clients):

@@ -55,6 +55,7 @@ async def test_a_resuming_client_gets_no_cached_event_that_the_broker_has_lost()
                 assert [(await anext(events)).type for _ in "12"][1] == "replay_complete"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("frequent_checks")
 async def test_a_client_that_was_away_during_a_restore_resyncs_on_a_quiet_channel():
     with redis_server() as redis:
@@ -119,6 +120,7 @@ async def test_the_loss_of_a_new_epoch_is_marked_in_the_restored_one():
             await until_marked(gateway, "room")
 
 
+@pytest.mark.slow
 async def test_a_loss_is_found_without_a_reconnect_and_forgetting_is_reported(monkeypatch, caplog):
     monkeypatch.setattr("tidegate.gateway.losses.MAX_CHANNELS", 100)
     monkeypatch.setattr("tidegate.gateway.losses._INTERVAL", 0.1)

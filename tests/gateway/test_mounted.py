@@ -80,6 +80,7 @@ def test_a_body_may_start_with_a_bom(encoding):
         assert client.get("/v1/channels/a/history").json()["events"][0]["data"] == "Zoë"
 
 
+@pytest.mark.slow
 def test_an_event_above_16_mib_is_delivered_if_the_limits_allow_it():
     gateway = Gateway(authorize=admin, max_body_bytes=2**25, max_event_bytes=2**25)
     event = {"channel": "a", "type": "t", "data": "x" * 17_000_000}
@@ -93,6 +94,7 @@ def test_an_event_above_16_mib_is_delivered_if_the_limits_allow_it():
         assert len(json.loads(line[5:])["data"]) == 17_000_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.backends), 2])
 @pytest.mark.parametrize(
     "command",

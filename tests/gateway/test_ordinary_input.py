@@ -36,6 +36,7 @@ async def test_a_lone_surrogate_is_replaced():
     assert await publish_and_read("a", "done \ud83c") == ["done \ufffd"] * 2
 
 
+@pytest.mark.slow
 async def test_an_event_limit_above_16_mib_is_honoured():
     received = await publish_and_read(
         "a", "x" * 17_000_000, max_body_bytes=2**25, max_event_bytes=2**25

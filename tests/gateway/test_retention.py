@@ -103,6 +103,7 @@ async def test_the_budget_trims_the_busy_channel_and_its_clients_resync(budget):
         assert positions[-1] in [frame.id for frame in reader.frames]
 
 
+@pytest.mark.slow
 async def test_the_budget_bounds_real_memory_and_live_clients_miss_nothing(broker, budget):
     async with hub(broker=broker) as h:
         names = [f"c{n}" for n in range(40)]

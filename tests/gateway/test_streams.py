@@ -309,6 +309,7 @@ async def test_a_feed_hands_out_whole_frames():
         assert feed.done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tags", [None, {"t": "1"}])
 async def test_frames_that_were_put_back_come_again_as_if_they_had_not_been_taken(tags):
     rng = random.Random(7)

@@ -177,6 +177,7 @@ async def test_unconfirmed_writes_cause_no_duplicate_or_silent_gap(lost):
         assert (result, status) == (([1, 2, 3], None), "finished")
 
 
+@pytest.mark.slow
 async def test_a_broker_outage_fails_readers_and_cancels_the_generator():
     with redis_server() as server:
         async with node(server.url, producer_timeout=2) as runs:

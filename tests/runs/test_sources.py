@@ -5,7 +5,7 @@ import contextvars
 import threading
 
 import pytest
-from asgiref.sync import async_to_sync, sync_to_async
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 
 from tests.runs.test_outcomes import Save
 from tests.runs.test_runs import first_event, node, read, script
@@ -101,7 +101,8 @@ async def test_a_run_keeps_the_context_of_a_sync_view_but_not_its_thread():
         return async_to_sync(runs.start)("k", answer(), user=1, on_end=save)
 
     async with node() as runs:
-        run = await sync_to_async(view)()
+        async with ThreadSensitiveContext():  # as Django does for each request
+            run = await sync_to_async(view)()
         returned.set()
         await run.wait()
     assert saved == [("finished", ["id"])]
@@ -138,6 +139,7 @@ async def test_a_merge_cannot_bypass_validation(merge, code):
         assert await read(run) == (["a"], code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [OSError(), 600.0])
 async def test_a_close_that_fails_or_hangs_does_not_change_the_outcome(step, caplog):
     class Stream(AsyncStream):

@@ -3,6 +3,7 @@
 import asyncio
 
 import httpx
+import pytest
 
 from tests.servers import serve_app, wait_until
 from tidegate.config import load_config
@@ -27,6 +28,7 @@ def test_stream_and_body_settings_apply_to_sessions(tmp_path):
         assert int(line.split()[1]) >= 50_000
 
 
+@pytest.mark.slow
 def test_the_metrics_middleware_is_exported(tmp_path):
     asyncio.run(upgrade(database := f"sqlite:///{tmp_path}/shop.db"))
     app = build_app(

@@ -232,6 +232,7 @@ async def test_streams_that_were_begun_at_once_get_every_event_and_count(served)
     holding.close()
 
 
+@pytest.mark.slow
 async def test_streams_that_join_while_events_are_published_miss_none_and_see_none_twice(served):
     holding = await hold(served, "room")
     published = 0

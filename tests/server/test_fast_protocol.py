@@ -234,6 +234,7 @@ async def test_what_comes_during_a_call_waits_for_its_answer(served):
     await reader.readuntil(b'"channel":"behind"')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("many", [2000, pytest.param(20_000, marks=pytest.mark.long)])
 async def test_who_sends_on_and_on_meanwhile_is_not_read_any_more(served, many):
     slow, reader, writer = await held_up(served)
@@ -265,6 +266,7 @@ async def test_who_sends_no_requests_behind_one_is_cut(served):
     slow.goes_on.set()
 
 
+@pytest.mark.slow
 async def test_who_began_with_several_requests_has_to_wait_too(served):
     slow = Slow(served.gateway.node.broker)
     _, writer = await served.connect()

@@ -75,6 +75,7 @@ def test_streams_share_a_connection_and_one_that_leaves_is_noticed(client, http)
     client.until(lambda: b'"data":"hello"' in client.data[second])
 
 
+@pytest.mark.slow
 def test_who_reads_one_stream_and_not_the_other_loses_only_that(client, http):
     stalled, read = follow(client, "busy"), follow(client, "quiet")
     for _ in range(1000):

@@ -97,6 +97,7 @@ def test_what_is_for_debugging_is_written_always():
     assert written.getvalue() == "d\n" * 25
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("level", "seen"),
     [

@@ -63,6 +63,7 @@ def test_it_serves_until_a_signal_and_ends_with_0(number):
     assert signal.getsignal(number) is before
 
 
+@pytest.mark.slow
 @pytest.mark.server
 def test_the_line_is_printed_and_what_one_client_does_is_no_news():
     with serve_process() as url:
@@ -218,6 +219,7 @@ def test_in_another_thread_it_touches_no_signals(monkeypatch):
 # -- in a process of its own ---------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize(
     "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
@@ -249,6 +251,7 @@ def test_a_signal_ends_a_hundred_streams_one_of_them_stalled(number):
         assert "Traceback" not in url.output
 
 
+@pytest.mark.slow
 @pytest.mark.server
 def test_ctrl_c_twice_ends_it_without_a_traceback():
     head = ["POST /login HTTP/1.1", "Host: localhost", "Content-Length: 9", "Expect: 100-continue"]

@@ -337,6 +337,7 @@ def test_a_bound_below_one_byte_is_refused(bound):
             Decoder(**{bound: value})
 
 
+@pytest.mark.slow
 def test_many_short_data_lines_take_no_more_memory_than_their_bytes():
     decoder = Decoder()
     chunk = b"data:ab\n" * 1000

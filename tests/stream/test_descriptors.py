@@ -66,6 +66,7 @@ def test_where_there_is_no_limit_there_is_no_number(monkeypatch):
     assert descriptors_left() is None
 
 
+@pytest.mark.slow
 @pytest.mark.server
 def test_tidegate_serve_raises_its_own():
     serve = shlex.join([sys.executable, "-m", "tidegate", "serve", "--port", "0"])

@@ -572,8 +572,6 @@ def test_a_server_stops_at_once_with_sockets_taken_from_it():
 
 
 def test_websockets_go_on_through_the_watched_transport():
-    pytest.importorskip("wsproto")
-
     async def app(scope, receive, send):
         assert scope["type"] == "websocket"
         await receive()

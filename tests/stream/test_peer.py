@@ -33,6 +33,7 @@ def test_who_owes_nothing_has_not_vanished(pair):
     assert not has_vanished(ours.fileno(), 0.0)
 
 
+@pytest.mark.slow
 def test_who_does_not_acknowledge_has_vanished_after_a_while(pair):
     ours, theirs = pair
     ignore_all_that_comes(theirs)
@@ -41,6 +42,7 @@ def test_who_does_not_acknowledge_has_vanished_after_a_while(pair):
     wait_until(lambda: has_vanished(ours.fileno(), 0.05))
 
 
+@pytest.mark.slow
 def test_who_does_not_read_has_not_vanished(pair):
     ours, _ = pair
     ours.setblocking(False)
@@ -53,6 +55,7 @@ def test_who_does_not_read_has_not_vanished(pair):
         assert not has_vanished(ours.fileno(), 1.0)
 
 
+@pytest.mark.slow
 def test_who_vanished_behind_a_closed_window_is_missed(pair):
     ours, theirs = pair
     ours.setblocking(False)

@@ -83,6 +83,7 @@ async def test_a_check_that_there_is_not_is_refused():
         await check_broker(MemoryBroker, only=["some", "another"])
 
 
+@pytest.mark.slow
 def test_without_assertions_it_refuses_to_run():
     code = (
         "import asyncio\n"

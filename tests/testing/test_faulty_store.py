@@ -28,6 +28,7 @@ async def publish(broker, channel="a", many=1, **options):
     return await broker.publish(requests_for(channel, range(many), **options))
 
 
+@pytest.mark.slow
 async def test_on_a_good_day_it_keeps_the_contract():
     store = FaultyStore()
     report = await check_broker(store.broker)

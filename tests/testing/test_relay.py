@@ -2,11 +2,14 @@
 
 import random
 
+import pytest
+
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.testing import BadRelay, MessageFaults, RecordingSink, check_broker
 from tidegate.testing.broker_harness import requests_for
 
 
+@pytest.mark.slow
 async def test_without_faults_it_keeps_the_contract():
     def make():
         return BadRelay(MemoryBroker(), MessageFaults(), random.Random(0))

@@ -47,6 +47,7 @@ async def test_an_unknown_check_is_refused():
         await check_transport(MemoryTransport, only=["nothing"])
 
 
+@pytest.mark.slow
 def test_without_assertions_nothing_would_be_checked():
     code = """
 import asyncio

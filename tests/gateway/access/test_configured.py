@@ -79,6 +79,7 @@ def test_a_key_that_is_none_is_told_with_its_place():
         build_access(AccessConfig(jwt_key=SECRET, jwks_url="http://h/"))
 
 
+@pytest.mark.slow
 def test_a_package_that_is_missing_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "httpx", None)
     with pytest.raises(MissingExtra, match="httpx"):

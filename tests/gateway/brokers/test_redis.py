@@ -138,6 +138,7 @@ async def test_foreign_messages_are_not_delivered(redis, broker, suffix):
     assert [(event.position, event.prev) for event in sink.of("a")] == [(ours.position, "")]
 
 
+@pytest.mark.slow
 async def test_node_without_a_subscriber_receives_nothing(redis):
     def receivers():
         return redis.command("PUBSUB", "SHARDNUMSUB", TOPIC)[1]
@@ -268,6 +269,7 @@ async def test_silent_pubsub_connection_is_replaced(redis):
     assert silenced
 
 
+@pytest.mark.slow
 async def test_overlapping_batches_keep_each_channel_in_order(redis, broker):
     rng = random.Random(1)
     sent, calls = defaultdict(list), []
@@ -322,6 +324,7 @@ async def test_the_change_log_names_changed_channels_or_else_all(redis, broker):
     assert set(await broker.read_changes()) == names
 
 
+@pytest.mark.slow
 async def test_a_lost_last_notification_is_found_without_polling_every_channel(redis):
     polled = []
 

@@ -336,6 +336,7 @@ def process(broker):
         yield server.process, stream
 
 
+@pytest.mark.slow
 def test_a_killed_node_leaves_presence(broker, process, start, calls):
     node = start(broker.url, presence_ttl=3)
     node.wait_for_members("ada")

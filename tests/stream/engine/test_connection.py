@@ -365,6 +365,7 @@ async def test_a_write_that_goes_on_slowly_is_not_blocked(add):
     assert channel.statistics().evicted == 0
 
 
+@pytest.mark.slow
 async def test_a_peer_that_vanished_is_reaped_and_one_that_pauses_is_not(add):
     channel = filled()
     pauses = add(feed_of(channel), heartbeat=0.2, write_timeout=0.5)

@@ -54,6 +54,7 @@ async def test_a_stream_that_replays_joins_when_it_has_caught_up(engine, add):
         await client.until(lambda c: c.ids == [201])
 
 
+@pytest.mark.slow
 async def test_a_stream_in_replay_is_in_no_sweep(engine, add):
     channel = filled(max_queued=10_000, max_queued_bytes=10**9)
     for _ in range(300):
@@ -172,6 +173,7 @@ async def test_different_forms_of_the_body_are_different_groups(engine, add):
         await client.until(lambda c: c.ids == [1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "steps"),
     [(0, 800), *(pytest.param(n, 2500, marks=pytest.mark.long) for n in range(4))],
@@ -260,6 +262,7 @@ async def test_clients_that_go_while_their_channel_ends_are_no_trouble(engine, a
     assert not caplog.records
 
 
+@pytest.mark.slow
 async def test_who_came_and_went_on_a_quiet_channel_leaves_nothing(engine, add):
     channel = filled()
     clients = [add(feed_of(channel)) for _ in range(2)]
@@ -275,6 +278,7 @@ async def test_who_came_and_went_on_a_quiet_channel_leaves_nothing(engine, add):
         await client.until(lambda c: c.ids == [1])
 
 
+@pytest.mark.slow
 async def test_who_goes_while_he_waits_for_his_group_is_forgotten(engine, add):
     channel = filled()
     clients = [add(feed_of(channel)) for _ in range(2)]

@@ -158,6 +158,7 @@ async def test_who_is_ended_leaves_the_group_as_it_is(engine, act):
     assert channel.statistics().subscribers == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 4))]
 )

@@ -86,6 +86,7 @@ async def test_a_restored_backup_is_noticed(tmp_path):
     assert report.passed == ["a_lost_tail_is_told_to_those_who_saw_it"]
 
 
+@pytest.mark.slow
 async def test_a_store_that_hands_out_lost_positions_again_is_caught():
     rng = random.Random(0)
     store = FaultyStore(

@@ -152,6 +152,7 @@ def spawn(code, *args):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
 async def test_a_kill_in_a_burst_loses_nothing_that_was_acknowledged(path, seed):
     enough = random.Random(seed).randint(50, 1500)
@@ -201,6 +202,7 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
+@pytest.mark.slow
 async def test_one_process_has_the_file_until_it_is_killed(path):
     with spawn(HOLD, path) as process:
         assert process.stdout.readline() == "open\n"
@@ -363,6 +365,7 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
+@pytest.mark.slow
 async def test_a_disk_that_fails_is_told_and_tried_again(path):
     """Real errors of the system's calls: files may not grow in that process."""
     with spawn(LIMITED, path) as process:

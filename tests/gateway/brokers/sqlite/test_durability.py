@@ -111,6 +111,7 @@ async def test_revocations_survive_a_restart_until_they_expire(path):
         assert await broker.load_revocations() == [Revocation("user", "7", math.inf)]
 
 
+@pytest.mark.slow
 async def test_the_file_is_compact_and_shrinks_after_expiry(path):
     async with opened(path, clock=lambda: NOW) as broker:
         await broker.publish([request(payload=b"x" * 1000, size=10_000)] * 10_000)

@@ -1,0 +1,16 @@
+"""The lists of slow and quick tests."""
+
+from tests import tiers
+
+
+def test_listed_paths_exist():
+    paths = {entry.split("::")[0] for entry in tiers.SLOW | tiers.QUICK}
+    assert {path for path in paths if not (tiers.TESTS / path).exists()} == set()
+
+
+def test_quick_tests_exist(pytestconfig):
+    assert pytestconfig.stash[tiers.STALE] == set(), "update QUICK in tests/tiers.py"
+
+
+def test_quick_entries_are_exceptions_to_slow():
+    assert {entry for entry in tiers.QUICK if not tiers.SLOW & tiers.expand(entry)} == set()

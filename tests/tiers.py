@@ -1,0 +1,109 @@
+"""A pytest plugin that marks whole directories and files as `slow`, with a few exceptions.
+
+Elsewhere, a slow test has its own ``@pytest.mark.slow``.
+"""
+
+from pathlib import Path, PurePosixPath
+
+import pytest
+
+TESTS = Path(__file__).parent
+
+# Most tests here start servers, processes or browsers. `make test` does not import these files,
+# unless QUICK names them, so they may need packages outside the dependency group `test`.
+SLOW = {
+    "agents",
+    "backends/test_sql.py",
+    "browser",
+    "chaos",
+    "django_live",
+    "events/consumers",
+    "events/outbox",
+    "gateway/brokers/test_postgres.py",
+    "integration",
+    "live/test_adoption.py",
+    "live/test_examples.py",
+    "live/test_migrations.py",
+    "live/test_routes.py",
+    "multinode",
+    "recovery",
+    "runs/test_clients.py",
+    "runs/test_frameworks.py",
+    "test_readme.py",
+    "web",
+}
+
+# The tests in SLOW that `make test` runs: files of cheap tests, and one end-to-end test of each
+# feature. An entry is a file, a function with all its parameters, or one test's whole id.
+QUICK = {
+    "agents/test_adapters.py",
+    "browser/test_client.py::test_every_event_arrives_once_through_offline_and_token_expiry",
+    "browser/test_dashboard.py::test_a_dead_letter_can_be_inspected_and_requeued",
+    "browser/test_django_live.py::test_the_example",
+    "browser/test_framework_examples.py::test_htmx_escapes_resumes_and_reloads_after_a_gap",
+    "browser/test_order_demo.py::test_only_committed_orders_appear",
+    "chaos/test_oracle.py",
+    "events/consumers/test_delivery.py::test_contract",
+    "events/consumers/test_inbox.py::test_effects_commit_once_and_failures_roll_back",
+    "events/consumers/test_operations.py::test_the_worker_finishes_its_handler_on_sigterm",
+    "events/consumers/test_redis_stream.py",
+    "events/outbox/test_commit_to_client.py::test_clients_get_exactly_the_committed_orders[postgresql-True-240-6]",
+    "events/outbox/test_handlers.py::test_each_subscription_gets_each_event_once_whoever_relays",
+    "events/outbox/test_live.py",
+    "events/outbox/test_live_append.py",
+    "events/outbox/test_one_commit.py::test_no_event_is_stored_unless_its_row_is_recorded[direct-0]",
+    "events/outbox/test_relay.py::test_a_dead_row_frees_its_key_is_announced_and_can_be_requeued",
+    "events/outbox/test_repair.py::test_lost_events_are_resent_before_newer_ones[postgresql]",
+    "events/outbox/test_transactions.py::test_async_sessions_and_connections_with_savepoints",
+    "gateway/brokers/test_postgres.py::test_the_contract[False]",
+    "integration/test_client_channels.py",
+    "integration/test_django.py",
+    "integration/test_engine_channels.py",
+    "integration/test_event_errors.py",
+    "integration/test_main_job.py::test_a_client_that_returns_gets_what_it_missed_and_then_what_is_live",
+    "integration/test_stream_limits.py",
+    "integration/test_workers.py::test_workers_share_events_tickets_metrics_and_the_drain",
+    "live/test_examples.py::test_readme",
+    "live/test_migrations.py::test_a_migration_generated_on_sqlite_runs_on_postgres_and_back",
+    "live/test_routes.py::test_a_user_receives_only_the_chosen_channels",
+    "multinode/test_nodes.py::test_client_resumes_on_another_node_after_a_drain[redis]",
+    "runs/test_frameworks.py::test_a_repeated_post_attaches_to_its_run",
+    "test_readme.py::test_the_app_of_the_quickstart_streams_resumes_and_drains",
+}
+
+# The entries of QUICK whose file was collected, but has no such test.
+STALE = pytest.StashKey[set[str]]()
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--ignore-slow-files",
+        action="store_true",
+        help="do not import the files that tests/tiers.py marks as slow throughout",
+    )
+
+
+def pytest_ignore_collect(collection_path, config):
+    if config.getoption("--ignore-slow-files") and collection_path.is_relative_to(TESTS):
+        name = collection_path.relative_to(TESTS).as_posix()
+        if SLOW & expand(name) and not any(name in expand(entry) for entry in QUICK):
+            return True
+    return None  # False would override --ignore
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m deselects by marker
+def pytest_collection_modifyitems(config, items):
+    collected = set()
+    for item in items:
+        if item.path.is_relative_to(TESTS):
+            entries = expand(f"{item.path.relative_to(TESTS).as_posix()}::{item.name}")
+            collected |= entries
+            if SLOW & entries and not QUICK & entries:
+                item.add_marker("slow")
+    config.stash[STALE] = {one for one in QUICK - collected if one.split("::")[0] in collected}
+
+
+def expand(name):
+    """Return the entries that cover a path or test id: it, its function, file and directories."""
+    path = PurePosixPath(name.split("::")[0])
+    return {name, name.split("[")[0], str(path), *map(str, path.parents)}
