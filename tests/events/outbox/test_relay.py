@@ -327,6 +327,20 @@ async def test_history_is_replayed_and_cleaned_up(url):
             await asyncio.sleep(0.02)
 
 
+async def test_a_replay_includes_events_that_are_dead_for_another_transport(url):
+    one, two = Sink("one", {0: Permanent("no")}.get), Sink("two", {1: Permanent("no")}.get)
+    start = datetime.now(UTC) - timedelta(seconds=1)
+    async with make_bus(url, one, two) as bus:
+        await bus.publish_batch(map(item, range(3)), key="k")
+        await until_status(bus, backlog=0, dead=2)
+        assert await bus.admin.replay(start + timedelta(hours=1), transport="two") == 0
+        assert await bus.admin.replay(start, transport="two", event_type="other") == 0
+        assert await bus.admin.replay(start, transport="unknown") == 0
+        assert await bus.admin.replay(start, transport="two") == 2
+        await until_status(bus, backlog=0, dead=2)
+    assert (one.data, two.data) == ([1, 2], [0, 2, 0, 2])
+
+
 async def test_a_batch_is_limited_in_bytes(url):
     sink = Sink()
     async with make_bus(url, sink) as bus:

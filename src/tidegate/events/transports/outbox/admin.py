@@ -252,16 +252,21 @@ class OutboxAdmin:
     ) -> int:
         """Queue the events delivered since a time again, and return their number.
 
-        With ``transport``, only the events that went to it are queued, and only for it.
+        With ``transport``, only the events that went to it are queued, and only for it. Those
+        that were published since then and are dead for another transport are queued first.
         """
         history, conditions = self._filter("completed", None, event_type)
         conditions.append(history.c.completed_at >= as_utc(since))
-        values = {}
+        values, count = {}, 0
         if transport is not None:
-            padded = " " + history.c.targets + " "
-            conditions.append(padded.contains(f" {transport} ", autoescape=True))
+            conditions.append(_lists(history.c.targets, transport))
             values["targets"] = sa.literal(transport)
-        return await self._in_chunks(
+            outbox, dead = self._filter("dead", None, event_type)
+            dead += [outbox.c.created_at >= as_utc(since), _lists(outbox.c.delivered, transport)]
+            count = await self._in_chunks(
+                outbox, dead, lambda chunk: [self._writer.copy(outbox, chunk, **values)]
+            )
+        return count + await self._in_chunks(
             history, conditions, lambda chunk: [self._writer.copy(history, chunk, **values)]
         )
 
@@ -326,6 +331,10 @@ class OutboxAdmin:
             first = chunk[-1] + 1
             total += len(chunk)
         return total
+
+
+def _lists(column: sa.Column[str], word: str) -> sa.ColumnElement[bool]:
+    return (" " + column + " ").contains(f" {word} ", autoescape=True)
 
 
 def _count(column: sa.Column[Any]) -> sa.Select[*tuple[Any, ...]]:
