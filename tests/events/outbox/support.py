@@ -164,14 +164,18 @@ def live_bus(url, live, *others, **settings):
     return make_bus(url, live, *others, routes=[route], **settings)
 
 
+async def read_history(gateway, channel="a"):
+    events = (await gateway.history(channel, limit=1000)).publications
+    return [json.loads(one.payload)["data"].get("n", "gap") for one in events]
+
+
 async def until_history(gateway, expected, channel="a"):
     """Wait until a channel has stored exactly these numbers and ``"gap"`` marks."""
     found = None
     for pause in pauses():
         await asyncio.sleep(pause)
         with suppress(BrokerUnavailable):
-            events = (await gateway.history(channel, limit=1000)).publications
-            found = [json.loads(one.payload)["data"].get("n", "gap") for one in events]
+            found = await read_history(gateway, channel)
         if found == expected:
             break
     assert found == expected

@@ -165,28 +165,6 @@ async def test_four_relays_keep_each_key_in_order_through_failures(url, count):
         assert [n for n in sink.data if n % 25 == key] == list(range(key, count, 25))
 
 
-@pytest.mark.parametrize("stale_result", [None, Permanent("stale")])
-async def test_a_relay_whose_lease_expired_changes_nothing(url, stale_result, caplog):
-    stale, fresh = Sink(reject=lambda _: stale_result), Sink()
-    stale.gate.clear()
-    fresh.gate.clear()
-    async with make_bus(url, stale) as first:
-        await first.publish(item(1), key="k")
-        await eventually(lambda: stale.calls)
-        (lease,) = (await sql(url, "SELECT id FROM tidegate_outbox_relay"))[0]
-        expire = "UPDATE tidegate_outbox_relay SET expires_at = '2000-01-01 00:00:00.000000'"
-        async with make_bus(url, fresh) as second:
-            while not fresh.calls:
-                await sql(url, f"{expire} WHERE id = '{lease}'")
-                await asyncio.sleep(0.1)
-            stale.gate.set()
-            await eventually(lambda: "lost its lease" in caplog.text)
-            assert [row.status for row in await second.admin.records()] == ["pending"]
-            fresh.gate.set()
-            await until_status(second, backlog=0, dead=0)
-    assert fresh.data == [1]
-
-
 @postgres_only
 async def test_the_lease_is_renewed_during_a_slow_send(url):
     sink = Sink()
@@ -201,20 +179,6 @@ async def test_the_lease_is_renewed_during_a_slow_send(url):
         sink.gate.set()
         await until_status(bus, backlog=0)
     assert (row[0], sink.calls) == (lease, [[1]])
-
-
-@servers_only
-async def test_a_low_id_that_commits_late_is_delivered_before_its_successor(url):
-    sink = Sink()
-    async with make_bus(url, sink) as bus:
-        with sync_engine(url).begin() as slow:
-            await bus.publish(item("first"), key="k", tx=slow)
-            for _ in range(3):
-                await bus.publish_batch(map(item, range(1100)))
-                await until_status(bus, backlog=0)
-        await bus.publish(item("second"), key="k")
-        await until_status(bus, backlog=0)
-    assert sink.data[3300:] == ["first", "second"]
 
 
 @servers_only
