@@ -3,13 +3,19 @@
 import time
 from collections import Counter
 from contextlib import contextmanager
+from itertools import product
 
 from tests.chaos.deployment import DIRECT, RELAYED, SUBSCRIPTIONS
 from tests.chaos.oracle import Oracle, Violation
 from tests.chaos.processes import start
+from tests.chaos.programs.writer import APIS, SHAPES
 
 STALL_SECONDS = 90
-NEW_CHANGES = "SELECT id FROM changes WHERE channel = :channel AND number > :known ORDER BY number"
+NEW_CHANGES = """
+SELECT id, api, padding <> '' FROM changes WHERE channel = :channel AND number > :known
+ORDER BY number
+"""
+OUTBOX_ROWS = "SELECT status, count(*) FROM tidegate_outbox GROUP BY status"
 
 
 class Checker:
@@ -20,6 +26,9 @@ class Checker:
         self.oracle = Oracle(SUBSCRIPTIONS, deployment.groups, DIRECT)
         self.active_relays = Counter()
         deployment.start()
+        # The random load of a short run could miss some of these.
+        for api, shape in product(APIS, SHAPES):
+            deployment.commit(rng.choice(RELAYED), api=api, shape=shape)
         self._settle(final=True)
 
     @contextmanager
@@ -50,14 +59,18 @@ class Checker:
         deployment.set_load(busy=False, touch=final)
         for channel in RELAYED:
             known = len(oracle.numbers[channel])
-            for (event_id,) in deployment.query(NEW_CHANGES, channel=channel, known=known):
-                oracle.expect(channel, event_id)
+            changes = deployment.query(NEW_CHANGES, channel=channel, known=known)
+            for event_id, api, rejected in changes:
+                oracle.expect(channel, event_id, handled=api == "bus.publish", rejected=rejected)
         for acknowledgement in deployment.publisher.read_records():
             oracle.expect(*acknowledgement)
         progress = deadline = None
         while True:
             self._check_records()
-            if not (outstanding := list(oracle.find_outstanding(final=final))):
+            outstanding = list(oracle.find_outstanding(final=final))
+            if final and not outstanding:
+                outstanding = list(oracle.find_unsettled_rows(dict(deployment.query(OUTBOX_ROWS))))
+            if not outstanding:
                 return
             if progress != (arrived := oracle.totals["delivered"] + oracle.totals["handled"]):
                 progress, deadline = arrived, time.monotonic() + STALL_SECONDS

@@ -13,6 +13,7 @@ from sqlalchemy.exc import DBAPIError
 import tidegate
 from tests.chaos.network import Network
 from tests.chaos.processes import TIMEOUT, Process, start
+from tests.chaos.programs.application import MAX_EVENT_BYTES, Change
 from tests.databases import postgres_server
 from tests.redis_servers import HOST, free_port
 
@@ -26,7 +27,7 @@ SUBSCRIPTIONS = [
     *(RELAYED[:3] + DIRECT[:1], RELAYED[3:] + DIRECT[1:2], DIRECT[2:]),
     *(RELAYED[:1] + DIRECT[1:], RELAYED[4:], RELAYED[1:4] + DIRECT[:1]),
 ]
-# The only tuned settings. Their defaults would add up to 90 s to a fault.
+# The only tuned timers. Their defaults would add up to 90 s to a fault.
 TIMERS = {
     "server.drain_seconds": 0.5,
     "events.transports.redis_stream.claim_idle": "5s",
@@ -53,7 +54,8 @@ class Deployment:
 
     def __init__(self, stack, folder, broker, *, source=SOURCE, without=None, live=None):
         self.stack, self.folder, self.broker, self.source = stack, folder, broker, source
-        self.program = ["tests.chaos.programs.defects", without] if without else ["tidegate"]
+        self.program = ["tests.chaos.programs.service" if source == SOURCE else "tidegate"]
+        self.without = without or ""
         self.processes = []
         shared = not broker.url.startswith("sqlite")
         if broker.url.startswith("postgres"):
@@ -91,6 +93,7 @@ class Deployment:
 
     def _add(self, name, arguments, **options):
         process = Process(self.folder / name, self.source, arguments, **options)
+        process.env["CHAOS_WITHOUT"] = self.without
         self.stack.callback(process.kill)
         self.processes.append(process)
         return process
@@ -129,6 +132,7 @@ class Deployment:
         broker = route("broker", self.broker.url)
         settings = TIMERS | {
             "gateway.broker": broker,
+            "gateway.max_event_bytes": MAX_EVENT_BYTES,
             "events.database.url": route("database", self.url),
             "events.transports.outbox.enabled": True,
             "events.transports.outbox.relay": relay,
@@ -148,9 +152,7 @@ class Deployment:
         if self.url.startswith("sqlite"):
             self.query("PRAGMA journal_mode = WAL")
         self.query("CREATE TABLE counters (channel TEXT PRIMARY KEY, number INT)")
-        self.query(
-            "CREATE TABLE changes (channel TEXT, number INT, id TEXT, UNIQUE (channel, number))"
-        )
+        Change.__table__.create(self.engine)
         for channel in RELAYED:
             self.query("INSERT INTO counters VALUES (:channel, 0)", channel=channel)
         self.run_command("db", "upgrade")
@@ -180,6 +182,11 @@ class Deployment:
             sender.send(once=channels if once else [], busy=channels[:-1] if busy else [])
         for sender in senders:
             sender.wait_until_ready()
+
+    def commit(self, channel, *, writer=0, **options):
+        """Run one transaction besides the load. See `Writer.commit` for the options."""
+        self.writers[writer].send(once=[channel], **options)
+        self.writers[writer].wait_until_ready()
 
     def set_offline(self, clients):
         self.clients.send(offline=list(clients))

@@ -1,5 +1,6 @@
 """The faults of each kind of deployment. A fault returns when its servers are running again."""
 
+import secrets
 import sqlite3
 import tempfile
 import time
@@ -20,6 +21,9 @@ from tests.servers import wait_until
 
 BEYOND_BROKER_TIMEOUT = 7
 BEYOND_LEASE = 13
+SKIP_IDS = """
+SELECT count(nextval(pg_get_serial_sequence('tidegate_outbox', 'id'))) FROM generate_series(1, 5000)
+"""
 
 
 def fault(weight, loss=Loss.NONE):
@@ -50,6 +54,13 @@ class Faults:
     def _shuffle_running(self, processes):
         return [each for each in self.rng.sample(processes, len(processes)) if each.popen]
 
+    def _wait_for_backlog(self):
+        """Wait until the rows that are committed by now are relayed or dead."""
+        query = self.deployment.query
+        ((last,),) = query("SELECT coalesce(max(id), 0) FROM tidegate_outbox")
+        backlog = "SELECT 1 FROM tidegate_outbox WHERE status <> 'dead' AND id <= :last"
+        wait_until(lambda: not query(backlog, last=last), TIMEOUT)
+
     def _write_tail(self):
         """Send the events that the fault is about to lose, on every channel."""
         self.deployment.set_load(busy=not self.quiet, touch=True)
@@ -71,6 +82,46 @@ class Faults:
             process.kill()
         yield
         start(*processes)
+
+    def _fail_send(self, failure):
+        """Return once the send has begun to fail, with another event behind it. See `service`."""
+        channel, event_id = self.rng.choice(RELAYED), f"{failure}-{secrets.token_hex(6)}"
+        self.deployment.commit(channel, api="bus.publish", shape="single", event_id=event_id)
+        wait_until((self.deployment.folder / event_id).exists, TIMEOUT)
+        self.deployment.commit(channel, shape="single")
+
+    @fault(1)
+    def lose_request(self):
+        """A send times out, and the broker has not stored it."""
+        self._fail_send("request")
+
+    @fault(1)
+    def lose_response(self):
+        """A send times out after the broker has accepted it."""
+        self._fail_send("response")
+
+    @fault(1)
+    def fail_send(self):
+        """A send raises an error, so its rows wait for a retry."""
+        self._fail_send("error")
+
+    @fault(1)
+    def long_transaction(self):
+        """An event commits long after thousands of higher ids, and just before its successor."""
+        deployment = self.deployment
+        deployment.commit(RELAYED[-1], api="bus.publish", shape="single", hold=True)
+        concurrent = deployment.engine.name == "postgresql"  # SQLite has one writer at a time.
+        if concurrent:
+            deployment.query(SKIP_IDS)
+        for _ in range(3):  # The relay considers raising its read floor once a second.
+            if concurrent:
+                deployment.commit(RELAYED[0], writer=1, api="bus.publish")
+                self._wait_for_backlog()
+            time.sleep(0.5)
+        deployment.writers[0].send()
+        deployment.writers[0].wait_until_ready()
+        deployment.commit(RELAYED[-1], api="bus.publish", shape="single")
+        self._wait_for_backlog()  # After another fault, a new relay would start from the beginning.
 
     @fault(1)
     def kill_node(self):
@@ -207,6 +258,7 @@ class RedisFaults(SharedBrokerFaults):
     def _deleting_streams(self):
         """Act as the operator afterwards: the relay does not refill emptied consumer streams."""
         yield
+        self._wait_for_backlog()
         self.deployment.run_command(
             "outbox", "replay", "--since", "30s", "--transport", "redis_stream"
         )
@@ -411,7 +463,7 @@ class PostgresFaults(Faults):
     def _write_tail(self):
         self.deployment.publisher.send(once=DIRECT, busy=[])
         self.deployment.publisher.wait_until_ready()
-        wait_until(lambda: not self.deployment.query("SELECT 1 FROM tidegate_outbox"), TIMEOUT)
+        self._wait_for_backlog()
 
     def _restore(self):
         self.broker.restore_dump()

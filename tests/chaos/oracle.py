@@ -47,6 +47,9 @@ class Oracle:
         self.loss, self.offline, self.stopped = Loss.NONE, (), ()
         self._acknowledged_by = {}
         self._committed = set()
+        self._for_workers = set()
+        self._rejected = set()
+        self._gaps = defaultdict(set)  # the numbers of each channel's rejected events
         self._handled = {group: set() for group in groups}
         self._readers = {
             (client, channel): Reader()
@@ -66,8 +69,16 @@ class Oracle:
         for reader in self._readers.values():
             reader.moved_in_round = reader.resynced_in_round = False
 
-    def expect(self, channel, event_id, node=None):
-        """Append an event to a channel's truth."""
+    def expect(self, channel, event_id, node=None, *, handled=True, rejected=False):
+        """Append an event to a channel's truth.
+
+        Args:
+            channel: a relayed or direct channel.
+            event_id: the same in all of the event's channels.
+            node: the node that acknowledged a direct publish.
+            handled: whether it also goes to the workers, which those of `Live` do not.
+            rejected: whether the gateway rejects it, so that a resync must take its place.
+        """
         number = self.numbers[channel][event_id] = len(self.numbers[channel]) + 1
         if channel in self.direct:
             self._acknowledged_by[channel, number] = node
@@ -75,9 +86,17 @@ class Oracle:
         else:
             self._committed.add(event_id)
             self.totals["committed"] = len(self._committed)
+            if handled:
+                self._for_workers.add(event_id)
+            if rejected:
+                self._rejected.add(event_id)
+                self._gaps[channel].add(number)
+                self.totals["rejected"] = len(self._rejected)
 
     def check_resync(self, client, channel, reason, *place):
         reader, direct = self._readers[client, channel], channel in self.direct
+        if reason == "event_lost" and self._accept_gap(reader, self._gaps[channel]):
+            return
         # After it has resumed, a client can get lost events from a node's cache, and then a rewind.
         may_be_ahead = reader.moved_in_round and reason == "history_rewound"
         must_resume = client in self.offline and not may_be_ahead
@@ -89,6 +108,15 @@ class Oracle:
         if reason in {"history_rewound", "epoch_reset"}:
             # The relay resends at new positions. A direct publish has only one.
             reader.rewound |= {key for key, at in reader.places.items() if not direct or at > place}
+
+    def _accept_gap(self, reader, gaps):
+        """Return whether a rejected event explains an ``event_lost``. It excuses no other event."""
+        if reader.last + 1 in gaps:
+            reader.last += 1
+            reader.highest, reader.moved_in_round = max(reader.last, reader.highest), True
+            return True
+        # A replay can start with any gap that the client has passed.
+        return reader.after_resync and any(number <= reader.highest for number in gaps)
 
     def check_event(self, client, channel, event_id, *place):
         reader, direct = self._readers[client, channel], channel in self.direct
@@ -108,6 +136,8 @@ class Oracle:
             if direct:
                 return  # A publish that failed may have been stored.
             raise violation("uncommitted event")
+        if event_id in self._rejected:
+            raise violation("rejected event")
         if reader.after_resync:
             if number > reader.highest + 1 and not self._may_replace(channel):
                 raise violation("resync instead of repair")
@@ -124,7 +154,7 @@ class Oracle:
         reader.after_resync, reader.moved_in_round = False, True
 
     def check_handled(self, group, event_id):
-        if event_id not in self._committed:
+        if event_id not in self._for_workers:
             raise Violation(f"uncommitted event: group {group} handled {event_id}")
         self.totals["handled again" if event_id in self._handled[group] else "handled"] += 1
         self._handled[group].add(event_id)
@@ -145,8 +175,13 @@ class Oracle:
             if lacking := sorted(missing | reader.skipped):
                 yield f"silent gap: client {client}, {channel}: lacks {lacking[:5]} of {head}"
         for group, handled in self._handled.items():
-            if missed := sorted(self._committed - handled):
+            if missed := sorted(self._for_workers - handled):
                 yield f"missed by a worker: group {group} lacks {len(missed)}: {missed[:5]}"
+
+    def find_unsettled_rows(self, counts):
+        """Describe the outbox's rows by status, unless they are one dead row per rejected event."""
+        if Counter(counts) != Counter(dead=len(self._rejected)):
+            yield f"unsettled outbox: {counts} after {len(self._rejected)} rejected events"
 
     def _drop_unreportable(self, channel, numbers):
         return {n for n in numbers if self._acknowledged_by.get((channel, n)) not in self.stopped}

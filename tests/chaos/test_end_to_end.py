@@ -10,15 +10,18 @@ pytestmark = [pytest.mark.backends, pytest.mark.timeout(900)]
 
 SHORT_RUNS = {
     "sentinel": [
-        Round(["kill_relay", "drop_pubsub", "restart_database"]),
+        Round(["kill_relay", "drop_pubsub", "restart_database", "lose_response"]),
         Round(["old_primary_survives"]),
         Round(["fail_over"], quiet=True),
     ],
     "postgres": [
-        Round(["kill_relay", "kill_backends"]),
+        Round(["long_transaction", "kill_relay", "kill_backends"]),
         Round(["promote_lagging_standby"], quiet=True),
     ],
-    "sqlite": [Round(["restore_backup"], quiet=True), Round(["stop_relay"])],
+    "sqlite": [
+        Round(["restore_backup"], quiet=True),
+        Round(["stop_relay", "fail_send", "lose_request"]),
+    ],
 }
 
 
@@ -41,6 +44,9 @@ def test_every_kind_of_fault(leg, tmp_path):
         ("repair", "restore_backup", "silent gap|resync instead of repair"),
         ("replay", "kill_node", "needless resync"),
         ("continuity-check", "drop_pubsub", "broken continuity"),
+        ("retry-after-timeout", "lose_request", "silent gap"),
+        ("channel-holds", "fail_send", "silent gap or disorder"),
+        ("open-transaction-check", "long_transaction", "silent gap or disorder"),
     ],
 )
 def test_a_defect_is_found(without, fault, violation, tmp_path):

@@ -34,7 +34,7 @@ def test_a_rolling_upgrade_loses_nothing(live, last, released_source, tmp_path):
     with redis_server() as broker, ExitStack() as stack:
         deployment = Deployment(stack, tmp_path, broker, source=released_source, live=live)
         for writer in deployment.writers:
-            writer.env["CHAOS_KEY_PER_CHANNEL"] = "1"  # The release keeps order only per key.
+            writer.env["CHAOS_LEGACY"] = "1"  # The release has no Live, gaps or order per channel.
         checker = Checker(deployment, rng)
 
         def upgrade(*processes):
@@ -60,7 +60,7 @@ def test_a_rolling_upgrade_loses_nothing(live, last, released_source, tmp_path):
         # The new guarantees start without another restart of the relays.
         wait_until(deployment.find_active_relay, 90)
         for writer in deployment.writers:
-            del writer.env["CHAOS_KEY_PER_CHANNEL"]
+            del writer.env["CHAOS_LEGACY"]
         upgrade(*deployment.writers)
         with checker.round(Loss.TAIL):
             RedisFaults(deployment, rng).restore_backup()

@@ -1,11 +1,32 @@
-"""The application's events, and the bus that ``tidegate worker`` runs."""
+"""The application's table and events, and the bus that ``tidegate worker`` runs."""
 
 import asyncio
 import os
 from dataclasses import dataclass
 
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
 from tests.chaos.programs.control import record
 from tidegate import EventBus, event
+
+MAX_EVENT_BYTES = 4096
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Change(Base):
+    """An event's place in one channel, and how it was written. With padding, it is too large."""
+
+    __tablename__ = "changes"
+
+    channel: Mapped[str] = mapped_column(primary_key=True)
+    number: Mapped[int] = mapped_column(primary_key=True)
+    id: Mapped[str]
+    padding: Mapped[str]
+    api: Mapped[str]
+    shape: Mapped[str]
 
 
 @event("shop.changed", channel=["{first}", "{second}"])
@@ -14,6 +35,7 @@ class Changed:
     id: str
     first: str
     second: str
+    padding: str
 
 
 async def handle(changed: Changed):

@@ -22,19 +22,19 @@ def confirm():
 
 
 def generate_load(send):
-    """Call ``send(channels)``, which returns whether it succeeded.
+    """Call ``send(channels, **options)``, which returns whether it succeeded.
 
-    A command names the channels that get one event now (``once``), and those that get events
-    until the next command (``busy``).
+    A command names the channels that get one call now (``once``), and may change those that get
+    calls from now on (``busy``). Its other keys are the options for ``once``.
     """
     busy = []
     confirm()
     while True:
         if select.select([sys.stdin], [], [], random.uniform(0, 0.6) if busy else None)[0]:
             command = json.loads(input())
-            busy = command["busy"]
-            for channel in command["once"]:
-                while not send([channel]):
+            busy, once = command.pop("busy", busy), command.pop("once")
+            for channel in once:
+                while not send([channel], **command):
                     time.sleep(0.1)
             confirm()
         else:

@@ -1,7 +1,5 @@
-"""Run ``tidegate`` with a defect that the checker must find, named by the first argument."""
+"""Defects that the checker must find. Each function returns a patch."""
 
-import runpy
-import sys
 from unittest.mock import patch
 
 
@@ -35,12 +33,35 @@ def disable_continuity_check():
     return patch.object(Chain, "offer", offer)
 
 
+def disable_retry_after_timeout():
+    from tidegate.events.transports.outbox.sender import Sender
+
+    publish = Sender._publish
+
+    async def acknowledge_timeouts(*args):
+        return [None if isinstance(one, TimeoutError) else one for one in await publish(*args)]
+
+    return patch.object(Sender, "_publish", acknowledge_timeouts)
+
+
+def disable_channel_holds():
+    from tidegate.events.transports.outbox.holds import Holds
+
+    return patch.object(Holds, "_keys", lambda _, row: [hash(row.event_key or row.id)])
+
+
+def disable_open_transaction_check():
+    import sqlalchemy as sa
+
+    none_open = sa.text("SELECT 0, 1")
+    return patch("tidegate.events.transports.outbox.postgres._TRANSACTION_IDS", none_open)
+
+
 DEFECTS = {
     "repair": disable_repair,
     "replay": disable_replay,
     "continuity-check": disable_continuity_check,
+    "retry-after-timeout": disable_retry_after_timeout,
+    "channel-holds": disable_channel_holds,
+    "open-transaction-check": disable_open_transaction_check,
 }
-
-if __name__ == "__main__":
-    with DEFECTS[sys.argv.pop(1)]():
-        runpy.run_module("tidegate", run_name="__main__")

@@ -9,47 +9,113 @@ import random
 import secrets
 import sys
 import time
-from functools import partial
 
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, insert, text
 from sqlalchemy.exc import OperationalError
+from sqlalchemy.orm import Session
 
-from tests.chaos.programs.application import Changed
-from tests.chaos.programs.control import generate_load
-from tidegate import EventBus
+import tidegate
+from tests.chaos.programs.application import MAX_EVENT_BYTES, Change, Changed
+from tests.chaos.programs.control import confirm, generate_load
 
-COUNT = text("UPDATE counters SET number = number + 1 WHERE channel = :channel")
-INSERT = text(
-    "INSERT INTO changes SELECT channel, number, :id FROM counters WHERE channel = :channel"
-)
+APIS = ["bus.publish", "live.publish", "live.watch"]
+SHAPES = {"single": 12, "batch": 4, "savepoints": 3, "rejected": 1}
+"""The kinds of transaction, with their relative frequencies."""
+
+LOCK = text("UPDATE counters SET number = number WHERE channel = :channel")
+COUNT = text("UPDATE counters SET number = number + 1 WHERE channel = :channel RETURNING number")
 
 
-def commit(engine, bus, channels):
-    keys = [None, "a", "b", "c", secrets.token_hex(4)]
-    if os.environ.get("CHAOS_KEY_PER_CHANNEL"):
-        keys = channels = channels[:1]
-    try:
-        with engine.connect() as tx:
-            for _ in range(random.choice([1, 1, 1, 4])):
-                changed = Changed(secrets.token_hex(6), channels[0], channels[-1])
+class Writer:
+    """A ``legacy`` writer relies only on what the first release guarantees."""
+
+    def __init__(self, url, config, *, legacy):
+        self.engine, self.legacy = create_engine(url), legacy
+        self.bus = tidegate.EventBus.from_config(config)
+        if not legacy:
+            self.live = tidegate.Live(self.engine)
+            self.live.watch(Change, "{channel}", fields=["id", "padding"])
+
+    def commit(self, channels, *, api=None, shape=None, event_id=None, hold=False):
+        """Run one transaction, and return whether it committed.
+
+        Args:
+            channels: one or two.
+            api: one of `APIS`; random by default.
+            shape: one of `SHAPES`; random by default.
+            event_id: the id of a ``single`` event.
+            hold: confirm the command before the commit, and wait for the next one.
+        """
+        api = api or random.choice(APIS)
+        shape = shape or random.choices(list(SHAPES), list(SHAPES.values()))[0]
+        keys = [None, "a", "b", "c", secrets.token_hex(4)]
+        if self.legacy:
+            api, shape = "bus.publish", "single" if shape == "single" else "batch"
+            keys = channels = channels[:1]
+        elif api != "bus.publish":
+            channels = channels[:1]
+        elif event_id:
+            keys = [event_id]  # Only the channel keeps later events behind this one.
+
+        def publish(padding=""):
+            data = {"id": event_id or secrets.token_hex(6), "padding": padding}
+            for channel in channels:
+                number = tx.scalar(COUNT, {"channel": channel})
+                row = {"channel": channel, "number": number, "api": api, "shape": shape, **data}
+                if api == "live.watch":
+                    tx.add(Change(**row))
+                else:
+                    tx.execute(insert(Change.__table__), row)
+            if api == "live.publish":
+                self.live.publish(tx, channels[0], "changed", data)
+            elif api == "bus.publish":
+                changed = Changed(first=channels[0], second=channels[-1], **data)
+                self.bus.publish_sync(changed, tx=tx, key=random.choice(keys))
+
+        try:
+            with self.engine.connect() if api == "bus.publish" else Session(self.engine) as tx:
+                # Before any savepoint, whose rollback would release the locks.
                 for channel in sorted(channels):
-                    tx.execute(COUNT, {"channel": channel})
-                    tx.execute(INSERT, {"channel": channel, "id": changed.id})
-                bus.publish_sync(changed, tx=tx, key=random.choice(keys))
-            if random.random() < 0.1:
-                time.sleep(0.1)
-            if random.random() < 0.05:
-                tx.rollback()
-                return False
-            tx.commit()
-    except OperationalError:
-        return False
-    return True
+                    tx.execute(LOCK, {"channel": channel})
+                write_shape(shape, tx, publish)
+                if hold:
+                    confirm()
+                    input()
+                elif random.random() < 0.1:
+                    time.sleep(0.1)
+                if not hold and random.random() < 0.05:
+                    tx.rollback()
+                    return False
+                tx.commit()
+        except OperationalError:
+            return False
+        return True
+
+
+def write_shape(shape, tx, publish):
+    if shape == "batch":
+        for _ in range(3):
+            publish()
+    elif shape == "savepoints":
+        if random.random() < 0.5:
+            publish()
+        # Each kind of savepoint, inside the other kind.
+        for released in random.sample([True, False], 2):
+            outer = tx.begin_nested()
+            publish()
+            inner = tx.begin_nested()
+            publish()
+            (inner.rollback if released else inner.commit)()
+            (outer.commit if released else outer.rollback)()
+        if random.random() < 0.5:
+            return
+    elif shape == "rejected":
+        # The outbox accepts it, and the gateway does not. An ordinary event follows, because a gap
+        # has no id by which the oracle could tell that a client has caught up after a resync.
+        publish("x" * MAX_EVENT_BYTES)
+    publish()
 
 
 if __name__ == "__main__":
-    generate_load(
-        partial(
-            commit, create_engine(sys.argv[1]), EventBus.from_config(os.environ["CHAOS_CONFIG"])
-        )
-    )
+    writer = Writer(sys.argv[1], os.environ["CHAOS_CONFIG"], legacy="CHAOS_LEGACY" in os.environ)
+    generate_load(writer.commit)
