@@ -157,6 +157,22 @@ class ChangeSet:
         if new is not None:
             self._keep(tag, after, "created", new, events.sent)
 
+    def add_move(self, old: _Values, new: _Values, tag: Any = None) -> None:
+        """Add a row whose parent was written. It notifies the channels that it leaves or enters."""
+        events = self._events
+        before, after = events.list_channels(old), events.list_channels(new)
+        left = [channel for channel in before if channel not in after]
+        entered = [channel for channel in after if channel not in before]
+        self._counts.update([*left, *entered])
+        self._keep(tag, left, "updated", old, events.keys)
+        self._keep(tag, entered, "updated", new, events.sent)
+
+    def count(self, old: _Values, new: _Values, rows: int, *, moved: bool = False) -> None:
+        """Count more rows like one that `add` or `add_move` got over `MAX_ROW_EVENTS` times."""
+        before, after = (set(self._events.list_channels(row)) for row in (old, new))
+        for channel in before ^ after if moved else before | after:
+            self._counts[channel] += rows
+
     def build_frames(self) -> Iterator[tuple[Any, LiveEvent, Frame]]:
         """Yield each event with its row's tag and its frame. No value of a row makes this fail."""
         prefix, summarized = self._events.name, set()
