@@ -9,7 +9,8 @@ except ImportError as error:
 
 from tidegate.django.broadcasting import broadcasts
 from tidegate.django.publishing import publish
+from tidegate.live.suppression import suppress
 
-__all__ = ["broadcasts", "publish"]
+__all__ = ["broadcasts", "publish", "suppress"]
 
 del _django

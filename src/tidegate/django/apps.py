@@ -12,6 +12,7 @@ from django.db.models.signals import pre_migrate
 from tidegate.django.checks import check_project
 from tidegate.django.databases import prepare_databases
 from tidegate.django.schema import keep_tables_current
+from tidegate.django.watches import index_tables
 
 _TAGS: Final = "tidegate.django.templatetags.tidegate"
 
@@ -25,6 +26,7 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
     def ready(self) -> None:
         """Run before a test runner switches to the test databases."""
         prepare_databases()
+        index_tables()  # raises if a channel's path is invalid
         checks.register(check_project, "tidegate")
         pre_migrate.connect(keep_tables_current, sender=self)
         for engine in conf.settings.TEMPLATES:

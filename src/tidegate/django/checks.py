@@ -13,9 +13,9 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.module_loading import import_string
 
 from tidegate.backends.sql import IN_MEMORY
-from tidegate.django.broadcasting import list_broadcasting_models
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import is_test_database, list_aliases, read_name
+from tidegate.django.watches import list_watches
 from tidegate.errors import TidegateError
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ def check_project(**_: object) -> list[Any]:
         aliases = list_aliases()
     except ImproperlyConfigured as error:
         return [checks.Error(str(error), id="tidegate.E001")]
-    models = list_broadcasting_models()
+    models = [watch.declared for watch in list_watches()]
     found = [
         checks.Error(
             f"The model is written to the database {alias!r}, which no relay reads.",

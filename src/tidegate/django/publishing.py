@@ -12,7 +12,7 @@ from django.db import connections, transaction
 
 from tidegate.backends.sql import IN_MEMORY, Database
 from tidegate.django.databases import build_url, is_test_database, list_aliases
-from tidegate.django.recording import record_on_commit
+from tidegate.django.recording import Recording
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.outbox.writer import Writer
@@ -24,6 +24,8 @@ import sqlalchemy as sa
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from tidegate.events.transports.base import Frame
 
 
 def publish(channel: str, type: str, data: Any = None, *, using: str | None = None) -> None:  # noqa: A002
@@ -46,7 +48,8 @@ def publish(channel: str, type: str, data: Any = None, *, using: str | None = No
         SchemaMismatch: the migration has not run.
         ImproperlyConfigured: the app is not installed, or the database carries no events.
     """
-    write_events(using or list_aliases()[0], [LiveEvent(channel, type, data)])
+    event = LiveEvent(channel, type, data)
+    write_frames(using or list_aliases()[0], [(event, build_explicit_frame(event))])
 
 
 def join_transaction(alias: str) -> AbstractContextManager[Any]:
@@ -55,8 +58,8 @@ def join_transaction(alias: str) -> AbstractContextManager[Any]:
     return nullcontext() if connections[alias].in_atomic_block else context
 
 
-def write_events(alias: str, events: Sequence[LiveEvent]) -> None:
-    """Insert events. Raises the errors of `publish`."""
+def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
+    """Insert encoded events. Raises the last two errors of `publish`."""
     if not events:
         return
     if not apps.is_installed("tidegate.django"):
@@ -66,20 +69,19 @@ def write_events(alias: str, events: Sequence[LiveEvent]) -> None:
             f"No relay reads the database {alias!r}, so its events would be lost. "
             'Add it to TIDEGATE["DATABASES"], and let your routers migrate "tidegate" there.'
         )
-    frames = [build_explicit_frame(event) for event in events]
     connection = connections[alias]
     # Tests may count their on_commit callbacks, and a relay also polls.
     writer = _get_writer(build_url(connection), notify=not is_test_database(connection))
     with join_transaction(alias):
         try:
-            writer.write_sync(connection, [build_outbox_row(frame) for frame in frames])
+            writer.write_sync(connection, [build_outbox_row(frame) for _, frame in events])
         except SchemaMismatch as error:
             raise SchemaMismatch(
                 f"Tidegate's tables are missing in the database {alias!r}. "
                 f"Run `manage.py migrate --database {alias}`."
             ) from error
         if is_capturing():
-            record_on_commit(connection, list(zip(events, frames, strict=True)))
+            Recording(events).schedule(connection)
 
 
 @lru_cache(maxsize=64)

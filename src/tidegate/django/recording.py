@@ -1,4 +1,4 @@
-"""Passes committed events to `capture_published`.
+"""Commit callbacks, such as the one that passes events to `capture_published`.
 
 ``TestCase`` never commits. There, leaving the application's outermost ``atomic`` block counts.
 """
@@ -10,45 +10,58 @@ from typing import TYPE_CHECKING, Any
 from tidegate.live.recording import record
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from tidegate.events.transports.base import Frame
     from tidegate.live.frames import LiveEvent
 
 
-class _Recording:
-    def __init__(self, events: list[tuple[LiveEvent, Frame]]) -> None:
+class AfterCommit:
+    """A callback that runs unless its transaction or savepoint rolls back."""
+
+    def __call__(self) -> None:
+        """Act on the commit."""
+        raise NotImplementedError
+
+    def schedule(self, connection: Any) -> None:
+        """Run after the current ``atomic`` block's commit, or now if there is none."""
+        if not connection.in_atomic_block:
+            self()
+            return
+        connection.on_commit(self)
+        if _is_from_test(connection.atomic_blocks[0]):
+            if _watch_savepoints not in connection.execute_wrappers:
+                connection.execute_wrappers.insert(0, _watch_savepoints)  # Django pops from the end
+            _run_callbacks(connection)
+
+
+class Recording(AfterCommit):
+    """Passes events to `capture_published`."""
+
+    def __init__(self, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
         self._events = events
 
     def __call__(self) -> None:
+        """Record the events."""
         for event, frame in self._events:
             record(event, frame)
-
-
-def record_on_commit(connection: Any, events: list[tuple[LiveEvent, Frame]]) -> None:
-    """Record events unless their transaction or savepoint rolls back."""
-    connection.on_commit(_Recording(events))
-    if _is_from_test(connection.atomic_blocks[0]):
-        if _watch_savepoints not in connection.execute_wrappers:
-            connection.execute_wrappers.insert(0, _watch_savepoints)  # Django pops from the end
-        _run_recordings(connection)
 
 
 def _watch_savepoints(execute: Callable[..., Any], sql: Any, *args: Any) -> Any:
     result = execute(sql, *args)
     if isinstance(sql, str) and sql.startswith("RELEASE SAVEPOINT"):
-        _run_recordings(args[-1]["connection"])
+        _run_callbacks(args[-1]["connection"])
     return result
 
 
-def _run_recordings(connection: Any) -> None:
+def _run_callbacks(connection: Any) -> None:
     blocks = connection.atomic_blocks
     if (
         blocks
         and _is_from_test(blocks[0])
         and all(_is_from_test(one) or not one.savepoint for one in blocks)
     ):
-        for entry in [one for one in connection.run_on_commit if isinstance(one[1], _Recording)]:
+        for entry in [one for one in connection.run_on_commit if isinstance(one[1], AfterCommit)]:
             connection.run_on_commit.remove(entry)
             entry[1]()
 

@@ -13,6 +13,7 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
 
 from tidegate.django.signing import sign_channel
+from tidegate.gateway.names import is_channel_name
 from tidegate.live.channels import ChannelTemplate, check_explicit_name
 
 register: Final = template.Library()
@@ -24,8 +25,11 @@ _MAX_EVERY: Final = 7 * 86400
 class _LiveNode(template.Node):  # type: ignore[misc]
     def __init__(self, parts: list[Any], nodelist: Any, tag: int, every: Any) -> None:
         self.nodelist = nodelist
-        self._parts = {f"p{index}": part for index, part in enumerate(parts)}
-        self._channel = ChannelTemplate(":".join(f"{{{name}}}" for name in self._parts))
+        # As in a model's template, only fields are escaped, and only if there are several.
+        self._parts = {f"p{n}": part for n, part in enumerate(parts) if not _is_literal(part)}
+        self._channel = ChannelTemplate(
+            ":".join(one.var if _is_literal(one) else f"{{p{n}}}" for n, one in enumerate(parts))
+        )
         self._tag = tag
         self._every = every
 
@@ -48,6 +52,11 @@ class _LiveNode(template.Node):  # type: ignore[misc]
             marker += f" every={_parse_every(every):g}"
             script = script or _render_script(context, request)
         return f"<!--tidegate {marker}-->{content}<!--/tidegate-->{script}"
+
+
+def _is_literal(part: Any) -> bool:
+    """Return whether a model's template could contain this argument outside braces."""
+    return isinstance(part.var, str) and not part.filters and is_channel_name(part.var)
 
 
 def _parse_live(parser: Any, token: Any) -> _LiveNode:

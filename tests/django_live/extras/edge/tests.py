@@ -33,6 +33,7 @@ from tidegate import EventBus
 from tidegate.django import broadcasts, publish
 from tidegate.errors import ConfigError, InvalidChannelName, InvalidConfig, TxRequired
 from tidegate.events import RawEvent
+from tidegate.live.channels import channel_name
 from tidegate.testing import capture_published
 
 IN_MEMORY = connection.vendor == "sqlite"
@@ -335,6 +336,16 @@ class Tag(SimpleTestCase):
         page = self.render("{% live 'a' name %}{{ name }}{% endlive %}", name="--><b>")
         assert "<b>" not in page
         assert f"-->{html.escape('--><b>')}<!--/tidegate-->" in page
+
+    def test_names_equal_those_of_templates(self):
+        for arguments, template, values in [
+            ("'user' a", "user:{a}", ["urn:x"]),
+            ("'user' a 'billing'", "user:{a}:billing", ["urn:x"]),
+            ("'app:notes' a b", "app:notes:{a}:{b}", ["urn:x", "y"]),
+        ]:
+            page = self.render(f"{{% live {arguments} %}}{{% endlive %}}", a="urn:x", b="y")
+            expected = self.render("{% live a %}{% endlive %}", a=channel_name(template, *values))
+            assert page.split()[2] == expected.split()[2]
 
     def test_a_null_channel_opens_no_stream(self):
         page = self.render("{% load tidegate %}{% live 'user' user.pk %}hello{% endlive %}")
