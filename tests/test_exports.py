@@ -55,7 +55,8 @@ def test_the_top_level_names_are_the_documented_ones():
 def test_importing_tidegate_starts_nothing_and_loads_no_server_or_client():
     out = run_python(
         """
-import asyncio, logging, signal, sys, threading
+import asyncio, logging, signal, sys, threading, warnings
+warnings.filterwarnings("ignore", ".*get_event_loop_policy")  # deprecated in Python 3.14
 handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
 policy = type(asyncio.get_event_loop_policy())
 levels = logging.root.level, list(logging.root.handlers)

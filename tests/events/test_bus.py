@@ -1279,8 +1279,8 @@ async def test_a_transaction_stays_in_its_thread_also_beside_a_bus_that_runs():
     bus = EventBus(transports=[Outbox()], routes=[Route("user.*", ["outbox"])])
     async with bus:
         assert await asyncio.to_thread(request) == (True, (1,))
-        with pytest.raises(RuntimeError, match="blocks"):
-            bus.publish_sync(UserCreated("7"), tx=sqlite3.connect(":memory:"))
+        with closing(connect()) as database, pytest.raises(RuntimeError, match="blocks"):
+            bus.publish_sync(UserCreated("7"), tx=database)
 
 
 def test_what_is_wrong_with_an_event_in_a_transaction_is_said_before_it_is_written(database):

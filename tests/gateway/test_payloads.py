@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from starlette.datastructures import QueryParams
 
+from tests.nesting import find_max_depth, nest
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.http.payloads import (
     outcome,
@@ -27,6 +28,9 @@ def stream_query(text, cursor=None, max_channels=100):
 
 def stream_body(body, cursor=None, max_channels=100):
     return parse_stream_body(json.dumps(body).encode(), cursor, max_channels=max_channels)
+
+
+TOO_DEEP = nest(find_max_depth() + 100)
 
 
 def code(parse, *args, **options):
@@ -185,7 +189,7 @@ def test_one_event_or_an_array_may_be_published():
         (b"{", "invalid_json"),
         (b'{"channel":"a","type":"m","data":NaN}', "invalid_json"),
         (b'{"channel":"a","type":"m","data":"\xff"}', "invalid_json"),
-        (b'{"channel":"a","type":"m","data":' + b"[" * 990 + b"]" * 990 + b"}", "invalid_json"),
+        (b'{"channel":"a","type":"m","data":' + TOO_DEEP + b"}", "invalid_json"),
         (b"3", "invalid_body"),
         (b"{}", "invalid_body"),
         (b'{"channel":"a"}', "invalid_body"),
@@ -278,7 +282,7 @@ def test_a_snapshot_is_a_state_perhaps_at_a_position():
         (b'{"state":1,"position":7}', "invalid_body"),
         (b'{"state":1,"epoch":"e"}', "invalid_body"),
         (b'{"state":1,"position":"7"}', "invalid_position"),
-        (b'{"state":' + b"[" * 990 + b"]" * 990 + b"}", "invalid_json"),
+        (b'{"state":' + TOO_DEEP + b"}", "invalid_json"),
         (b"x", "invalid_json"),
     ],
 )

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.gateway.support import HeldBroker, hub
+from tests.nesting import find_max_depth
 from tidegate.channel import RESERVED_TYPES
 from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
 from tidegate.gateway.namespaces import Namespace, Namespaces
@@ -133,15 +134,18 @@ def cycle():
         {object(): 1},
         cycle(),
         nested(100_000),
-        nested(960),
         msgspec.Raw(b"[1,\n2]"),
         msgspec.Raw(b"[1,\r2]"),
         10**5000,
     ],
-    ids=["object", "key", "cycle", "deep", "nearly", "lf", "cr", "big"],
+    ids=["object", "key", "cycle", "deep", "lf", "cr", "big"],
 )
 def test_what_is_no_json_is_refused(data):
     assert code(data=data) == "invalid_data"
+
+
+def test_nesting_near_the_recursion_limit_is_refused():
+    assert code(data=nested(find_max_depth() - 10)) == "invalid_data"
 
 
 def test_metadata_that_is_no_json_is_refused():

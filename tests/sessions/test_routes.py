@@ -8,6 +8,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from tests.integration.support import RawReader, serve_sessions
+from tests.nesting import find_max_depth, nest
 from tests.servers import open_stream, read_until, serve_app, wait_until
 from tests.stream.driver import Exchange
 from tidegate.sessions import Sessions
@@ -454,8 +455,9 @@ async def test_every_event_that_was_accepted_can_be_written(client, sessions):
     """Decoding goes a few levels deeper than encoding; what lies between is refused."""
     session = sessions.create("a")
     statuses = set()
-    for depth in range(700, 1100, 7):
-        body = b'{"type":"t","data":' + b"[" * depth + b"]" * depth + b"}"
+    limit = find_max_depth()
+    for depth in range(limit - 250, limit + 150, 7):
+        body = b'{"type":"t","data":' + nest(depth) + b"}"
         answer = await client.post("/session/a/events", content=body)
         statuses.add(answer.status_code)
         if answer.status_code == 202:

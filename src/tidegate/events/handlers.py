@@ -105,11 +105,11 @@ def _functions(function: Callable[..., Any]) -> tuple[Any, Any]:
 def _read_signature(handler: Handler) -> inspect.Signature:
     try:
         return inspect.signature(handler)
-    except TypeError:
+    except (TypeError, ValueError):
         function = inspect.unwrap(handler.func if isinstance(handler, partial) else handler)
         if not hasattr(function, "__code__") or type(function.__code__) is CodeType:
             raise
-        # A mock poses as a function, but `inspect` cannot read its code object.
+        # A mock poses as a function, but `inspect` cannot read its code or annotations.
         return inspect.signature(lambda *_: None)
 
 

@@ -197,7 +197,8 @@ def _reject_public_text(text: str) -> None:
 def _is_public_key(text: str) -> bool:
     forms = [text.encode()]
     with suppress(ValueError):
-        forms.append(base64.urlsafe_b64decode(text.replace("\\n", "") + "=="))
+        standard = text.replace("\\n", "").replace("-", "+").replace("_", "/")  # either alphabet
+        forms.append(base64.b64decode(standard + "=="))
     with suppress(ValueError):
         forms.append(bytes.fromhex(text))
     for form in forms:
