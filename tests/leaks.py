@@ -14,8 +14,8 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
@@ -30,8 +30,12 @@ POOL_THREADS = re.compile(r"asyncio_|AnyIO worker thread|.*_connection_worker_th
 ANCESTOR = "PYTEST_ANCESTOR"
 
 
-class Process(NamedTuple):
+@dataclass
+class Process:
     pid: int
+
+    def __post_init__(self):
+        self.program = self.read("comm")  # still known after it has exited
 
     def read(self, name):
         try:
@@ -61,7 +65,7 @@ class Process(NamedTuple):
             return True
         if f"{ANCESTOR}={this.pid}".encode() not in self.read("environ").split(b"\0"):
             return False
-        while parent not in {this, None}:
+        while parent not in (this, None):
             parent = parent.find_parent()
         return parent is None
 
@@ -75,7 +79,6 @@ class Detector(logging.Handler):
         self.seen = set()  # the threads and processes at the last call of `find_started`
         self.unowned = []  # the threads and processes that must end with the current test
         self.owned = {}  # those that must end with a wider-scoped fixture, by fixture
-        self.commands = {}  # the fixture that started each command line
 
     def emit(self, record):
         message = record.getMessage()
@@ -108,9 +111,6 @@ class Detector(logging.Handler):
             return (yield)
         finally:
             self.owned[fixturedef] = self.find_started()
-            for one in self.owned[fixturedef]:
-                if isinstance(one, Process):
-                    self.commands[one.read_command()] = fixturedef
 
     def pytest_fixture_post_finalizer(self, fixturedef):
         self.unowned += self.owned.pop(fixturedef, [])
@@ -148,11 +148,16 @@ class Detector(logging.Handler):
 
     def find_owner(self, started):
         """Return the active fixture that a test's thread or process belongs to, if any."""
-        if isinstance(started, Process):  # a test may restart a fixture's server
-            fixture = self.commands.get(started.read_command())
-            return fixture if fixture in self.owned else None
-        if POOL_THREADS.match(started.name):
-            return next((one for one in self.owned if one.scope != "session"), None)
+        if isinstance(started, threading.Thread):
+            fixtures = (one for one in self.owned if one.scope != "session")
+            return next(fixtures, None) if POOL_THREADS.match(started.name) else None
+        # A test may restart a fixture's server: the same program replaces one that has exited.
+        for fixture, owned in self.owned.items():
+            for old in owned:
+                same = isinstance(old, Process) and old.program == started.program
+                if same and started.is_alive() and not old.is_alive():
+                    owned.remove(old)
+                    return fixture
         return None
 
     def check_threads_and_processes(self):
