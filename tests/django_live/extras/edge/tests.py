@@ -122,9 +122,9 @@ class Models:
             Seat.objects.create(row=1, number=2).delete()
         assert events[1].data == {"row": 1, "number": 2}
 
-    def test_fixtures_publish_nothing(self):
+    def test_fixtures_publish(self):
         fixture = serializers.serialize("json", [Copy(owner=1)])
-        with publishes():
+        with publishes("owner:1 copy.created"):
             next(serializers.deserialize("json", fixture)).save()
         assert Copy.objects.count() == 1
 
