@@ -23,7 +23,7 @@ NAVIGATION = {
         guides/outbox guides/events guides/consumers guides/access guides/browser-client
         guides/presence guides/runs guides/ai-sdk guides/adapters guides/raw-streams guides/htmx
         guides/datastar guides/flask-celery guides/testing guides/sse-starlette guides/vef
-        guides/live-pages
+        guides/watching guides/live-pages
         "FastAPI example </examples/fastapi_orders/README>"
         "Django example </examples/django_orders/README>"
     """,

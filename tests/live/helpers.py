@@ -34,6 +34,10 @@ def take_events(engine):
     return [(channel, kind, json.loads(bytes(frame)).get("data")) for channel, kind, frame in rows]
 
 
+def item(action, owner, number=1):
+    return f"user:{owner}", f"item.{action}", {"id": number}
+
+
 @contextmanager
 def read_stream(url, **options):
     """Open a stream, and yield an iterator over the envelopes after `stream_open`."""

@@ -18,16 +18,12 @@ from sqlalchemy.orm import (
     sessionmaker,
 )
 
-from tests.live.helpers import async_url, on_postgres, on_sqlite, take_events
+from tests.live.helpers import async_url, item, on_postgres, on_sqlite, take_events
 from tests.test_readme import ROOT, fences
 from tidegate import Live, TidegateError
 from tidegate.errors import ConfigError, SchemaMismatch, TxRequired
 from tidegate.live.channels import encode_channel
 from tidegate.testing import capture_published
-
-
-def item(action, owner, number=1):
-    return f"user:{owner}", f"item.{action}", {"id": number}
 
 
 def test_insert_update_move_and_delete_of_an_expired_row(live, engine, models):
@@ -71,7 +67,7 @@ async def test_async_session(live, engine, models, database_url):
     ]
 
 
-def test_a_flush_adds_one_insert(live, engine, models):
+def test_a_flush_adds_one_read_and_one_insert(live, engine, models):
     statements, rows = [], 1500
     with Session(engine) as session:
         session.add_all(items := [models.Item(id=n + 1, owner_id=1) for n in range(rows)])
@@ -83,7 +79,7 @@ def test_a_flush_adds_one_insert(live, engine, models):
         live.publish(session, "news", "done")
         session.commit()
     own, (_, is_repeated) = statements[:-1], statements[-1]
-    assert sorted(sql.split()[0] for sql, _ in own) == ["INSERT", "UPDATE"]
+    assert sorted(sql.split()[0] for sql, _ in own) == ["INSERT", "SELECT", "UPDATE"]
     assert is_repeated == (engine.dialect.name == "sqlite")  # which has no round trips
     assert take_events(engine) == [
         *(item(action, 1, n + 1) for action in ("created", "updated") for n in range(rows)),
@@ -109,9 +105,10 @@ def test_an_unwatched_model_adds_no_statement(live, engine, models):
     assert statements == ["INSERT INTO users (id) VALUES (?)"]
 
 
-def test_an_unwatched_model_makes_under_two_percent_more_calls():
-    code = "from bench.live_flush import measure; print(measure(1)['unwatched, % more calls'])"
-    assert float(subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, timeout=100)) < 2
+@pytest.mark.slow
+def test_an_unwatched_flush_makes_few_more_calls():
+    code = "from bench.live_flush import measure; print(measure(1)['unwatched flush, added calls'])"
+    assert float(subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, timeout=100)) < 150
 
 
 def test_rollbacks_and_savepoints(live, engine, models):
@@ -312,19 +309,22 @@ def test_a_tenant_writes_to_the_relays_table(live, engine, models, driver):
 
 
 @on_postgres
-def test_the_documented_trigger_sees_bulk_statements(live, engine, models):
+def test_the_documented_trigger_sees_raw_sql(engine, models):
+    Live(engine, metadata=models.Base.metadata)
+    models.Base.metadata.create_all(engine)
     (script,) = (
-        one.text for one in fences(ROOT / "docs/start/fastapi.md") if one.language == "sql"
+        one.text for one in fences(ROOT / "docs/guides/watching.md") if one.language == "sql"
     )
     with engine.begin() as connection:
         connection.exec_driver_sql(script)
+        connection.execute(sa.insert(models.User), [{"id": 1}, {"id": 2}])
     for statement, owners in (
-        (sa.insert(models.Item).values(owner_id=1), [1]),
-        (sa.update(models.Item).values(owner_id=2), [1, 2]),
-        (sa.delete(models.Item), [2]),
+        ("INSERT INTO items (owner_id, title) VALUES (1, '')", [1]),
+        ("UPDATE items SET owner_id = 2", [1, 2]),
+        ("DELETE FROM items", [2]),
     ):
         with Session(engine) as session, session.begin():
-            session.execute(statement)
+            session.execute(sa.text(statement))
         assert sorted(take_events(engine)) == [item("changed", owner) for owner in owners]
 
 
@@ -345,6 +345,11 @@ def test_bad_arguments_are_explained(live, engine, models):
         (lambda: live.watch(dict, channel="a"), "not a mapped class"),
         (lambda: live.watch(models.Item, channel="user:{owner}"), "no column 'owner'.*owner_id"),
         (lambda: live.watch(models.Item, channel="user:{owner.}"), "template"),
+        (lambda: live.watch(models.Item, channel="a:{owner.nope}"), "User has no column 'nope'"),
+        (lambda: live.watch(models.Item, channel="a:{title.id}"), "title is not a many-to-one"),
+        (lambda: live.watch(models.User, channel="a:{items.id}"), "items is not a many-to-one"),
+        (lambda: live.watch(models.Item, channel="a", ignore=["nope"]), "no column 'nope'"),
+        (lambda: live.watch(models.Item, "a:{title}", ignore=["title"]), "cannot ignore 'title'"),
         (lambda: live.watch(models.Item, channel=[]), "template"),
         (lambda: live.watch(models.Item, channel="a", fields=["nope"]), "no column 'nope'"),
         (lambda: live.channels(list), "application or router"),

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import os
 from datetime import UTC, datetime
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
@@ -257,12 +258,17 @@ class Preparer:
             from uuid_utils import uuid7  # noqa: PLC0415 - the rest of the package needs no extra
         except ImportError as error:
             raise MissingExtra("uuid-utils", "events") from error
-        self._new_id = uuid7
+        self._uuid7 = uuid7
         self._source = source
         self._hooks = [
             (one.prepare, f"{type(one).__qualname__}.prepare")
             for one in overriding(middlewares, "prepare")
         ]
+
+    def _create_id(self) -> str:
+        # A forked process inherits the generator's state, and uWSGI's forks run no Python hook to
+        # reset it. The last 32 bits, which follow the time and the counter, come from the kernel.
+        return str(self._uuid7())[:-8] + os.urandom(4).hex()
 
     def envelope(self, event: Any, options: Options = NO_OPTIONS) -> Envelope | None:
         """Build and validate an envelope, or return ``None`` if middleware drops the event.
@@ -290,7 +296,7 @@ class Preparer:
             correlation = sanitize_id(correlation)
         if options is NO_OPTIONS:
             envelope = Envelope(
-                id=str(self._new_id()),
+                id=self._create_id(),
                 type=event_type,
                 source=self._source,
                 occurred_at=now,
@@ -301,7 +307,7 @@ class Preparer:
             )
         else:
             envelope = Envelope(
-                id=str(self._new_id()) if options.id is None else options.id,
+                id=self._create_id() if options.id is None else options.id,
                 type=event_type,
                 source=self._source if options.source is None else options.source,
                 occurred_at=now if options.occurred_at is None else _in_utc(options.occurred_at),

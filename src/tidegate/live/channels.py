@@ -72,7 +72,7 @@ def encode_channel(name: str) -> str:
     return _hash(name)
 
 
-def check_explicit_name(name: str) -> None:
+def check_explicit_name(name: object) -> None:
     """Raise `InvalidChannelName` for an invalid name that no template with a prefix can give.
 
     ``room.café`` is encoded as a template's result would be. ``my news`` is more likely a mistake.

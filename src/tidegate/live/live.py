@@ -15,18 +15,21 @@ from sqlalchemy.orm import Mapper, Session, scoped_session
 
 from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.engines import describe_engine
-from tidegate.live.frames import LiveEvent, build_explicit_frame
+from tidegate.live.frames import LiveEvent
 from tidegate.live.models import ModelEvents
+from tidegate.live.orm import sessions
+from tidegate.live.orm.graph import add_watch
+from tidegate.live.orm.statements import listen_to_statements
+from tidegate.live.orm.warnings import warn_about_cascades, warn_about_collisions
+from tidegate.live.orm.watch import Watch, follow_path
 from tidegate.live.outbox import Outbox
-from tidegate.live.recording import record
 from tidegate.live.routes import add_routes, find_router
 from tidegate.live.schema import add_tables, create_with_any_metadata
 from tidegate.live.service import LiveService
-from tidegate.live.sessions import add_event, listen_to_sessions
-from tidegate.live.watch import watch_model
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
+    from contextlib import AbstractContextManager
 
     from starlette.applications import Starlette
     from starlette.routing import Router
@@ -80,8 +83,9 @@ class Live:
         self._outbox = Outbox(given, self._url)
         self._schema = schema
         self._has_tables = self._in_use = False
+        self._watches: list[Watch] = []
         self._assemble()
-        listen_to_sessions()
+        listen_to_statements()
         if metadata is None:
             create_with_any_metadata(self._outbox, schema)
         else:
@@ -104,20 +108,28 @@ class Live:
         *,
         fields: Iterable[str] = (),
         name: str | None = None,
+        ignore: Iterable[str] = (),
+        bulk: bool = True,
     ) -> None:
-        """Publish ``NAME.created``, ``.updated`` and ``.deleted`` when a session flushes a model.
+        """Publish ``NAME.created``, ``.updated`` and ``.deleted`` when SQLAlchemy writes a row.
 
-        Bulk statements, raw SQL and the database's own cascades are not seen.
+        This covers flushes, ORM and Core statements, the bulk methods, the model's many-to-many
+        relationships and declared cascades, but not raw SQL. A statement that changes more than 100
+        rows of a channel publishes one ``NAME.changed`` there instead.
 
         Args:
             model: a mapped class. Its subclasses are watched too.
-            channel: one or more templates such as ``user:{owner_id}``. A row notifies its old and
-                its new channel. A template with a null field is skipped.
+            channel: one or more templates such as ``user:{owner_id}``, or ``team:{board.team_id}``
+                over many-to-one relationships. A row notifies its old and its new channel. A
+                template with a null field is skipped.
             fields: the columns to send in addition to the primary key.
             name: the prefix of the event types; by default the class name in snake case.
+            ignore: columns whose changes publish nothing.
+            bulk: if false, only the rows that a flush writes publish.
 
         Raises:
-            ConfigError: the class is not mapped, a template is malformed or a column is unknown.
+            ConfigError: the class is not mapped, a template is malformed, or a column or a
+                relationship is unknown.
         """
         mapper: Any = sa.inspect(model, raiseerr=False)
         if not isinstance(mapper, Mapper):
@@ -127,13 +139,33 @@ class Live:
             )
         # Unlike `mapper.attrs`, these work before the related classes are defined.
         keys = [mapper.get_property_by_column(column).key for column in mapper.primary_key]
-        columns = mapper.columns.keys()
         events = ModelEvents(
-            model.__name__, channel, keys=keys, fields=fields, columns=columns, name=name
+            model.__name__,
+            channel,
+            keys=keys,
+            fields=fields,
+            columns=mapper.columns.keys(),
+            name=name,
+            ignore=ignore,
         )
+        related = [one for field in events.channel_fields for one in follow_path(mapper, field)[0]]
         if not self._has_tables:
             self._add_tables(cast("sa.Table", mapper.tables[0]).metadata)
-        watch_model(mapper, events, self._outbox)
+        for one in mapper, *related:
+            sessions.listen_to_assignments(one)
+        watch = add_watch(Watch(mapper, events, bulk))
+        if watch not in self._watches:
+            watch.outboxes.append(self._outbox)
+            self._watches.append(watch)
+            warn_about_collisions(self._watches)
+
+    def suppress(self) -> AbstractContextManager[None]:
+        """Return a context in which changes to watched models publish nothing, as for an import.
+
+        It applies to the changes that the current thread or task makes in the block, whenever they
+        are flushed. `publish` still works, so one event can announce the whole import.
+        """
+        return sessions.suppress()
 
     def publish(
         self,
@@ -148,8 +180,8 @@ class Live:
     ) -> None:
         """Add an event to a session's transaction. Like ``session.add``, it is never awaited.
 
-        The event is validated and encoded now, and inserted at the next flush or the commit. On a
-        synchronous ``Connection`` it is inserted now.
+        The event is validated and encoded now, and inserted after the changes that precede it, at
+        the latest by the commit.
 
         Raises:
             TxRequired: ``session`` has an unsupported type.
@@ -160,18 +192,13 @@ class Live:
             session() if isinstance(session, scoped_session | async_scoped_session) else session
         )
         tx = tx.sync_session if isinstance(tx, AsyncSession) else tx
-        if isinstance(tx, Session):
-            add_event(tx, self._outbox, event)
-        elif isinstance(tx, sa.Connection):
-            frame = build_explicit_frame(event)
-            self._outbox.write(tx, [frame])
-            record(event, frame)
-        else:
+        if not isinstance(tx, Session | sa.Connection):
             raise TxRequired(
                 type,
                 f"live.publish needs a Session, AsyncSession or Connection first, not {tx!r:.60}. "
                 "With an AsyncConnection, use await connection.run_sync(live.publish, ...).",
             )
+        sessions.publish_event(tx, self._outbox, event)
 
     def channels(
         self, app: Starlette | Router, path: str = "/live"
@@ -203,6 +230,10 @@ class Live:
         schema = renamed.get(self._schema, self._schema) if is_postgres else None
         self._outbox.use_schema(schema)
         self._service = LiveService(self._url, schema=schema, **self._options)
+        self._service.check_database = self._check_database
+
+    def _check_database(self, connection: sa.Connection) -> None:
+        warn_about_cascades(connection, self._watches)
 
     def _add_tables(self, metadata: sa.MetaData) -> None:
         if self._schema is None and metadata.schema is not None:

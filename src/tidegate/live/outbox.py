@@ -58,6 +58,7 @@ class Outbox:
 
     def use_schema(self, schema: str | None) -> None:
         """Set the table's PostgreSQL schema. With ``None``, the relay's search path decides."""
+        self.schema = schema
         table = Tables(sa.MetaData(schema=schema)).outbox
         self._writer = Writer(self._database, table, notify=True)
 
@@ -72,25 +73,29 @@ class Outbox:
             known = self._known[pool] = same and not self._in_memory
         return known
 
-    def find_connection(self, session: Session) -> sa.Connection | None:
-        """Return the session's connection to this database, if it has a bind for it."""
+    def find_bind(self, session: Session) -> sa.Engine | sa.Connection | None:
+        """Return the session's engine or connection for this database, if it has one."""
         # SQLAlchemy 2.0 has no public name for them.
         binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
         candidates = [*binds.values()]
         with suppress(sa.exc.UnboundExecutionError):
             candidates.insert(0, session.get_bind(clause=self._writer.insert))
-        bind = next(filter(self.is_reached_by, candidates), None)
-        return None if bind is None else session.connection(bind_arguments={"bind": bind})
+        return next(filter(self.is_reached_by, candidates), None)
 
-    def write(self, connection: sa.Connection | None, frames: Iterable[Frame]) -> None:
+    def write(self, connection: sa.Connection, frames: Iterable[Frame]) -> None:
         """Insert frames with one statement. Another database, such as a test's, gets none.
 
         Raises:
             SchemaMismatch: the table is missing.
         """
-        if connection is not None and self.is_reached_by(connection):
+        if self.is_reached_by(connection):
             self._writer.write_batch(connection, [*map(build_outbox_row, frames)])
-        elif not self._warned and not is_capturing():
+        else:
+            self.warn_unreached()
+
+    def warn_unreached(self) -> None:
+        """Log once that events were published on another database, unless a test captures them."""
+        if not self._warned and not is_capturing():
             self._warned = True
             _LOG.warning(
                 "A session that is not connected to %s published live events, and no client will "

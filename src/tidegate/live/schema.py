@@ -31,7 +31,8 @@ DO $drop$ DECLARE
 BEGIN
     FOR statement IN
         SELECT 'DROP FUNCTION ' || oid::regprocedure FROM pg_proc WHERE pronamespace = home
-        AND (proname = 'tidegate_publish' OR starts_with(proname, 'tidegate_broker_'))
+        AND (proname IN ('tidegate_publish', 'tidegate_channel')
+            OR starts_with(proname, 'tidegate_broker_'))
         UNION ALL
         SELECT 'DROP TABLE ' || oid::regclass FROM pg_class WHERE relnamespace = home
         AND relkind = 'r' AND starts_with(relname, 'tidegate_broker_')

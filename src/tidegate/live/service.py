@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.backends.sql import DIALECTS
+from tidegate.backends.sql import DIALECTS, Database
 from tidegate.backends.sql_drivers import parse_url
 from tidegate.errors import BusNotStarted, MissingExtra, TidegateError
 from tidegate.events.bus import EventBus
@@ -28,6 +28,7 @@ from tidegate.web import build_client_routes
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
+    from sqlalchemy import Connection
     from starlette.requests import Request
     from starlette.responses import Response
 
@@ -91,6 +92,8 @@ class LiveService:
         self._routes, self._transports = [*routes, _ROUTE], [*transports]
         self._task: asyncio.Task[None] | None = None
         self._problem = ""
+        self.check_database: Callable[[Connection], None] | None = None
+        """Runs at each start, and may log what it finds in the schema."""
 
     @cached_property
     def bus(self) -> EventBus:
@@ -197,8 +200,20 @@ class LiveService:
         bus = self.bus
         async with self.gateway, bus:
             self._problem = ""
+            await self._check()
             self._started.set_result(None)
             await self._stopping.wait()
+
+    async def _check(self) -> None:
+        if self.check_database is not None:
+            database = Database(self._url)
+            try:
+                async with database.connect() as connection:
+                    await connection.run_sync(self.check_database)
+            except TidegateError as error:  # live updates work without it
+                _LOG.warning("The watched models could not be checked: %s", error)
+            finally:
+                await database.close()
 
     async def _retry(self) -> None:
         while True:

@@ -1,4 +1,4 @@
-"""The PostgreSQL function ``tidegate_publish``, which inserts an outbox row."""
+"""The PostgreSQL functions ``tidegate_publish`` and ``tidegate_channel``."""
 
 from __future__ import annotations
 
@@ -60,9 +60,48 @@ BEGIN
 END
 """  # noqa: S608 - constants only
 
+# The equivalent of encode_channel(channel_name(template, *parts)), or NULL for an empty part.
+_CHANNEL_BODY: Final = r"""
+DECLARE
+  size integer := coalesce(cardinality(parts), 0);
+  literals text[] := regexp_split_to_array(
+    CASE WHEN strpos(template, '{') > 0 THEN template ELSE template || repeat(':{}', size) END,
+    '[{][[:alnum:]_.]*[}]');
+  valid text := '^[A-Za-z0-9._~:@|+=-]{1,200}$';
+  name text := literals[1];
+  part text;
+  rest text;
+  done integer := 0;
+BEGIN
+  IF template IS NULL OR cardinality(literals) <> size + 1 THEN
+    RAISE invalid_parameter_value USING MESSAGE = 'tidegate_channel: the template '
+      || quote_nullable(left(template, 80)) || ' needs one value for each of its fields.';
+  END IF;
+  FOREACH part IN ARRAY coalesce(parts, '{}') LOOP
+    IF coalesce(part, '') = '' THEN
+      RETURN NULL;
+    ELSIF size > 1 THEN
+      part := replace(regexp_replace(part, '%(?=3A|25)', '%25', 'g'), ':', '%3A');
+    END IF;
+    done := done + 1;
+    name := name || part || literals[done + 1];
+  END LOOP;
+  rest := substr(name, strpos(name, ':') + 1);
+  IF name COLLATE "C" ~ valid AND name NOT IN ('.', '..')
+    AND rest COLLATE "C" !~ '^~[0-9a-f]{64}$' THEN
+    RETURN name;
+  END IF;
+  part := split_part(name, ':', 1) || ':~' || encode(sha256(convert_to(rest, 'UTF8')), 'hex');
+  IF strpos(name, ':') > 0 AND rest <> '' AND part COLLATE "C" ~ valid THEN
+    RETURN part;
+  END IF;
+  RETURN '~' || encode(sha256(convert_to(name, 'UTF8')), 'hex');
+END
+"""
+
 
 def build_publish_function(schema: str | None) -> str:
-    """Return a PL/pgSQL block that installs the function beside the outbox table."""
+    """Return a PL/pgSQL block that installs the functions beside the outbox table."""
     prefix = "" if schema is None else quote_name(schema).replace("'", "''") + "."
     # An untyped literal selects the overload for text.
     return f"""
@@ -71,6 +110,7 @@ DECLARE
     SELECT relnamespace::regnamespace FROM pg_class
     WHERE oid = '{prefix}tidegate_outbox'::regclass);
   body text := replace($body${_BODY}$body$, 'THE_SCHEMA', home);
+  channel_body text := $body${_CHANNEL_BODY}$body$;
   kind text;
 BEGIN
   -- Replacing a function takes its owner, so leave current ones alone.
@@ -80,6 +120,14 @@ BEGIN
         || 'data ' || kind || ', key text DEFAULT NULL, targets text[] DEFAULT ARRAY[''live'']) '
         || 'RETURNS text LANGUAGE plpgsql AS ' || quote_literal(body);
     END LOOP;
+  END IF;
+  IF NOT EXISTS (
+    SELECT FROM pg_proc WHERE proname = 'tidegate_channel' AND prosrc = channel_body
+    AND pronamespace = home::regnamespace
+  ) THEN
+    EXECUTE 'CREATE OR REPLACE FUNCTION ' || home || '.tidegate_channel(template text, '
+      || 'VARIADIC parts text[] DEFAULT NULL) RETURNS text LANGUAGE plpgsql STABLE AS '
+      || quote_literal(channel_body);
   END IF;
 END
 """  # noqa: S608 - the schema is quoted

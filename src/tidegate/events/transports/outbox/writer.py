@@ -9,7 +9,7 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -176,7 +176,7 @@ class Writer:
         self._check(rows, dialect, name, autocommit=autocommit)
         self._prepare(connection, rows)
         session = tx if isinstance(tx, Session) else None
-        run_after_flush(session, connection, partial(self._execute, rows))
+        run_after_flush(session, connection, self._execute, rows)
 
     def _prepare(self, connection: sa.Connection, rows: list[dict[str, Any]]) -> None:
         if self._schema is None:
@@ -185,7 +185,7 @@ class Writer:
         if self.notifier is not None:
             self.notifier.after_release(connection)
 
-    def _execute(self, rows: list[dict[str, Any]], connection: sa.Connection) -> None:
+    def _execute(self, connection: sa.Connection, rows: list[dict[str, Any]]) -> None:
         options = {"schema_translate_map": {self._table.schema: self._schema}}
         with self._translate_errors():
             connection.execute(self.insert, rows, execution_options=options)

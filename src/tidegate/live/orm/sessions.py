@@ -1,0 +1,424 @@
+"""What only a session knows: which statements belong together, and when each change was made.
+
+A flush reorders the application's calls, and may run long after them. So each object is stamped at
+its ``add``, its ``delete`` or its first assignment. The stamp orders the object's events among the
+transaction's others, and tells whether the change was made inside `suppress`.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import defaultdict
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy.orm import (
+    ColumnProperty,
+    InstanceState,
+    PassiveFlag,
+    RelationshipProperty,
+    Session,
+    SessionTransaction,
+)
+
+from tidegate.events.transports.outbox import sessions as delayed
+from tidegate.live import suppression
+from tidegate.live.frames import LiveEvent, build_explicit_frame
+from tidegate.live.orm.changes import Changes
+from tidegate.live.orm.keys import normalize
+from tidegate.live.orm.transactions import Numbered, add_events, record_events, take_captured
+from tidegate.live.orm.watch import list_tables
+from tidegate.live.suppression import is_suppressed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from sqlalchemy.orm import Mapper
+
+    from tidegate.live.orm.graph import Plan
+    from tidegate.live.orm.keys import Key, Row
+    from tidegate.live.orm.watch import Reader
+    from tidegate.live.outbox import Outbox
+
+
+_STATE: Final = "tidegate.live"
+_stamped: Final[weakref.WeakSet[type]] = weakref.WeakSet()
+"""The watched classes, and those on the paths of their channels."""
+
+_last_session: Final[ContextVar[weakref.ref[Session]]] = ContextVar("tidegate session")
+"""The session that this thread or task used last."""
+
+
+class _Stamp(NamedTuple):
+    number: int
+    is_quiet: bool
+
+
+class Operation:
+    """A flush or an ORM bulk operation, whose statements are published together.
+
+    Attributes:
+        flush: the flush's unit of work.
+        is_suppressed: whether it started inside `suppress`.
+        is_quiet: whether all its changes were made there.
+    """
+
+    def __init__(self, flush: Any = None) -> None:
+        self.flush = flush
+        self.is_suppressed = self.is_quiet = is_suppressed()
+        self.changes: dict[sa.Connection, Changes] = {}
+        self._prefetched: set[tuple[Plan, bool]] = set()
+
+    def get_changes(self, connection: sa.Connection, options: Mapping[str, Any]) -> Changes:
+        """Return what collects its effects on a connection."""
+        if connection not in self.changes:
+            self.changes[connection] = Changes(connection, options, is_flush=self.flush is not None)
+        return self.changes[connection]
+
+    def list_upcoming(self, plan: Plan, deleted_only: bool) -> list[Row]:
+        """Return the keys of a table's rows that the flush will delete or move. Does so once."""
+        if {(plan, False), (plan, deleted_only)} & self._prefetched:
+            return []
+        self._prefetched.add((plan, deleted_only))
+        by_mapper = defaultdict(list)
+        for state, (is_delete, is_skipped) in self.flush.states.items():
+            if state.key is not None and not is_skipped and (is_delete or not deleted_only):
+                by_mapper[state.mapper].append((state, is_delete))
+        rows = []
+        for mapper, states in by_mapper.items():
+            key = dict(list_tables(mapper)).get(plan.table, ())
+            if set(key) == set(plan.key):
+                names = [name for name, column in mapper.columns.items() if column in plan.moving]
+                rows += [
+                    dict(zip(key, state.identity, strict=True))
+                    for state, is_delete in states
+                    if is_delete or _has_changed(state, names)
+                ]
+        return rows
+
+
+@dataclass(slots=True)
+class _State:
+    """Lasts as long as a session's outermost transaction."""
+
+    # Of the unflushed changes. `deleted` has the objects whose stamp is that of their delete.
+    stamps: dict[InstanceState[Any], _Stamp] = field(default_factory=dict)
+    deleted: set[InstanceState[Any]] = field(default_factory=set)
+    predates_suppress: bool = False  # whether it had unflushed changes when `suppress` began
+    flush: Operation | None = None
+    bulk: Operation | None = None
+    # By transaction or savepoint. A session opens its connection, and sends a SAVEPOINT, only when
+    # it needs to, and `publish` cannot await that. Until then, its events wait here.
+    connections: dict[SessionTransaction, list[sa.Connection]] = field(default_factory=dict)
+    waiting: dict[SessionTransaction, list[Numbered]] = field(default_factory=dict)
+    committing: SessionTransaction | None = None  # the last that has passed `_before_commit`
+
+
+def listen_to_sessions() -> None:
+    """Register the listeners for all sessions."""
+    for name, listener in (
+        ("after_begin", _after_begin),
+        ("after_attach", _after_attach),
+        ("before_flush", _before_flush),
+        ("after_flush", _after_flush),
+        ("before_commit", _before_commit),
+        ("after_commit", _after_commit),
+        ("after_transaction_end", _after_end),
+    ):
+        sa.event.listen(Session, name, listener, raw=True)
+    sa.event.listen(object, "attribute_instrument", _listen_to_attribute, propagate=True)
+    delayed.before_numbering.add(_stamp_deletes)
+
+
+def listen_to_assignments(mapper: Mapper[Any]) -> None:
+    """Stamp the objects of a class and its subclasses when an attribute changes. Idempotent."""
+    _stamped.add(mapper.class_)
+    for one in mapper.self_and_descendants:
+        for name, attribute in list(one.class_manager.items()):
+            if getattr(attribute, "impl", None) is not None:  # the others are not configured yet
+                _listen_to_attribute(one.class_, name, attribute)
+
+
+@contextmanager
+def suppress() -> Iterator[None]:
+    """Like `suppression.suppress`, also for the objects that the block only marks as deleted."""
+    if (session := _find_last_session()) is not None and not is_suppressed():
+        _stamp_deletes(session)
+        if delayed.has_changes(session):
+            _get_state(session).predates_suppress = True
+    with suppression.suppress():
+        try:
+            yield
+        finally:
+            if (session := _find_last_session()) is not None:
+                _stamp_deletes(session)
+
+
+def note_use(session: Session) -> None:
+    """Note that this thread or task uses a session."""
+    _last_session.set(weakref.ref(session))
+
+
+def find_operation(connection: sa.Connection) -> Operation | None:
+    """Return the flush or bulk operation that is running on a connection."""
+    for session in delayed.list_sessions(connection):
+        state: _State | None = session.info.get(_STATE)
+        if state and (operation := state.flush if _is_flushing(state) else state.bulk):
+            return operation
+    return None
+
+
+@contextmanager
+def group_statements(session: Session) -> Iterator[None]:
+    """Publish the statements of the block as if they were one."""
+    state = _get_state(session)
+    outer, state.bulk = state.bulk, (operation := Operation())
+    try:
+        yield
+    finally:
+        state.bulk = outer
+    for changes in operation.changes.values():
+        publish_changes(changes)
+
+
+def publish_changes(changes: Changes) -> None:
+    """Publish the effects of a statement that has run."""
+    connection = changes.connection
+    number = delayed.take_number(delayed.list_sessions(connection))
+    events = [
+        Numbered(number, reader.watch.find_outbox(connection), event, frame)
+        for reader, _, event, frame in changes.build_frames()
+    ]
+    add_events(connection, events, by_hand=False)
+    delayed.write_if_flushed(connection)
+
+
+def publish_event(tx: Session | sa.Connection, outbox: Outbox, event: LiveEvent) -> None:
+    """Publish an event in a transaction. Raises as `build_explicit_frame` does."""
+    frame = build_explicit_frame(event)
+    if isinstance(tx, sa.Connection):
+        number = delayed.take_number(delayed.list_sessions(tx))
+        add_events(tx, [Numbered(number, outbox, event, frame)], by_hand=True)
+        delayed.write_if_flushed(tx)
+        return
+    transaction = tx.get_nested_transaction() or tx.get_transaction() or tx.begin()
+    state, numbered = _get_state(tx), Numbered(delayed.take_number([tx]), outbox, event, frame)
+    connection = next(filter(outbox.is_reached_by, state.connections.get(transaction, ())), None)
+    if connection is None and (bind := outbox.find_bind(tx)) is not None:
+        # A session on its caller's connection may never commit by itself.
+        borrowed = bind if isinstance(bind, sa.Connection) else None
+        if transaction is state.committing or (borrowed and _can_connect(tx, borrowed)):
+            connection = tx.connection(bind_arguments={"bind": bind})
+        elif borrowed and _joins_caller(tx, borrowed):
+            delayed.add_session(tx, connection := borrowed)
+    if connection is None:
+        state.waiting.setdefault(transaction, []).append(numbered)
+    else:
+        add_events(connection, [numbered], by_hand=True)
+
+
+def flush_earlier_changes(connection: sa.Connection) -> None:
+    """Flush the changes whose events must precede one that SQL is about to insert."""
+    for session in list(delayed.list_sessions(connection)):
+        state = _get_state(session)
+        _stamp_deletes(session)
+        is_watched = any(_is_stamped(instance.class_) for instance in state.stamps)
+        if (is_watched or delayed.has_delayed(connection)) and not session._flushing:
+            session.flush()
+
+
+def _get_state(session: Session) -> _State:
+    if (state := session.info.get(_STATE)) is None:
+        state = session.info[_STATE] = _State()
+    return state
+
+
+def _find_last_session() -> Session | None:
+    reference = _last_session.get(None)
+    return None if reference is None else reference()
+
+
+def _is_flushing(state: _State) -> bool:
+    # A unit of work has a transaction only while it runs. It may also fail, or have nothing to do.
+    transaction: Any = state.flush and getattr(state.flush.flush, "transaction", None)
+    return transaction is not None and transaction.is_active
+
+
+def _has_changed(state: InstanceState[Any], names: list[str]) -> bool:
+    passive = PassiveFlag.PASSIVE_NO_INITIALIZE
+    return any(state.get_history(name, passive).added for name in names)
+
+
+def _joins_caller(session: Session, connection: Any) -> bool:
+    """Return whether a session works in the connection's open transaction, with no savepoint."""
+    mode = session.join_transaction_mode
+    has_savepoint = mode == "create_savepoint" or (
+        mode == "conditional_savepoint" and connection.in_nested_transaction()
+    )
+    return connection.in_transaction() and not (has_savepoint or session.in_nested_transaction())
+
+
+def _can_connect(session: Session, connection: Any) -> bool:
+    """Return whether a session can start to use its connection without awaiting anything."""
+    if not connection.dialect.is_async:
+        return True
+    if session.twophase or len(session.dispatch.after_begin) > 1:
+        return False
+    if connection.in_transaction():
+        return _joins_caller(session, connection)
+    return not (session.in_nested_transaction() or connection.dispatch.begin)
+
+
+def _is_stamped(model: type) -> bool:
+    return any(base in _stamped for base in model.__mro__)
+
+
+def _listen_to_attribute(model: type, _name: str, attribute: Any) -> None:
+    if _is_stamped(model) and isinstance(attribute.property, ColumnProperty | RelationshipProperty):
+        for name in "set", "modified", "append", "remove":
+            if not sa.event.contains(attribute, name, _on_assignment):
+                sa.event.listen(attribute, name, _on_assignment, raw=True)
+
+
+def _on_assignment(instance: InstanceState[Any], *_: object) -> None:
+    if (session := instance.session) is not None:
+        # An object that was expired since its stamp has lost those changes.
+        _stamp(session, instance, is_first=instance.persistent and not instance.modified)
+
+
+def _stamp(session: Session, instance: InstanceState[Any], *, is_first: bool) -> None:
+    state = _get_state(session)
+    if _is_flushing(state):
+        return  # the flush copies keys between objects
+    earlier = None if is_first else state.stamps.get(instance)
+    if earlier is None:
+        _stamp_deletes(session)
+        state.stamps[instance] = _Stamp(delayed.take_number(()), is_suppressed())
+    elif earlier.is_quiet and not is_suppressed():
+        state.stamps[instance] = earlier._replace(is_quiet=False)
+
+
+def _stamp_deletes(session: Session) -> None:
+    """Stamp what was deleted since the last call. SQLAlchemy has no event for ``delete``."""
+    if session._deleted:
+        state = _get_state(session)
+        unstamped = takewhile(lambda one: one not in state.deleted, reversed(session._deleted))
+        for instance in reversed([*unstamped]):
+            earlier = state.stamps.get(instance)
+            is_quiet = is_suppressed() and (earlier is None or earlier.is_quiet)
+            state.stamps[instance] = _Stamp(delayed.take_number(()), is_quiet)
+            state.deleted.add(instance)
+
+
+def _after_attach(session: Session, instance: InstanceState[Any]) -> None:
+    _stamp(session, instance, is_first=True)
+
+
+def _after_begin(
+    session: Session, transaction: SessionTransaction, connection: sa.Connection
+) -> None:
+    state = _get_state(session)
+    state.connections.setdefault(transaction, []).append(connection)
+    delayed.add_session(session, connection)
+    note_use(session)
+    if waiting := state.waiting.get(transaction):
+        own = [one for one in waiting if one.outbox.is_reached_by(connection)]
+        waiting[:] = [one for one in waiting if not one.outbox.is_reached_by(connection)]
+        add_events(connection, own, by_hand=bool(own))
+
+
+def _before_flush(session: Session, flush: Any, _objects: object) -> None:
+    state = _get_state(session)
+    _stamp_deletes(session)
+    state.flush = operation = Operation(flush)
+    if state.predates_suppress or not all(stamp.is_quiet for stamp in state.stamps.values()):
+        operation.is_quiet = False
+    elif state.stamps and not operation.is_quiet:
+        changed = map(sa.inspect, (*session.new, *session.dirty))
+        operation.is_quiet = all(instance in state.stamps for instance in changed)
+
+
+def _after_flush(session: Session, _flush: object) -> None:
+    state = _get_state(session)
+    operation, stamps = state.flush, state.stamps
+    state.flush, state.stamps, state.deleted, state.predates_suppress = None, {}, set(), False
+    for connection, changes in operation.changes.items() if operation else ():
+        events, orders = [], {}
+        for reader, key, event, frame in changes.build_frames():
+            if reader not in orders:
+                orders[reader] = _index_stamps(reader, stamps)
+            by_key, default = orders[reader]
+            if not (stamp := by_key.get(key, default)).is_quiet:
+                events.append(
+                    Numbered(stamp.number, reader.watch.find_outbox(connection), event, frame)
+                )
+        add_events(connection, events, by_hand=False)
+
+
+def _index_stamps(
+    reader: Reader, stamps: dict[InstanceState[Any], _Stamp]
+) -> tuple[dict[Key, _Stamp], _Stamp]:
+    """Return the stamps of a watch's rows by key, and one for rows that other changes affect."""
+    by_key: dict[Key, _Stamp] = {}
+    causes = []
+    names = reader.events.keys
+    for instance, stamp in stamps.items():
+        if instance.mapper.isa(reader.mapper):
+            for key in {instance.identity, tuple(map(instance.dict.get, names))} - {None}:
+                normal = normalize(reader.key_types, key)  # type: ignore[arg-type]
+                other = by_key.get(normal, stamp)  # one object may replace another
+                by_key[normal] = _Stamp(min(stamp, other).number, stamp.is_quiet and other.is_quiet)
+        if not (stamp.is_quiet or instance.pending) and (
+            instance.mapper.base_mapper is not reader.mapper.base_mapper
+        ):
+            causes.append(stamp)
+    default = min(causes, default=None) or _Stamp(delayed.take_number(()), is_quiet=False)
+    if causes and reader.parents:
+        # A quiet change to a row must not hide that its parent has moved or is gone.
+        by_key = {key: default if stamp.is_quiet else stamp for key, stamp in by_key.items()}
+    return by_key, default
+
+
+def _before_commit(session: Session) -> None:
+    state = _get_state(session)
+    transaction = session.get_nested_transaction() or session.get_transaction()
+    for outbox in {one.outbox for events in state.waiting.values() for one in events}:
+        if (bind := outbox.find_bind(session)) is not None:
+            connection = session.connection(bind_arguments={"bind": bind})
+            _after_begin(session, transaction, connection)  # type: ignore[arg-type]
+    for connection in delayed.list_connections(session):
+        if delayed.has_delayed(connection):
+            session.flush()
+            delayed.write_if_flushed(connection)
+    state.committing = transaction  # the application's own hooks may still publish
+
+
+def _after_commit(session: Session) -> None:
+    state = _get_state(session)
+    transaction = session.get_nested_transaction() or session.get_transaction()
+    unwritten = state.waiting.pop(transaction, [])  # type: ignore[arg-type]
+    if transaction is not None and transaction.nested:
+        parent = transaction.parent
+        while parent is not None and parent.parent is not None and not parent.nested:
+            parent = parent.parent
+        state.waiting.setdefault(parent, []).extend(unwritten)  # type: ignore[arg-type]
+        return
+    for one in unwritten:
+        one.outbox.warn_unreached()
+    # In a test, the session may be inside a transaction that never commits.
+    connections = delayed.list_connections(session)
+    record_events([*unwritten, *(one for each in connections for one in take_captured(each))])
+
+
+def _after_end(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None:
+        session.info.pop(_STATE, None)
+    elif transaction.nested and (state := session.info.get(_STATE)) is not None:
+        state.waiting.pop(transaction, None)
+        state.connections.pop(transaction, None)
+        # It has either flushed or discarded all changes.
+        state.stamps, state.deleted = {}, set()

@@ -1,0 +1,212 @@
+"""Adds events to a connection's transaction, and reports on the transaction when it commits."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+import sqlalchemy as sa
+
+from tidegate.events.transports.outbox.sessions import Delayed, delay, has_published_by_hand
+from tidegate.live.orm.graph import watches_by_table
+from tidegate.live.raw_sql import warn_about_raw_write
+from tidegate.live.recording import is_capturing, record
+from tidegate.live.suppression import is_suppressed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from tidegate.events.transports.base import Frame
+    from tidegate.live.frames import LiveEvent
+    from tidegate.live.orm.graph import Plan
+    from tidegate.live.orm.watch import Watch
+    from tidegate.live.outbox import Outbox
+
+
+class Numbered(NamedTuple):
+    """An event, with the number that orders it within its transaction."""
+
+    number: int
+    outbox: Outbox
+    event: LiveEvent
+    frame: Frame
+
+
+@dataclass(slots=True)
+class _Transaction:
+    # For `capture_published`, with the length of that list at each open savepoint.
+    captured: list[Numbered] = field(default_factory=list)
+    savepoints: list[int] = field(default_factory=list)
+    # The watches whose tables it wrote with raw SQL, or called `tidegate_publish` to make up for.
+    unseen: dict[Watch, str] = field(default_factory=dict)
+    calls_function: bool = False
+    creates_tables: bool = False  # set during create_all, whose listeners may insert rows
+    # In a migration, the columns of the tables that it has inspected since its last DDL.
+    columns: dict[tuple[str | None, str], set[str]] = field(default_factory=dict)
+
+
+_transactions: Final[WeakKeyDictionary[Any, _Transaction]] = WeakKeyDictionary()
+
+
+def listen_to_transactions() -> None:
+    """Register the listeners for all engines."""
+    for target, name, listener in (
+        (sa.Engine, "savepoint", _on_savepoint),
+        (sa.Engine, "release_savepoint", _on_release),
+        (sa.Engine, "rollback_savepoint", _on_rollback),
+        (sa.Engine, "commit", _on_commit),
+        (sa.Engine, "commit_twophase", _on_commit),
+        (sa.MetaData, "before_create", _before_create),
+        (sa.MetaData, "after_create", _after_create),
+    ):
+        sa.event.listen(target, name, listener)
+
+
+def add_events(connection: sa.Connection, events: Sequence[Numbered], *, by_hand: bool) -> None:
+    """Queue events in the connection's transaction. Does no I/O, except in a migration."""
+    if is_migrating(connection):
+        events = [one for one in events if _has_outbox(connection, one.outbox)]
+    rows = [Delayed(one.number, one.outbox.write, one.frame) for one in events]
+    delay(connection, rows, by_hand=by_hand)
+    if is_capturing():
+        _open(connection).captured += events
+        if is_autocommit(connection):
+            record_events(take_captured(connection))
+
+
+def take_captured(connection: sa.Connection) -> list[Numbered]:
+    """Remove and return the transaction's events, if a test captures them."""
+    if (transaction := _find(connection)) is None:
+        return []
+    captured, transaction.captured = transaction.captured, []
+    transaction.savepoints = [0] * len(transaction.savepoints)
+    return captured
+
+
+def record_events(events: Iterable[Numbered]) -> None:
+    """Pass committed events to `capture_published`, in their order."""
+    for one in sorted(events, key=lambda one: one.number):
+        record(one.event, one.frame)
+
+
+def is_autocommit(connection: sa.Connection) -> bool:
+    """Return whether each statement commits by itself, so that no lock outlasts it."""
+    _open(connection)  # an application may send its own BEGIN from SQLAlchemy's event
+    pooled: Any = connection.connection
+    with suppress(NotImplementedError):
+        if connection.dialect.detect_autocommit_setting(pooled.dbapi_connection):
+            return not (
+                connection.dialect.name == "sqlite" and pooled.driver_connection.in_transaction
+            )
+    return False
+
+
+def note_unseen_write(connection: sa.Connection, tables: Iterable[str]) -> None:
+    """Warn at the commit about writes to watched tables, unless it also publishes by hand."""
+    for table in tables:
+        for watch in list(watches_by_table.get(table.lower(), ())):
+            if not (
+                watch.warned or is_suppressed() or is_migrating(connection)
+            ) and watch.find_outbox(connection).is_reached_by(connection):
+                _open(connection).unseen[watch] = table
+                if is_autocommit(connection):
+                    _warn_about_unseen(connection)
+
+
+def note_function_call(connection: sa.Connection) -> None:
+    """Note that the transaction calls ``tidegate_publish``."""
+    _open(connection).calls_function = True
+
+
+def note_schema_change(connection: sa.Connection) -> None:
+    """Note a statement that may have changed the schema."""
+    if (transaction := _find(connection)) is not None:
+        transaction.columns.clear()
+
+
+def is_migrating(connection: sa.Connection) -> bool:
+    """Return whether Alembic or ``create_all`` is running, so the schema may be an older one."""
+    if getattr(sys.modules.get("alembic.op"), "_proxy", None) is not None:
+        return True
+    transaction = _find(connection)
+    return transaction is not None and transaction.creates_tables
+
+
+def has_columns(connection: sa.Connection, plan: Plan) -> bool:
+    """Return whether the database has all that observing a write to a table would read."""
+    needed = [column for one in plan.walk() for column in one.list_read_columns()]
+    return all(
+        one.name
+        in _list_columns(connection, connection.schema_for_object(one.table), one.table.name)
+        for one in needed
+    )
+
+
+def _has_outbox(connection: sa.Connection, outbox: Outbox) -> bool:
+    return bool(_list_columns(connection, outbox.schema, "tidegate_outbox"))
+
+
+def _list_columns(connection: sa.Connection, schema: str | None, table: str) -> set[str]:
+    known = _open(connection).columns
+    if (schema, table) not in known:
+        earlier, inspector = dict(known), sa.inspect(connection)
+        columns = inspector.get_columns(table, schema) if inspector.has_table(table, schema) else ()
+        # The inspection is raw SQL too, and has cleared the others.
+        known.update(earlier | {(schema, table): {column["name"] for column in columns}})
+    return known[schema, table]
+
+
+def _find(connection: sa.Connection) -> _Transaction | None:
+    root = connection.get_transaction()
+    return None if root is None else _transactions.get(root)
+
+
+def _open(connection: sa.Connection) -> _Transaction:
+    root = connection.get_transaction() or connection.begin()
+    if (transaction := _transactions.get(root)) is None:
+        transaction = _transactions[root] = _Transaction()
+    return transaction
+
+
+def _on_savepoint(connection: sa.Connection, _name: object) -> None:
+    if (transaction := _find(connection)) is not None:
+        transaction.savepoints.append(len(transaction.captured))
+
+
+def _on_release(connection: sa.Connection, *_: object) -> None:
+    if (transaction := _find(connection)) is not None:
+        del transaction.savepoints[-1:]
+
+
+def _on_rollback(connection: sa.Connection, *_: object) -> None:
+    if (transaction := _find(connection)) is not None:
+        # An unknown savepoint is older than all that was captured.
+        del transaction.captured[transaction.savepoints.pop() if transaction.savepoints else 0 :]
+
+
+def _on_commit(connection: sa.Connection, *_: object) -> None:
+    if _find(connection) is not None:
+        _warn_about_unseen(connection)
+        record_events(take_captured(connection))
+
+
+def _warn_about_unseen(connection: sa.Connection) -> None:
+    transaction = _open(connection)
+    if not (transaction.calls_function or has_published_by_hand(connection)):
+        for table in {name for watch, name in transaction.unseen.items() if not watch.warned}:
+            warn_about_raw_write(table, "live.publish", "live.suppress()")
+        for watch in transaction.unseen:
+            watch.warned = True
+
+
+def _before_create(_: object, connection: object, **__: object) -> None:
+    if isinstance(connection, sa.Connection):
+        _open(connection).creates_tables = True
+
+
+def _after_create(_: object, connection: object, **__: object) -> None:
+    if isinstance(connection, sa.Connection):
+        _open(connection).creates_tables = False

@@ -1,0 +1,76 @@
+"""Warns at startup about watches that would miss changes or mix up channels."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+import sqlalchemy as sa
+
+from tidegate.live.collisions import find_collisions
+from tidegate.live.orm.graph import find_plan, parse_action
+from tidegate.live.orm.keys import find_python_type
+from tidegate.live.orm.watch import follow_path
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.live.orm.graph import Plan
+    from tidegate.live.orm.watch import Watch
+
+
+_LOG: Final = logging.getLogger("tidegate.live")
+
+
+def warn_about_collisions(watches: Sequence[Watch]) -> None:
+    """Log the ambiguous channel names that the last of these watches adds."""
+    earlier = _find_collisions(watches[:-1])
+    for warning in _find_collisions(watches):
+        if warning not in earlier:
+            _LOG.warning("%s", warning)
+
+
+def warn_about_cascades(connection: sa.Connection, watches: Sequence[Watch]) -> None:
+    """Log the database's cascading foreign keys that no watch follows."""
+    plans: dict[Plan, None] = {}
+    for watch in watches:
+        for table in watch.mapper.tables:
+            if find_plan(table) is not None:
+                candidates = filter(None, map(find_plan, table.metadata.tables.values()))  # type: ignore[attr-defined]
+                plans |= dict.fromkeys(candidates)
+    inspector = sa.inspect(connection)
+    followed = {
+        (cascade.child, frozenset(column.name for column in cascade.columns))
+        for plan in plans
+        for cascade in plan.cascades
+        if cascade.on_delete
+    }
+    for plan in plans:
+        table = plan.table
+        if not inspector.has_table(table.name, table.schema):
+            continue
+        read = {column.name for _, parent in plan.children for column in parent.columns}
+        for key in inspector.get_foreign_keys(table.name, table.schema):
+            columns = frozenset(key["constrained_columns"])
+            action = parse_action(key.get("options", {}).get("ondelete"))
+            matters = action == "CASCADE" or (action and (plan.owners or columns & read))
+            if matters and (plan, columns) not in followed:
+                _LOG.warning(
+                    "Deleting from %r makes the database write %r (ON DELETE %s), and no page "
+                    "will show that change. Declare it with ForeignKey(..., ondelete=%r), map "
+                    "both tables, and watch without bulk=False.",
+                    *(key["referred_table"], table.name, action, action),
+                )
+
+
+def _find_collisions(watches: Sequence[Watch]) -> list[str]:
+    templates = []
+    for watch in watches:
+        types = {}
+        for field in watch.events.channel_fields:
+            column = follow_path(watch.mapper, field)[1]
+            # A foreign key has no type until its table is defined. Most are integers.
+            is_known = column is not None and not isinstance(column.type, sa.types.NullType)
+            types[field] = find_python_type(column) if is_known else int
+        templates += [(template, types) for template in watch.events.templates]
+    return find_collisions(templates)

@@ -1,0 +1,114 @@
+"""Writes that cannot publish: raw SQL, undeclared cascades, and migrations on older schemas."""
+
+import pytest
+import sqlalchemy as sa
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from sqlalchemy.orm import Session
+from starlette.applications import Starlette
+
+from tests.live.helpers import item, on_postgres, on_sqlite, take_events
+from tidegate import Live
+from tidegate.live.raw_sql import find_written_tables
+
+
+@pytest.mark.parametrize(
+    ("sql", "tables"),
+    [
+        ('/* UPDATE a */ update ONLY public."Items" set x = 1', {"items"}),
+        ("INSERT OR REPLACE INTO `items` SELECT * FROM users", {"items"}),
+        ("WITH gone AS (DELETE FROM a RETURNING *) INSERT INTO b TABLE gone", {"a", "b"}),
+        ("DELETE i FROM items i JOIN users", {"items"}),
+        ("TRUNCATE TABLE a, s.b CASCADE", {"a", "b"}),
+        ("COPY items (id) FROM STDIN", {"items"}),
+        ("COPY items TO STDOUT", set()),
+        ("SELECT 'DELETE FROM items' FROM items FOR UPDATE", set()),
+        ("CREATE TRIGGER t AFTER INSERT ON a BEGIN DELETE FROM items; END", set()),
+    ],
+)
+def test_find_written_tables(sql, tables):
+    assert find_written_tables(sql) == tables
+
+
+@on_sqlite
+def test_raw_sql_warns_once_unless_it_is_made_up_for(live, engine, caplog):
+    statement = sa.text("UPDATE items SET title = ''")
+    with Session(engine) as session:
+        session.execute(statement)
+        session.rollback()
+        session.execute(statement)
+        live.publish(session, "user:1", "items.cleared")
+        session.commit()
+        with live.suppress():
+            session.execute(statement)
+        session.execute(sa.text("DELETE FROM users"))
+        session.commit()
+        assert not caplog.text
+        for _ in range(2):
+            session.execute(statement)
+            session.commit()
+    (record,) = caplog.records
+    assert all(word in record.message for word in ("'items'", "live.publish", "live.suppress()"))
+
+
+@on_postgres
+@pytest.mark.parametrize("kind", ["copy", "cte", "driver"])
+def test_other_opaque_writes_warn(live, engine, models, caplog, kind):
+    with engine.begin() as connection:
+        if kind == "copy":
+            connection.execute(sa.table("items").delete())
+        elif kind == "cte":
+            connection.execute(sa.select(sa.delete(models.Item).returning(models.Item.id).cte()))
+        else:
+            connection.exec_driver_sql("TRUNCATE items")
+    assert "watched table 'items'" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_declared", [False, True])
+async def test_an_undeclared_cascade_warns_at_startup(engine, models, caplog, is_declared):
+    (key,) = models.Item.__table__.foreign_key_constraints
+    key.ondelete = "CASCADE"
+    live, app = Live(engine), Starlette()
+    live.watch(models.Item, "user:{owner_id}")
+    live.channels(app)(lambda _: [])
+    models.Base.metadata.create_all(engine)
+    key.ondelete = "CASCADE" if is_declared else None
+    async with app.router.lifespan_context(app):
+        assert ("'users' makes the database write 'items'" in caplog.text) != is_declared
+
+
+def test_a_migration_publishes_only_where_it_can(engine, models, caplog):
+    live = Live(engine)
+    live.watch(models.Item, "user:{owner_id}", fields=["title"])
+    table = models.Item.__table__
+
+    def write(connection, key):
+        with Session(connection) as session:
+            session.execute(sa.update(table).values(owner_id=1))
+            live.publish(session, "news", "migrated")
+            session.execute(sa.text(f"INSERT INTO items (id) VALUES ({key})"))
+
+    with (
+        engine.begin() as connection,
+        Operations.context(MigrationContext.configure(connection)) as op,
+    ):
+        op.create_table("items", sa.Column("id", sa.Integer), sa.Column("owner_id", sa.Integer))
+        write(connection, 1)  # without the outbox
+        models.Base.metadata.create_all(connection)
+        write(connection, 2)  # without a watched column
+        op.add_column("items", sa.Column("title", sa.String(50)))
+        connection.execute(sa.delete(table).where(table.c.id == 1))
+    deleted = (*item("deleted", 1)[:2], {"id": 1, "title": None})
+    assert take_events(engine) == [("news", "migrated", None), deleted]
+    assert not caplog.text
+
+
+@on_sqlite
+def test_create_all_may_seed_a_watched_table(engine, models):
+    table = models.Item.__table__
+    sa.event.listen(table, "after_create", lambda _, c, **__: c.execute(table.insert()))
+    Live(engine).watch(models.Item, "items")
+    models.Base.metadata.create_all(engine)
+    with engine.connect() as connection:
+        assert connection.scalar(sa.select(sa.func.count()).select_from(table)) == 1
