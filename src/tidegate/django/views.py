@@ -20,7 +20,7 @@ _View = TypeVar("_View")
 
 _MAX_CHANNELS: Final = 100
 _REPLICA_LAG_SECONDS: Final = 5
-_DEVELOPMENT_SERVERS: Final = ("WSGIServer/", "Werkzeug/")
+_DEVELOPMENT_SERVERS: Final = ("WSGIServer", "Werkzeug/")  # no version since Python 3.15
 
 
 def _exempt(view: _View) -> _View:
