@@ -1,0 +1,56 @@
+"""`useFollow` in Chromium."""
+
+import subprocess
+
+import pytest
+from playwright.async_api import expect
+
+from tests.browser.test_connections import site  # noqa: F401
+from tests.test_readme import ROOT
+
+pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.slow]
+
+COMPONENT = """
+import { createElement, StrictMode, useState } from "react";
+import { createRoot } from "react-dom/client";
+import { useFollow } from "./src/react.ts";
+
+function Numbers() {
+  const [label, setLabel] = useState("first");
+  const [events, setEvents] = useState(0);
+  const load = async () => `${label} [${await (await fetch("/numbers")).json()}]`;
+  const onEvent = () => setEvents((count) => count + 1);
+  const { data, refresh } = useFollow("/live", { load, onEvent, minInterval: 3600000 }, [label]);
+  Object.assign(window, { setLabel, refresh });
+  return createElement("output", null, `${data} after ${events}`);
+}
+createRoot(document.body).render(createElement(StrictMode, null, createElement(Numbers)));
+"""
+
+
+async def test_dependencies_and_refresh_skip_the_pause(page, site):  # noqa: F811
+    bundle = subprocess.run(  # noqa: ASYNC221
+        [ROOT / "js/node_modules/.bin/esbuild", "--bundle"],
+        input=COMPONENT,
+        cwd=ROOT / "js",
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    )
+
+    async def shows(text):
+        await expect(page.locator("output")).to_have_text(text, timeout=60_000)
+
+    await page.goto(f"{site}/numbers")
+    async with page.expect_response(f"{site}/live?*"):
+        await page.add_script_tag(content=bundle.stdout)
+    await shows("first [] after 0")
+    await page.request.post(f"{site}/numbers")
+    await shows("first [] after 1")
+    await page.evaluate("setLabel('second')")
+    await shows("second [0] after 1")
+    await page.request.post(f"{site}/numbers")
+    await shows("second [0] after 2")
+    await page.evaluate("refresh()")
+    await shows("second [0,1] after 2")
