@@ -11,7 +11,7 @@ import pytest
 from tests.certificates import make_certificate
 from tests.nats_servers import nats_server
 from tidegate import Gateway
-from tidegate.backends.nats import NatsUrl
+from tidegate.backends.nats import Connection, NatsUrl
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.nats import NatsBroker
 
@@ -24,6 +24,21 @@ async def use(broker):
         async for event in events:
             if event.type == "tick":
                 return
+
+
+async def test_a_reset_with_unsent_data_is_noticed():
+    with nats_server() as server:
+        connection = Connection(NatsUrl.parse(server.url), timeout=60)
+        await connection.open()
+        try:
+            await connection.ping()
+            client, lost = connection._client, connection._lost
+            await client.send_line("PING")
+            client._transport._io_reader.set_exception(ConnectionResetError())
+            await asyncio.wait([client._reading_task], timeout=20)
+            assert lost.is_set()
+        finally:
+            await connection.close()
 
 
 def test_url_with_several_servers():

@@ -54,6 +54,7 @@ _WILDCARD_SID: Final = 10**15
 _SERVERS: Final = re.compile(r"(?i)(nats|tls)://(?:([^/?#]*)@)?([^/?#]+)/?")
 _PRIVATE_ATTRIBUTES: Final = ("_flush_queue", "_pending_data_size", "_transport")
 _PRIVATE_METHODS: Final = {
+    "_close": ["status", "do_cbs"],
     "_flush_pending": ["force_flush"],
     "_process_info": ["info", "initial_connection"],
     "_process_msg": ["sid", "subject", "reply", "data", "headers"],
@@ -226,11 +227,15 @@ class _Client(Client):
 
     async def abort(self) -> None:
         """Close without waiting for an unresponsive server."""
-        self._pending_data_size = 0
         if writer := getattr(self._transport, "_io_writer", None):
             with suppress(AttributeError):  # a TLS transport that is already closed
                 writer.transport.abort()
             await self.close()
+
+    async def _close(self, status: int, do_cbs: bool = True) -> None:
+        # Flushing to a connection that was reset would raise before the callbacks have run.
+        self._pending_data_size = 0
+        await super()._close(status, do_cbs)
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         # The account's limit arrives in a second INFO, which nats-py does not apply.
