@@ -38,6 +38,7 @@ def run_python(code):
     return done.stdout
 
 
+@pytest.mark.slow
 def test_every_module_imports_and_has_the_names_that_it_exports():
     for name in MODULES:
         module = importlib.import_module(name)
@@ -52,6 +53,7 @@ def test_the_top_level_names_are_the_documented_ones():
     assert documented == list(tidegate.__all__)
 
 
+@pytest.mark.slow
 def test_importing_tidegate_starts_nothing_and_loads_no_server_or_client():
     out = run_python(
         """
@@ -161,6 +163,7 @@ for thing, then in zip(watched, before, strict=True):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("missing", "wanted", "extra"),
     [

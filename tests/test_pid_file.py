@@ -40,6 +40,7 @@ def test_several_are_told_apart_by_their_ports(tmp_path):
         assert [one.port for one in running_servers([tmp_path])] == [8, 9]
 
 
+@pytest.mark.slow
 def test_what_a_killed_server_left_behind_is_no_server_and_goes_with_the_next_one(tmp_path):
     command = [sys.executable, "-c", LEFT_BEHIND, URL, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=50, check=False)

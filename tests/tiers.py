@@ -3,6 +3,8 @@
 Elsewhere, a slow test has its own ``@pytest.mark.slow``.
 """
 
+import importlib
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 import pytest
@@ -55,7 +57,6 @@ QUICK = {
     "events/outbox/test_relay.py::test_a_dead_row_frees_its_key_is_announced_and_can_be_requeued",
     "events/outbox/test_repair.py::test_lost_events_are_resent_before_newer_ones[postgresql]",
     "events/outbox/test_transactions.py::test_async_sessions_and_connections_with_savepoints",
-    "gateway/brokers/test_postgres.py::test_the_contract[False]",
     "integration/test_client_channels.py",
     "integration/test_django.py",
     "integration/test_engine_channels.py",
@@ -66,7 +67,7 @@ QUICK = {
     "live/test_examples.py::test_readme",
     "live/test_migrations.py::test_a_migration_generated_on_sqlite_runs_on_postgres_and_back",
     "live/test_routes.py::test_a_user_receives_only_the_chosen_channels",
-    "multinode/test_nodes.py::test_client_resumes_on_another_node_after_a_drain[redis]",
+    "multinode/test_nodes.py::test_client_resumes_on_another_node_after_a_drain",
     "runs/test_frameworks.py::test_a_repeated_post_attaches_to_its_run",
     "test_readme.py::test_the_app_of_the_quickstart_streams_resumes_and_drains",
 }
@@ -81,6 +82,20 @@ def pytest_addoption(parser):
         action="store_true",
         help="do not import the files that tests/tiers.py marks as slow throughout",
     )
+
+
+def pytest_collection(session):
+    """Have each worker import its own share first, so that a new checkout is compiled only once."""
+    config = session.config
+    worker = getattr(config, "workerinput", None)
+    if worker and config.args_source == pytest.Config.ArgsSource.TESTPATHS:
+        paths = [one for one in TESTS.rglob("test_*.py") if not pytest_ignore_collect(one, config)]
+        share = int(worker["workerid"].removeprefix("gw"))
+        for path in sorted(paths)[share :: worker["workercount"]]:
+            with suppress(Exception, pytest.skip.Exception):  # the collection reports it
+                importlib.import_module(
+                    ".".join(path.relative_to(TESTS.parent).with_suffix("").parts)
+                )
 
 
 def pytest_ignore_collect(collection_path, config):

@@ -282,6 +282,7 @@ def test_a_stack_that_is_full_only_at_the_diagnostics_costs_no_event(monkeypatch
     assert channel.last_event_id == 1
 
 
+@pytest.mark.slow
 def test_publish_on_a_full_stack_never_raises_and_leaves_no_silent_gap():
     logging.getLogger("tidegate.channel").disabled = True
     try:
@@ -487,6 +488,7 @@ def test_subscribing_in_the_middle_of_another_call_is_refused():
     channel.subscribe().abort()
 
 
+@pytest.mark.slow
 def test_finalizers_that_publish_and_abort_while_the_channel_works_break_nothing():
     """The garbage collector runs them at any allocation inside of `publish`."""
     channel = Channel(max_queued=10**6, max_queued_bytes=10**9, max_subscribers=10**6)

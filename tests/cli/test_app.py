@@ -92,6 +92,7 @@ def test_a_wrong_command_line_is_one_sentence_and_status_2(arguments, sentence, 
     assert sentence in one_sentence(captured.err)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "command", "extras"),
     [("typer", "tail", "cli"), ("rich", "serve", "cli,server"), ("httpx", "serve", "cli,server")],
@@ -107,6 +108,7 @@ def test_a_missing_package_of_the_extra_is_named_with_its_pip_line(package, comm
     )
 
 
+@pytest.mark.slow
 def test_a_package_that_is_missing_for_another_reason_is_no_missing_extra():
     source = "import sys; sys.modules['msgspec'] = None; from tidegate.cli import main; main()"
     done = subprocess.run(
@@ -126,6 +128,7 @@ runpy.run_module("tidegate", run_name="__main__")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["tidegate.cli", "typer", "rich.console", "httpx"])
 def test_ctrl_c_while_a_module_is_imported_ends_it_with_130_and_without_a_word(module):
     done = subprocess.run(

@@ -64,6 +64,7 @@ def test_check_rejects_what_serve_rejects(file, capfd, text, message):
     assert message in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     ['default_transport = "NAME"', 'routing = [{ pattern = "a.*", transports = ["NAME"] }]'],

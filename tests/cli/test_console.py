@@ -86,6 +86,7 @@ def test_a_complaint_that_cannot_be_written_changes_no_status(redirections):
     assert (done.returncode, done.stdout, done.stderr) == (2, "", "")
 
 
+@pytest.mark.slow
 def test_a_stderr_that_nobody_reads_is_no_error():
     source = "from tidegate.cli.console import *; complain('x'); raise SystemExit(flush_streams(0))"
     process = subprocess.Popen(

@@ -82,6 +82,7 @@ def test_an_idle_timeout_below_the_heartbeat_is_flagged(doctor, tmp_path):
         assert "proxy_read_timeout" in doctor(proxy.plain, "--idle", "30")["idle"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/v1/stream", "/v1/stream?channel=news"])
 def test_a_stream_url_is_reduced_to_the_base_url(node, doctor, path):
     assert doctor(f"{node}{path}") == doctor(node)

@@ -45,6 +45,7 @@ def test_publish_uses_the_given_encoding(cli, served, session_id):
     assert served.pairs(session_id) == [("a", "Zoë"), ("b", "€ \ufffd")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("encoding", "options", "line"),
     [

@@ -31,6 +31,7 @@ def test_it_explains_where_events_of_a_type_go(cli, config):
     ]
 
 
+@pytest.mark.slow
 def test_a_transport_that_the_program_gives_can_be_named(cli, config):
     config.write_text(CONFIG.replace('["memory"]', '["kafka", "memory"]'))
     done = cli("events", "routes", "--config", config)
@@ -82,6 +83,7 @@ def test_a_wrong_variable_is_not_put_down_to_the_file(cli, config):
     assert done.stderr.startswith("tidegate: TIDEGATE__EVENTS__COLOUR: there is no key colour")
 
 
+@pytest.mark.slow
 def test_the_commands_have_their_help(cli):
     done = cli("events", "--help")
     assert done.returncode == 0

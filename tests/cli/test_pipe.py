@@ -114,6 +114,7 @@ def test_lines_of_both_streams_and_the_exit_status_last(served, session_id, cli)
     assert len(events) == 4
 
 
+@pytest.mark.slow
 def test_lines_are_numbered_and_bear_the_name_of_their_run(served, session_id, cli):
     for _ in range(2):
         cli("pipe", f"session/{session_id}", "--", "printf", "a\nb\n", url=served.url)
@@ -266,6 +267,7 @@ TALKER = (
 """Leaves a process behind that no signal to the group reaches, and that is never silent."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 async def test_a_signal_ends_the_wait_for_what_a_process_left_behind_says(
     served, session_id, number, monkeypatch
@@ -361,6 +363,7 @@ def test_the_command_may_stand_right_after_the_target(session_id, served, cli):
     assert lines_of(served.pairs(session_id)) == ["-q", "--url=x"]
 
 
+@pytest.mark.slow
 def test_a_token_that_is_refused_means_no_command(session_id, cli, tmp_path):
     marker = tmp_path / "ran"
     with serve_app(create_app(ServerSettings(port=0, token="secret"))) as url:
@@ -400,6 +403,7 @@ class Stubborn:
         await send({"type": "http.response.body", "body": body})
 
 
+@pytest.mark.slow
 def test_after_its_patience_the_command_runs_on_and_the_loss_is_counted(session_id, cli):
     with serve_app(Stubborn()) as url:
         source = "for n in range(20000): print('x' * 100)"

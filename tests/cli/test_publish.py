@@ -20,6 +20,7 @@ from tidegate.cli.records import RecordReader
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 
 
+@pytest.mark.slow
 def test_one_event_and_its_id(cli, served, session_id):
     done = cli("publish", f"session/{session_id}", "note", '{"a":[1,null]}', url=served.url)
     assert (done.returncode, done.stdout, done.stderr) == (0, "1\n", "")
@@ -28,6 +29,7 @@ def test_one_event_and_its_id(cli, served, session_id):
     assert served.pairs(session_id) == [("note", {"a": [1, None]}), ("bare", None)]
 
 
+@pytest.mark.slow
 def test_data_that_is_not_json_is_text_only_if_said_so(cli, served, session_id):
     done = cli("publish", f"session/{session_id}", "note", "hello", url=served.url)
     assert done.returncode == 2
@@ -107,6 +109,7 @@ def test_a_type_that_the_server_refuses_comes_back_with_its_sentence(cli, served
     assert done.stdout == ""
 
 
+@pytest.mark.slow
 def test_a_session_is_made_unless_told_not_to(cli, served, session_id):
     done = cli("publish", f"session/{session_id}", "a", "--no-create", url=served.url)
     assert done.returncode == 1
@@ -121,6 +124,7 @@ def test_a_server_that_is_not_there_is_one_sentence(cli):
     assert done.stderr.splitlines()[-1].startswith("tidegate: no server at http://127.0.0.1:")
 
 
+@pytest.mark.slow
 def test_without_patience_it_is_tried_once(cli, served, session_id):
     arguments = ["publish", f"session/{session_id}", "x", "--patience", "0"]
     assert cli(*arguments, url=served.url).stdout == "1\n"
@@ -226,6 +230,7 @@ def target(request, served, session_id, channel):
     return channel, partial(served.channel_pairs, channel)
 
 
+@pytest.mark.slow
 def test_more_than_one_batch_keeps_its_order(cli, served, target):
     name, read = target
     count = 3000 if "session/" in name else 900  # less than a channel's history keeps
@@ -236,6 +241,7 @@ def test_more_than_one_batch_keeps_its_order(cli, served, target):
     assert [data for _, data in read()] == list(range(count))
 
 
+@pytest.mark.slow
 def test_large_lines_go_in_requests_that_the_server_takes(cli, served, target):
     name, read = target
     lines = b"".join(b"x" * 300_000 + b"%d\n" % number for number in range(8))
@@ -255,6 +261,7 @@ def test_a_malformed_line_is_named_and_nothing_is_lost_silently(cli, served, ses
     assert served.pairs(session_id) == [("a", None), ("b", None)]
 
 
+@pytest.mark.slow
 def test_a_line_that_cannot_be_sent_is_named_or_is_text(cli, served, session_id):
     line = b'{"type":"x","data":1e400}'
     lines = b'{"type":"a"}\n{"type":"b"}\n' + line + b'\n{"type":"c"}\n'
@@ -295,6 +302,7 @@ def test_a_refusal_that_is_not_about_the_events_names_no_line(cli, served, sessi
     assert done.stderr.endswith("; nothing was published\n")
 
 
+@pytest.mark.slow
 def test_a_server_that_goes_away_ends_it_with_the_lines_that_are_in_doubt(cli):
     arguments = ["publish", "session/a", "--stdin", "--patience", "0"]
     done = cli(*arguments, stdin=b"a\nb\n", url=nowhere())
@@ -308,6 +316,7 @@ def test_a_server_that_goes_away_ends_it_with_the_lines_that_are_in_doubt(cli):
 # -- channels ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_event_of_a_channel_and_its_position(cli, served, channel):
     done = cli("publish", channel, "note", '{"a":[1,null]}', url=served.url)
     assert (done.returncode, done.stderr) == (0, "")
@@ -323,6 +332,7 @@ def test_an_event_of_a_channel_and_its_position(cli, served, channel):
     assert served.history(channel)[1][1]["tags"] == {"k": "v:w"}
 
 
+@pytest.mark.slow
 def test_a_version_that_is_not_newer_and_a_key_that_is_known_publish_nothing(cli, served, channel):
     arguments = ["publish", channel, "n", "--version", "2", "--idempotency-key", "k"]
     first = cli(*arguments, url=served.url)

@@ -127,6 +127,7 @@ def test_flags_go_before_the_environment_and_that_before_the_file(cli, tmp_path)
     assert f"(process {url.process.pid})" in second.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "words"),
     [("data", "cannot be created"), ("data/tidegate.sqlite", "is not a SQLite database")],

@@ -22,6 +22,7 @@ with open(sys.argv[1], "w") as file:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("redirections", "report"),
     [
@@ -49,6 +50,7 @@ def test_what_is_closed_becomes_the_null_device(tmp_path, redirections, report):
     assert done.stderr == (b"" if "2>&-" in redirections else b"lost\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
 def test_json_means_the_same_in_an_encoding_that_lacks_characters(encoding):
     text = "\xe9 \u20ac \U0001f30a"

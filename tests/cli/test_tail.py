@@ -71,6 +71,7 @@ def test_a_character_that_stdout_cannot_have_is_escaped(served, session_id):
     assert done.stdout.endswith(' note "\\u00e9\\u20ac"\n')
 
 
+@pytest.mark.slow
 def test_after_an_event_with_or_without_its_epoch(cli, served, session_id):
     served.publish(session_id, ("n", 1), ("n", 2), ("n", 3))
     epoch = served.call(lambda sessions: sessions.get(session_id).channel.epoch)
@@ -120,6 +121,7 @@ def test_without_a_place_it_begins_now_and_ends_with_the_session(served, session
         assert run.stdout.read().split()[2] == b"session_closed"
 
 
+@pytest.mark.slow
 def test_a_session_that_is_not_there_is_one_sentence_unless_it_is_to_be_made(
     cli, served, session_id
 ):
@@ -203,6 +205,7 @@ def tail_over_a_restart(cli, session_id, *options, then=lambda second: None):
             return cli("tail", f"session/{session_id}", *options, url=first.url)
 
 
+@pytest.mark.slow
 def test_it_is_made_again_on_demand(cli, session_id):
     def publish(second):
         following(second, session_id)
@@ -220,6 +223,7 @@ def test_the_patience_for_a_session_that_is_gone_has_an_end(cli, session_id):
     assert "session_not_found" in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_after_an_eviction_it_comes_back_and_prints_each_event_once(cli, session_id, monkeypatch):
     def burst():
         following(served, session_id)
@@ -309,6 +313,7 @@ def test_a_server_cannot_command_the_terminal(cli, arguments, status):
         assert line.isprintable()
 
 
+@pytest.mark.slow
 def test_colour_only_where_it_is_wanted(cli, served, session_id):
     served.publish(session_id, ("n", 0))
     arguments = ["tail", f"session/{session_id}", "--from-start", "-n1"]
@@ -319,6 +324,7 @@ def test_colour_only_where_it_is_wanted(cli, served, session_id):
     assert "\x1b" not in cli(*arguments, url=served.url).stdout
 
 
+@pytest.mark.slow
 def test_the_token_comes_from_the_environment_or_the_command_line(cli, session_id):
     app = create_app(ServerSettings(port=0, token="secret"))
     arguments = ["tail", f"session/{session_id}", "--from-start", "-n1"]

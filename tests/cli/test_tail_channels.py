@@ -55,6 +55,7 @@ def test_json_is_the_envelope_in_one_line(cli, served, channel):
     assert (envelope["tags"], envelope["version"]) == ({"k": "v"}, 4)
 
 
+@pytest.mark.slow
 def test_the_newest_events_and_only_those_with_a_tag(cli, served, channel):
     for number in range(6):
         served.publish_to(channel, ("n", number), tags={"odd": str(number % 2)})

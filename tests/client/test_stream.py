@@ -96,6 +96,7 @@ async def test_events_arrive_as_they_are_sent(either):
         assert request.cursor is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
 async def test_cut_50_times_each_event_comes_exactly_once(either, seed):
     cutter = Cutter(events=1000, cuts=50, seed=seed)
@@ -324,6 +325,7 @@ async def test_an_odd_epoch_of_the_server_does_no_harm():
         assert [peer.cursor for peer in server.requests] == [None, "1", "2"]
 
 
+@pytest.mark.slow
 async def test_a_frame_over_the_bound_behind_a_good_one_in_the_last_chunk_raises():
     def script(peer):
         peer.answer(200, frame(1) + b"x" * (17 * 2**20), content_type="text/event-stream")

@@ -608,6 +608,7 @@ async def test_a_start_that_ignores_its_cancellation_holds_up_no_stop():
         await starting
 
 
+@pytest.mark.slow
 async def test_a_thread_may_subscribe():
     async with EventBus() as bus:
         seen = await asyncio.to_thread(Recorded, bus)
@@ -616,6 +617,7 @@ async def test_a_thread_may_subscribe():
     assert len(seen) == 1
 
 
+@pytest.mark.slow
 def test_the_end_of_the_process_does_not_wait_for_a_handler_in_a_thread():
     code = """
 import asyncio, time

@@ -168,6 +168,7 @@ def test_what_has_nothing_in_common(one, other):
         assert not Pattern(mine).overlaps(Pattern(theirs))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sign", ["?", "a", "[ab]", "[^x]"])
 def test_to_compare_the_longest_patterns_takes_few_steps(sign):
     longest = [Pattern("*" + "*".join(sign * size)) for size in range(100, 115)]

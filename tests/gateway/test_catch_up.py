@@ -34,6 +34,7 @@ async def test_a_client_overtakes_a_fast_channel_without_pauses():
         await reader.events(*range(10_000))
 
 
+@pytest.mark.slow
 async def test_clients_read_at_their_own_pace_and_share_pages():
     async with frozen_hub() as h:
         await h.publish("a", *range(4000))
@@ -69,6 +70,7 @@ async def test_cached_pages_are_not_served_after_the_history_is_deleted():
         assert slow.data == list(range(1000))
 
 
+@pytest.mark.slow
 async def test_a_node_heals_a_long_gap_without_pauses():
     async with frozen_hub() as h:
         reader = Reader(await h.joined("a")).take()

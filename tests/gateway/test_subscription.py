@@ -210,6 +210,7 @@ async def test_long_replays_and_busy_channels_take_turns():
         await eventually(lambda: len(reader.take().data) == 500)
 
 
+@pytest.mark.slow
 async def test_a_long_replay_does_not_cost_a_stream_its_busy_channel():
     async with hub(Namespace(history_size=10_000)) as h:
         await h.publish("old", *range(5000))

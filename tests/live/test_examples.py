@@ -30,6 +30,8 @@ async def test_readme(page, engine, models):  # noqa: F811
     app, user = FastAPI(), Annotated[object, Depends(lambda: models.User(id=7))]
     exec(code["python"], {"engine": engine, "Item": models.Item, "app": app, "CurrentUser": user})
     models.Base.metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        session.add(models.User(id=7))
     app.get("/", response_class=HTMLResponse)(lambda: PAGE % code["js"])
 
     @app.get("/count")

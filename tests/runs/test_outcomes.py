@@ -32,6 +32,7 @@ class Save:
         self.saved.append((status, output))
 
 
+@pytest.mark.slow
 async def test_a_run_is_unsaved_and_its_streams_stay_open_during_on_end(nodes, key):
     a, b = nodes
     save = Save(blocked=True)

@@ -83,6 +83,7 @@ async def first_event(run):
         return await anext(events)
 
 
+@pytest.mark.slow
 async def test_a_run_is_kept_whole_and_resumes(nodes, key):
     a, b = nodes
     run = await a.start(key, script(*range(1500)), user=7, metadata={"n": 1})

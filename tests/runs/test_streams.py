@@ -83,11 +83,13 @@ def test_a_raw_stream_resumes_and_ends(site):
     assert [one.type for one in site.get(f"/?lastEventId={events[0].id}")] == ["run_failed"]
 
 
+@pytest.mark.slow
 def test_pooled_clients_can_send_requests_back_to_back(site):
     for _ in range(30):
         assert site.http.post("/chat", json=["a"]).text.endswith("[DONE]\n\n")
 
 
+@pytest.mark.slow
 def test_a_slow_client_receives_everything(site):
     items = [f"{number:1000}" for number in range(1500)]
     run = site.start(0.2, *items)

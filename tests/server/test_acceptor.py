@@ -84,6 +84,7 @@ async def test_one_that_ends_what_it_sends_behind_its_request_gets_its_answer(se
     assert b"alive" in await reader.read()
 
 
+@pytest.mark.slow
 async def test_many_at_once_are_all_served(served):
     answers = await asyncio.gather(*(served.ask(HEALTH) for _ in range(300)))
     assert all(b"alive" in answer for answer in answers)

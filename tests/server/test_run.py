@@ -50,6 +50,7 @@ class Visitor:
 # -- in this process -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_it_serves_until_a_signal_and_ends_with_0(number):
     answers = []
@@ -77,6 +78,7 @@ def test_the_line_is_printed_and_what_one_client_does_is_no_news():
         assert [line for line in others if "signal 15" not in line] == []
 
 
+@pytest.mark.slow
 def test_a_line_that_cannot_be_said_ends_it_in_good_order(caplog):
     class Unsayable(Exception):
         pass
@@ -89,6 +91,7 @@ def test_a_line_that_cannot_be_said_ends_it_in_good_order(caplog):
     assert caplog.records == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["::1", "localhost"])
 def test_other_names_of_loopback_are_served(host):
     visitor = Visitor(lambda url: httpx.get(f"{url}/healthz", trust_env=False).raise_for_status())
@@ -155,6 +158,7 @@ def fail_lifespan(monkeypatch, error, *, at_start):
     monkeypatch.setattr("tidegate.server.run.create_app", lambda _: Starlette(lifespan=lifespan))
 
 
+@pytest.mark.slow
 def test_an_application_that_does_not_start_ends_with_its_code(monkeypatch, caplog):
     fail_lifespan(monkeypatch, RuntimeError("of the lifespan"), at_start=True)
     announced = []
@@ -163,6 +167,7 @@ def test_an_application_that_does_not_start_ends_with_its_code(monkeypatch, capl
     assert "of the lifespan" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_start_that_is_the_users_to_mend_is_raised_and_not_logged(monkeypatch, caplog):
     fail_lifespan(monkeypatch, BrokerUnavailable("the file is locked"), at_start=True)
     announced = []
@@ -172,12 +177,14 @@ def test_a_start_that_is_the_users_to_mend_is_raised_and_not_logged(monkeypatch,
     assert caplog.records == []
 
 
+@pytest.mark.slow
 def test_an_end_that_fails_for_such_a_reason_is_logged(monkeypatch, caplog):
     fail_lifespan(monkeypatch, BrokerUnavailable("the file is gone"), at_start=False)
     assert Visitor().serve() == 0
     assert "the file is gone" in caplog.text
 
 
+@pytest.mark.slow
 def test_an_older_uvicorn_that_just_returns_ends_with_the_same_code(monkeypatch):
     async def startup(server, sockets):
         server.should_exit = True
@@ -188,6 +195,7 @@ def test_an_older_uvicorn_that_just_returns_ends_with_the_same_code(monkeypatch)
     assert announced == []
 
 
+@pytest.mark.slow
 def test_a_signal_that_uvicorn_does_not_listen_to_stops_it_all_the_same(monkeypatch):
     stopped = []
 
@@ -201,6 +209,7 @@ def test_a_signal_that_uvicorn_does_not_listen_to_stops_it_all_the_same(monkeypa
     assert stopped == [True]
 
 
+@pytest.mark.slow
 def test_in_another_thread_it_touches_no_signals(monkeypatch):
     before = signal.getsignal(signal.SIGTERM)
     seen = []

@@ -28,6 +28,7 @@ def read(node, path, until):
         return read_until(client, until)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["lastEventID", "Last-Event-ID", "evs_last_event_id"])
 @pytest.mark.parametrize(
     "path", ["/v1/stream?channel=a&from=beginning", "/session/a/events?lastEventId=0"]

@@ -89,6 +89,7 @@ def test_a_mount_authorizes_or_warns_once(caplog, options, status, warnings):
     assert caplog.text.count("SECURITY") == warnings
 
 
+@pytest.mark.slow
 async def test_sessions_share_the_memory_budget(monkeypatch):
     monkeypatch.setattr(history_budget, "max_bytes", 20_000_000)
     async with Sessions(max_ring_bytes=None) as sessions:

@@ -417,6 +417,7 @@ async def test_the_ring_may_move_while_a_provider_computes():
     assert (loaded.last_event_id, loaded.complete) == (3, False)
 
 
+@pytest.mark.slow
 def test_without_its_packages_it_says_what_to_install():
     code = """
 import sys

@@ -318,6 +318,7 @@ def test_events_complete_before_the_bound_are_returned_before_it_raises(over):
     assert decoder.last_event_id == "2"
 
 
+@pytest.mark.slow
 def test_the_bounds_are_16_mib_and_none_is_no_bound():
     line = b"data: " + b"x" * DEFAULT_MAX_BYTES
     with pytest.raises(SseLimitExceeded) as error:

@@ -32,6 +32,7 @@ ADVICE = "; each stream needs one, so raise the hard limit"
 RAISE = "from tidegate.stream.descriptors import raise_limit\nprint(raise_limit(), flush=True)\n"
 
 
+@pytest.mark.slow
 def test_the_soft_limit_becomes_the_hard_one_and_the_log_says_so():
     logged, returned, then = limited(
         RAISE + "import resource; print(resource.getrlimit(resource.RLIMIT_NOFILE))"
@@ -41,6 +42,7 @@ def test_the_soft_limit_becomes_the_hard_one_and_the_log_says_so():
     assert logged == f"open files: limited to 300 (was 100){ADVICE}"
 
 
+@pytest.mark.slow
 def test_a_limit_that_is_high_already_stays():
     logged, returned = limited(RAISE, "ulimit -n 200")
     assert returned == "200"
@@ -87,6 +89,7 @@ def test_every_open_file_is_one_less():
             os.close(descriptor)
 
 
+@pytest.mark.slow
 def test_with_nothing_left_it_says_so_and_does_not_fail():
     counted = limited(
         """

@@ -246,6 +246,7 @@ async def test_a_closed_channel_is_a_stream_that_ends(channel):
         assert exchange.body.startswith(b"retry: ")
 
 
+@pytest.mark.slow
 def test_without_starlette_the_error_says_what_to_install():
     code = """
 import sys
@@ -567,6 +568,7 @@ def test_it_works_under_uvicorns_own_protocols(channel, http):
         wait_until(lambda: channel.statistics().subscribers == 0)
 
 
+@pytest.mark.slow
 def test_two_hundred_clients_that_reset_before_their_first_byte_leave_no_subscriber(channel):
     with serve_app(app_of(channel)) as url:
         for _ in range(200):

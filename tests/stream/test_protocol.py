@@ -230,6 +230,7 @@ def test_a_transport_without_a_socket_is_aborted_all_the_same():
     assert protocol.transport.aborted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["uvicorn", "httptools"])
 def test_without_its_packages_it_says_what_to_install_and_streams_work(missing):
     code = f"""

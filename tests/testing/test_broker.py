@@ -26,6 +26,7 @@ def test_every_check_has_a_name_of_its_own_and_says_its_rule():
     assert all((check.__doc__ or "").partition("\n")[0].endswith(".") for check in BROKER_CHECKS)
 
 
+@pytest.mark.slow
 async def test_the_memory_broker_passes():
     report = await check_broker(MemoryBroker)
     assert set(report.skipped) == FAULTS | {

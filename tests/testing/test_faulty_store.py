@@ -36,6 +36,7 @@ async def test_on_a_good_day_it_keeps_the_contract():
     assert set(store.counts) >= {"trimmed", "tails_lost"}
 
 
+@pytest.mark.slow
 async def test_latency_changes_nothing_of_the_contract():
     report = await check_broker(
         FaultyStore(faults=StoreFaults(latency=0.001)).broker,

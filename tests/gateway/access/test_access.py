@@ -290,6 +290,7 @@ def test_the_list_of_sessions_names_those_that_one_may_read(served):
     assert {"mine", "other"} <= listed(admin=True)
 
 
+@pytest.mark.slow
 def test_the_tags_of_a_grant_are_enforced(served):
     red = mine(tidegate=rights("tagged", tags={"team": "red"}))
     headers = f"Authorization: Bearer {red}"

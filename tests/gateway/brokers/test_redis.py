@@ -61,6 +61,7 @@ async def assert_delivers(gateway):
         assert (await gateway.history("a")).head.position == result.id
 
 
+@pytest.mark.slow
 async def test_tls_acl_user_database_and_prefix(tmp_path, monkeypatch):
     # Debian's trust store can hold another certificate named localhost, which would shadow ours.
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
@@ -288,6 +289,7 @@ async def test_overlapping_batches_keep_each_channel_in_order(redis, broker):
         assert [event.payload for event in page.publications] == sent[name]
 
 
+@pytest.mark.slow
 async def test_concurrent_reads_share_calls_but_not_failures(redis, broker):
     names = [f"c{n}" for n in range(100)]
     for n, name in enumerate(names):
@@ -361,6 +363,7 @@ async def test_a_lost_last_notification_is_found_without_polling_every_channel(r
         await broker.stop()
 
 
+@pytest.mark.slow
 async def test_a_batch_over_several_channels_does_not_evict_an_in_process_reader(redis):
     names, received = [f"c{n}" for n in range(8)], []
     batch = [Publishable(channel=names[n % 8], type="m", data=n) for n in range(2000)]

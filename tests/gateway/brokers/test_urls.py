@@ -89,6 +89,7 @@ def test_any_text_is_a_broker_or_a_configuration_error(url):
     assert problem.isprintable()
 
 
+@pytest.mark.slow
 def test_memory_needs_no_sqlite():
     code = (
         "import sys; from tidegate.gateway.brokers.urls import broker_from_url\n"

@@ -182,6 +182,7 @@ def test_revocations_survive_a_restart_on_sqlite(tmp_path, start):
     assert [node.status(user) for user in ("ada", "42", "bob")] == [403, 403, 200]
 
 
+@pytest.mark.slow
 def test_a_revocation_is_lifted_on_all_nodes(url, start):
     a, b = start(url), start(url)
     for _ in range(2):
@@ -238,6 +239,7 @@ def test_a_lift_survives_data_loss_and_a_node_that_missed_it(redis, start):
     assert (a.status("ada"), b.status("ada")) == (200, 200)
 
 
+@pytest.mark.slow
 def test_the_user_limit_counts_all_nodes(url, start):
     a, b, c = (start(url, limits=StreamLimits(per_user=2), on_user_offline=None) for _ in range(3))
     stream = a.connect("ada")
@@ -361,6 +363,7 @@ def test_a_paused_node_rejoins_and_applies_the_revocations_it_missed(broker, pro
     read_until(stream, b"revoked")
 
 
+@pytest.mark.slow
 def test_nodes_restore_their_state_after_flushall(redis, start):
     a = start(redis.url, presence_ttl=2)
     a.connect("ada")
@@ -375,6 +378,7 @@ def test_nodes_restore_their_state_after_flushall(redis, start):
     assert b.get("/channels/a", ticket=ticket)["channel"] == "a"
 
 
+@pytest.mark.slow
 def test_changes_made_during_an_outage_are_written_afterwards(broker, start, calls):
     a, b = (start(broker.url, presence_ttl=3) for _ in range(2))
     local, remote = a.connect("ada"), b.connect("ada")

@@ -351,6 +351,7 @@ async def test_a_client_that_leaves_the_end_unread_is_cut_after_the_write_timeou
     assert client.read().reset
 
 
+@pytest.mark.slow
 async def test_a_write_that_goes_on_slowly_is_not_blocked(add):
     channel = filled(max_queued=1000, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096, write_timeout=0.4)

@@ -315,6 +315,7 @@ async def test_a_socket_that_is_full_from_the_start_gets_all_of_its_head(engine,
     assert client.raw[sent:] == b"the head"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("streams", "size", "encoding", "writing"),
     [(600, 10, 0.0, 0.000_01), (40, 100_000, 0.0014, 0.0002), (40, 100_000, 0.0019, 0.0002)],

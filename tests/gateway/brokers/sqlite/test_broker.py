@@ -618,6 +618,7 @@ async def test_the_file_stops_growing(path):
         assert wal < 16 * 1024 * 1024
 
 
+@pytest.mark.slow
 async def test_the_file_stops_growing_where_channels_come_and_go(path, monkeypatch):
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_SECONDS", 0.001)
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_STEP_SECONDS", 0.001)

@@ -76,6 +76,7 @@ schema.open_writer(path, "full")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("statement", ["INSERT INTO events", "DROP TABLE", "COMMIT"])
 async def test_a_killed_migration_is_repeated(version_1, statement):
     with spawn(KILLED_MIGRATION, version_1, statement) as process:
@@ -120,6 +121,7 @@ async def test_the_file_is_compact_and_shrinks_after_expiry(path):
         await eventually(lambda: path.stat().st_size < 11_000_000, 50)
 
 
+@pytest.mark.slow
 async def test_publishing_deletes_expired_keys_as_fast_as_it_adds_new_ones(path):
     now = NOW
     async with opened(path, clock=lambda: now) as broker:
@@ -146,6 +148,7 @@ def disk(tmp_path, monkeypatch):
     return disk
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["expiry", "delete", "larger disk"])
 async def test_a_full_disk_stays_readable_and_recovers(path, disk, remedy):
     now = NOW

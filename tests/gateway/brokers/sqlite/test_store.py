@@ -212,6 +212,7 @@ def test_many_channels_do_not_stay_in_memory_for_ever(tmp_path, monkeypatch):
         assert [r.prev for r in seconds] == [r.position for r in firsts]
 
 
+@pytest.mark.slow
 def test_free_pages_are_given_back(tmp_path):
     with opened(tmp_path) as store:
         store.store.begin()
