@@ -1,31 +1,42 @@
 // The script that Django's {% live %} tag includes. It fetches the page and updates its blocks.
-import { findBlocks, updateBlocks } from "./blocks.js";
+import { isFromPage, loadBaselines } from "./baseline.js";
+import { findBlocks } from "./blocks.js";
 import { type Fetched, startRefresher } from "./refresher.js";
+import { getAddress, watchSwaps } from "./swaps.js";
+import { listLiveBlocks, updateBlocks } from "./update.js";
+
+declare const window: {
+  htmx?: { process?(element: Element): void; trigger?(element: Element, type: string): void };
+};
 
 /** Unlike DOMParser, XHR suits Trusted Types. */
-function fetchPage({ signal }: { signal: AbortSignal }): Promise<Fetched> {
-  return new Promise((resolve, reject) => {
-    const request = new XMLHttpRequest();
-    const address = location.href.split("#")[0] as string;
-    request.open("GET", address);
-    request.responseType = "document";
-    request.setRequestHeader("Accept", "text/html");
-    request.setRequestHeader("Cache-Control", "no-cache");
-    request.setRequestHeader("Tidegate-Refresh", "1");
-    request.onloadend = () => {
-      const { status, response, responseURL } = request;
-      if (!status || status >= 500 || status === 408 || status === 429) {
-        return reject(new Error(`Cannot refresh the page: ${status || "network error"}.`));
-      }
-      const isDirect = status === 200 && responseURL === address;
-      const isPage = isDirect || (status === 200 && response && sharesBlocks(response));
-      const hasBlocks = response && findBlocks(response).length > 0;
-      const doubtful = status === 404 || (isDirect && !hasBlocks);
-      resolve({ page: isPage ? response : null, doubtful });
-    };
-    signal.addEventListener("abort", () => request.abort());
-    request.send();
+function request(address: string, signal: AbortSignal): Promise<XMLHttpRequest> {
+  return new Promise((resolve) => {
+    const xhr = new XMLHttpRequest();
+    xhr.open("GET", address);
+    xhr.responseType = "document";
+    xhr.setRequestHeader("Accept", "text/html");
+    xhr.setRequestHeader("Cache-Control", "no-cache");
+    xhr.setRequestHeader("Tidegate-Refresh", "1");
+    xhr.onloadend = () => resolve(xhr);
+    signal.addEventListener("abort", () => xhr.abort());
+    xhr.send();
   });
+}
+
+async function fetchPage({ signal }: { signal: AbortSignal }): Promise<Fetched> {
+  const address = getAddress();
+  const { status, response, responseURL } = await request(address, signal);
+  await loadBaselines();
+  if (!status || status >= 500 || status === 408 || status === 429) {
+    throw new Error(`Cannot refresh the page: ${status || "network error"}.`);
+  }
+  const isDirect = status === 200 && responseURL === address;
+  const isPage = isDirect || (status === 200 && response && sharesBlocks(response));
+  const hasBlocks = response && findBlocks(response).length > 0;
+  const expectsBlocks = findBlocks(document).some(isFromPage);
+  const doubtful = expectsBlocks && (status === 404 || (isDirect && !hasBlocks));
+  return { page: isPage ? response : null, doubtful };
 }
 
 function sharesBlocks(page: Document): boolean {
@@ -34,16 +45,30 @@ function sharesBlocks(page: Document): boolean {
 }
 
 /** The script would otherwise count in selectors such as :last-child. */
-function removeScript(page: Document): void {
-  for (const script of page.querySelectorAll("script[data-tidegate]")) script.remove();
+function removeScripts(): void {
+  const scripts = document.querySelectorAll("script[data-tidegate]");
+  for (const script of scripts) script.remove();
+  // htmx can restore its snapshot of the body after a reload of a page that has no block.
+  if (window.htmx && scripts[0]) document.body.append(scripts[0]);
 }
 
 function apply(page: Document): boolean {
-  removeScript(page);
-  const emptied = updateBlocks(page);
-  document.dispatchEvent(new Event("tidegate:refresh"));
+  const { added, retargeted, emptied } = updateBlocks(page);
+  rememberBlocks();
+  for (const element of [...added, ...retargeted]) window.htmx?.process?.(element);
+  for (const element of added) window.htmx?.trigger?.(element, "htmx:load");
+  document.dispatchEvent(new CustomEvent("tidegate:refresh", { detail: { added } }));
   return emptied;
 }
 
-removeScript(document);
-startRefresher({ listBlocks: () => findBlocks(document), fetchPage, apply });
+function prepareBlocks(): void {
+  removeScripts();
+  loadBaselines();
+}
+
+const rememberBlocks = watchSwaps(() => {
+  prepareBlocks();
+  sync();
+});
+const { sync } = startRefresher({ listBlocks: listLiveBlocks, fetchPage, apply });
+prepareBlocks();

@@ -1,101 +1,364 @@
-// Updates DOM nodes in place. Form controls need no special care: changing their attributes does
-// not affect what the user has typed or selected.
+// A three-way merge: writes the difference between two responses to the page. Libraries such as
+// idiomorph and morphdom compare with the page instead, so they undo what scripts have done.
+import { trackInput, updateAttributes } from "./attributes.js";
+import { bind, isBound } from "./binding.js";
+import { compareClues, getClues, getKey, getTitle, hasNumber } from "./identity.js";
+import { isItem, pairElements, pairTexts } from "./pairing.js";
+import {
+  getContent,
+  groupBy,
+  isElement,
+  isIgnored,
+  isMarker,
+  isTag,
+  listSiblings,
+  readLiveTrees,
+  readText,
+  readTrees,
+  serialize,
+  type Tree,
+  walk,
+} from "./tree.js";
 
-const LANDMARKS = "[id], a, form, input, select, textarea, button";
+/** The children of `parent` between two of them. A missing one stands for that end. */
+export interface Span {
+  parent: Node;
+  start?: Node;
+  end?: Node;
+}
 
-/** Makes the children of `parent` from `first` up to `end` equal to `nodes`, which it consumes. */
-export function morph(parent: Node, first: Node | null, end: Node | null, nodes: Node[]): void {
-  const old = listSiblings(first, end).filter(isElement);
-  const matches = match(old, nodes.filter(isElement));
-  const kept = new Set<Node>(matches.values());
-  let cursor = first;
-  function skipUnmatched(): void {
-    while (cursor && cursor !== end && !kept.has(cursor)) {
-      const next = cursor.nextSibling;
-      parent.removeChild(cursor);
-      cursor = next;
+/** What a refresh has done, over all blocks. */
+export interface Changes {
+  /** The outermost new elements. */
+  added: Element[];
+  /** Elements whose links or htmx attributes have changed. */
+  retargeted: Element[];
+  /** The nodes that stand for the new responses. */
+  current: Set<Node>;
+}
+
+interface Update extends Changes {
+  /** The nodes that stand for either response. Scripts have added all others. */
+  owned: Set<Node>;
+}
+
+/** Finds the nodes of `trees` in the page. Returns all that it knows. */
+export function attach(trees: Tree[], span: Span): Set<Node> {
+  const owned = new Set<Node>(walk(trees).flatMap(({ live }) => live ?? []));
+  bind(trees, span.parent, listNodes(span), owned);
+  return owned;
+}
+
+/** Changes `span` from `olds` to `news`, and binds `news` for the next time. */
+export function morph(span: Span, olds: Tree[], news: Tree[], changes: Changes): void {
+  const update = { ...changes, owned: attach(olds, span) };
+  pairTrees(olds, news);
+  pairMoved(olds, news);
+  updateChildren(span, olds, news, update);
+  // Removals come last, because a row can move out of an element that goes.
+  const gone = new Set([...update.owned].filter((node) => !update.current.has(node)));
+  for (const node of gone)
+    if (!gone.has(node.parentNode as Node)) node.parentNode?.removeChild(node);
+  for (const tree of walk(news)) tree.previous = undefined;
+}
+
+function listNodes({ parent, start, end }: Span): ChildNode[] {
+  return listSiblings(start ? start.nextSibling : parent.firstChild, end ?? null);
+}
+
+/** Sets `previous` in `news` and their descendants. */
+function pairTrees(olds: Tree[], news: Tree[], item?: Tree): void {
+  const pairs = pairElements(olds, news, { item });
+  pairTexts(olds, news, pairs);
+  for (const [next, old] of pairs) {
+    if (!changesCode(old, next)) link(old, next, item);
+  }
+}
+
+/** Trusted Types forbid such a change, but allow a new element. */
+function changesCode(old: Tree, next: Tree): boolean {
+  if (next.name === "script") return serialize(old) !== serialize(next);
+  const isChanged = ([name, value]: [string, string]) =>
+    /^(on[a-z]+|srcdoc)$/.test(name) && old.attributes.get(name) !== value;
+  return [...next.attributes].some(isChanged) && !acceptsCode();
+}
+
+/** The first call causes one violation report if the page requires Trusted Types. */
+function acceptsCode(): boolean {
+  try {
+    if (allowsCode) document.createElement("i").setAttribute("onclick", "");
+  } catch {
+    allowsCode = false;
+  }
+  return allowsCode;
+}
+let allowsCode = true;
+
+function link(old: Tree, next: Tree, item?: Tree): void {
+  next.previous = old;
+  if (next.children.length) pairTrees(old.children, next.children, isItem(next) ? next : item);
+}
+
+/** Pairs rows that have moved to another list of the block. */
+function pairMoved(olds: Tree[], news: Tree[]): void {
+  const taken = new Set(walk(news).map(({ previous }) => previous));
+  const describe = (tree: Tree) => {
+    const key = getKey(tree);
+    const isKnown = key || [...getClues(tree).values()].some(hasNumber);
+    return isItem(tree) && isKnown ? [`${tree.name} ${key} ${getTitle(tree)}`] : [];
+  };
+  // The parts of a row that has gone must not turn up in another row.
+  const listLoose = (trees: Tree[], isPaired: (tree: Tree) => unknown): Tree[] =>
+    trees.flatMap((tree) => {
+      const isLoose = !isPaired(tree) && (isItem(tree) || (tree.repeated && !holdsList(tree)));
+      return isLoose ? tree : listLoose(tree.children, isPaired);
+    });
+  const holdsList = (tree: Tree) => walk([tree]).some(({ name }) => /^(ul|ol|tbody)$/.test(name));
+  const before = groupBy(
+    listLoose(olds, (tree) => taken.has(tree)),
+    describe,
+  );
+  const after = groupBy(
+    listLoose(news, (tree) => tree.previous),
+    describe,
+  );
+  for (const [key, [next, ...others]] of after) {
+    const [old, ...rivals] = before.get(key) ?? [];
+    if (!old || !next || others.length || rivals.length || !getTitle(next)) continue;
+    const { conflicts } = compareClues(getClues(old), getClues(next));
+    const isSame = getKey(next)
+      ? !conflicts.some(({ rank, renumbered }) => renumbered && rank !== "data")
+      : pairElements([old], [next]).size > 0;
+    if (isSame) link(old, next);
+  }
+}
+
+function updateChildren(span: Span, olds: Tree[], news: Tree[], update: Update): void {
+  const { parent } = span;
+  const positions = new Map(olds.map((old, index) => [old, index]));
+  adopt(span, news, update);
+  const placed: Tree[] = [];
+  const created = new Set<Tree>();
+  for (const next of news) {
+    const old = next.previous;
+    if (old && isBound(old, parent) && !update.current.has(old.live)) {
+      if (old.name === "#text" && old.value !== next.value) dropRewrite(old, olds, span, update);
+      next.live = old.live;
+      updateNode(old, next, update);
+    } else if (old && serialize(old) === serialize(next) && !isMarker(next)) {
+      // A script has removed it, and the server has nothing new to say.
+      for (const tree of walk([next])) {
+        tree.live = tree.previous?.live;
+        if (tree.live) update.current.add(tree.live);
+      }
+      continue;
+    } else {
+      if (old?.name === "#text") dropRewrite(old, olds, span, update);
+      create(next);
+      created.add(next);
+    }
+    update.current.add(next.live as Node);
+    placed.push(next);
+  }
+  const paired = new Set(news.map(({ previous }) => previous));
+  for (const old of olds) {
+    if (paired.has(old)) continue;
+    if (old.name === "#text") dropRewrite(old, olds, span, update);
+    if (isIgnored(old) && isBound(old, parent) && !update.current.has(old.live)) {
+      update.current.add(old.live);
+      release(old, update);
+      news.push(old); // so that it is found again if the server sends it again
     }
   }
 
-  for (const node of nodes) {
-    const existing = matches.get(node);
-    if (existing) {
-      skipUnmatched();
-      // Moving an element would blur it, so its siblings move instead.
-      if (existing === cursor || existing.contains(document.activeElement)) {
-        for (const skipped of listSiblings(cursor, existing)) {
-          if (!kept.has(skipped)) parent.removeChild(skipped);
-        }
-        cursor = existing.nextSibling;
-      } else parent.insertBefore(existing, cursor);
-      update(existing, node as Element);
-    } else if (cursor && cursor !== end && !isElement(node) && cursor.nodeType === node.nodeType) {
-      if (cursor.nodeValue !== node.nodeValue) cursor.nodeValue = node.nodeValue;
-      cursor = cursor.nextSibling;
-    } else parent.insertBefore(node, cursor);
+  arrange(span, placed, findSettled(placed, positions), olds[0]?.live);
+  for (const tree of created) {
+    if (isTag(tree)) update.added.push(tree.live as Element);
+    fill(tree, update);
   }
-  skipUnmatched();
 }
 
-/** Returns `first` and its following siblings, up to but excluding `end`. */
-export function listSiblings(first: Node | null, end: Node | null): Node[] {
-  const nodes = [];
-  for (let node = first; node && node !== end; node = node.nextSibling) nodes.push(node);
-  return nodes;
+/** Leaves the content of an element to scripts. Blocks in it are then updated on their own. */
+function release({ children }: Tree, { owned }: Update): void {
+  for (const tree of walk(children)) {
+    owned.delete(tree.live as Node);
+    tree.live = undefined;
+  }
 }
 
-function update(element: Element, target: Element): void {
-  const isUsers = (name: string) =>
-    name === "nonce" || (name === "open" && element.matches("details, dialog"));
-  for (const name of element.getAttributeNames()) {
-    if (!target.hasAttribute(name) && !isUsers(name)) element.removeAttribute(name);
+function updateNode(old: Tree, next: Tree, update: Update): void {
+  const node = next.live as ChildNode;
+  if (!isElement(node)) {
+    if (old.value !== next.value || isMarker(next)) node.nodeValue = next.value;
+    return;
   }
-  for (const attribute of target.attributes) {
-    if (element.getAttribute(attribute.name) !== attribute.value && !isUsers(attribute.name)) {
-      element.setAttributeNode(attribute.cloneNode() as Attr);
+  if (isIgnored(old) || isIgnored(next)) {
+    release(old, update);
+    return;
+  }
+  const restoreInput = trackInput(node);
+  const changed = updateAttributes(node, old, next);
+  if (changed.some((name) => /hx-|^(href|action)$/.test(name))) update.retargeted.push(node);
+  if ((node as HTMLElement).isContentEditable && holdsDraft(node, old)) release(old, update);
+  else if (old.children.length || next.children.length) {
+    updateChildren({ parent: getContent(node) }, old.children, next.children, update);
+  }
+  restoreInput?.();
+}
+
+function holdsDraft(element: Element, old: Tree): boolean {
+  const describe = (trees: Tree[]) => trees.map(serialize).join("");
+  return describe(readTrees(element.childNodes)) !== describe(old.children);
+}
+
+/** If a script has rewritten a text, say to highlight a word, removes what it made of it. */
+function dropRewrite(old: Tree, olds: Tree[], span: Span, { owned }: Update): void {
+  const isPresent = isBound(old, span.parent);
+  if (!readText(old) || (isPresent && old.live.nodeValue === old.value)) return;
+  const nodes = listNodes(span);
+  const before = olds
+    .slice(0, olds.indexOf(old))
+    .map(({ live }) => nodes.indexOf(live as ChildNode));
+  const gap: ChildNode[] = [];
+  for (const node of nodes.slice(Math.max(-1, ...before) + 1)) {
+    if (owned.has(node) && node !== old.live) break;
+    gap.push(node);
+  }
+  const text = gap.map(({ textContent }) => textContent).join("");
+  if (!text.trim() || (isPresent && text !== old.value)) return;
+  const holdsInput = (node: Node) => isElement(node) && node.querySelector("input, textarea");
+  for (const node of gap) if (node !== old.live && !holdsInput(node)) node.remove();
+}
+
+/**
+ * Finds new elements that the application has put into the page itself, such as a row from a POST.
+ * Gives each a `previous`.
+ */
+function adopt(span: Span, news: Tree[], update: Update): void {
+  const missing = news.filter(({ previous }) => !previous || !isBound(previous, span.parent));
+  if (!missing.length) return;
+  const foreign = readLiveTrees(listNodes(span).filter((node) => !update.owned.has(node)));
+  if (!foreign.length) return;
+  const pairs = pairElements(foreign, missing);
+  const getContents = (tree: Tree) =>
+    isTag(tree) && !readText(tree) ? [] : [tree.name + readText(tree)];
+  const taken = new Set(pairs.values());
+  const spare = groupBy(
+    foreign.filter((copy) => !taken.has(copy)),
+    getContents,
+  );
+  for (const next of missing) {
+    let copy = pairs.get(next);
+    if (!copy && next.name !== "#comment" && readText(next)) {
+      const candidates = spare.get(getContents(next)[0] as string) ?? [];
+      const index = candidates.findIndex(
+        (one) =>
+          getKey(one) === getKey(next) &&
+          !compareClues(getClues(one), getClues(next)).conflicts.length,
+      );
+      if (index >= 0) [copy] = candidates.splice(index, 1);
     }
-  }
-  if (element.matches("script, noscript, [contenteditable]:focus")) return;
-  const contentOf = (one: Element) => (one instanceof HTMLTemplateElement ? one.content : one);
-  const parent = contentOf(element);
-  morph(parent, parent.firstChild, null, [...contentOf(target).childNodes]);
-}
-
-/** Pairs new elements with old ones, best matches first, so that input stays in its row. */
-function match(old: Element[], targets: Element[]): Map<Node, Element> {
-  const matches = new Map<Node, Element>();
-  const unused = new Set(old);
-  for (const keyOf of [(one: Element) => outline(one) + one.textContent, outline, identify]) {
-    const candidates = new Map<string, Element[]>();
-    for (const element of [...unused].reverse()) {
-      const key = keyOf(element);
-      if (!candidates.get(key)?.push(element)) candidates.set(key, [element]);
+    if (!copy) continue;
+    let old = copy;
+    if (readText(copy) === readText(next)) {
+      // It is this version, so its other differences are the work of scripts.
+      [old] = readTrees([next.source]) as [Tree];
+      old.live = copy.source;
+      update.owned.add(copy.source);
+      bind([old], span.parent, [], update.owned);
     }
-    for (const target of targets) {
-      const found = !matches.has(target) && candidates.get(keyOf(target))?.pop();
-      if (found && unused.delete(found)) matches.set(target, found);
-    }
+    for (const tree of walk([next])) tree.previous = undefined;
+    for (const { live } of walk([old])) if (live) update.owned.add(live);
+    link(old, next);
   }
-  return matches;
 }
 
-/** Elements that differ in this are never paired. */
-function identify(element: Element): string {
-  const names = element.hasAttribute("id") ? ["id"] : ["name", "type", "action"];
-  if (element.matches("option, [type=checkbox], [type=radio]")) names.push("value");
-  return JSON.stringify([element.tagName, ...names.map((name) => element.getAttribute(name))]);
+/** Gives a tree new nodes. They come from a document without scripting, so no script runs. */
+function create(tree: Tree): void {
+  const build = (one: Tree): ChildNode => {
+    one.live = one.source.cloneNode(false) as ChildNode;
+    for (const child of one.children) getContent(one.live).appendChild(build(child));
+    return one.live;
+  };
+  build(tree);
 }
 
-/** Tells rows without an id apart by their links and forms. */
-function outline(element: Element): string {
-  const describe = (one: Element) =>
-    identify(one) +
-    (one.matches("button, [type=hidden]:not([name=csrfmiddlewaretoken])")
-      ? one.getAttribute("value")
-      : one.getAttribute("href"));
-  return [element, ...element.querySelectorAll(LANDMARKS)].map(describe).join();
+/** Marks a new element as current, and swaps in the rows that have moved into it. */
+function fill(tree: Tree, update: Update): void {
+  for (const child of tree.children) {
+    const [old, copy] = [child.previous, child.live as ChildNode];
+    if (
+      !tree.previous &&
+      old?.live?.isConnected &&
+      copy.parentNode &&
+      !update.current.has(old.live)
+    ) {
+      move(copy.parentNode, old.live, copy);
+      copy.remove();
+      for (const one of walk(child.children)) one.live = undefined;
+      child.live = old.live;
+      updateNode(old, child, update);
+    } else fill(child, update);
+    update.current.add(child.live as Node);
+  }
 }
 
-function isElement(node: Node): node is Element {
-  return node.nodeType === Node.ELEMENT_NODE;
+/** Returns as many trees as possible that are still in the same order. They need not move. */
+function findSettled(trees: Tree[], positions: Map<Tree, number>): Set<Tree> {
+  let kept = trees.flatMap((tree) => {
+    const position = positions.get(tree.previous as Tree);
+    return position === undefined || tree.live !== tree.previous?.live ? [] : { tree, position };
+  });
+  // The focused element is among them, because a move can disturb its selection.
+  const focus = kept.findIndex(({ tree }) => tree.live?.contains(document.activeElement));
+  const pivot = kept[focus]?.position;
+  if (pivot !== undefined)
+    kept = kept.filter((one, index) => one.position < pivot === index < focus);
+  // The longest increasing subsequence. ends[n] ends the best one with n + 1 members.
+  type Chain = { tree: Tree; position: number; rest?: Chain };
+  const ends: Chain[] = [];
+  for (const one of kept) {
+    let length = ends.length;
+    while (length && (ends[length - 1] as Chain).position > one.position) length--;
+    ends[length] = { ...one, rest: ends[length - 1] };
+  }
+  const settled = new Set<Tree>();
+  for (let chain = ends.at(-1); chain; chain = chain.rest) settled.add(chain.tree);
+  return settled;
+}
+
+/** Puts each tree that is not settled before the next one. A script's nodes stay where they are. */
+function arrange(span: Span, trees: Tree[], settled: Set<Tree>, first?: Node): void {
+  const { parent } = span;
+  const findChild = (node?: Node | null): Node | undefined => {
+    while (node && node.parentNode !== parent) node = node.parentNode;
+    return node ?? undefined;
+  };
+  // What comes after the last settled tree goes directly behind it, ahead of a script's footer.
+  const last = trees
+    .map((tree) => settled.has(tree) && findChild(tree.live))
+    .filter(Boolean)
+    .at(-1);
+  let cursor = last
+    ? last.nextSibling
+    : (findChild(first) ?? listNodes(span)[0] ?? span.end ?? null);
+  for (const tree of [...trees].reverse()) {
+    const node = tree.live as ChildNode;
+    if (!settled.has(tree) && node !== cursor) move(parent, node, cursor);
+    cursor = findChild(node) ?? cursor;
+  }
+}
+
+/** Inserts a node. One that is in the page keeps its focus and, in newer browsers, all state. */
+function move(
+  parent: Node & { moveBefore?: Node["insertBefore"] },
+  node: Node,
+  before: Node | null,
+): void {
+  const focused = document.activeElement as HTMLElement | null;
+  if (parent.moveBefore && node.isConnected && parent.isConnected) parent.moveBefore(node, before);
+  else parent.insertBefore(node, before);
+  if (focused !== document.activeElement && node.contains(focused)) {
+    focused?.focus({ preventScroll: true });
+  }
 }

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import re
 import zlib
 from contextlib import suppress
 from typing import Any, Final
@@ -21,6 +23,12 @@ register: Final = template.Library()
 _MAX_EVERY: Final = 7 * 86400
 """A browser's timer overflows after 24 days."""
 
+_PUNCTUATION: Final = str.maketrans("0123456789abcdef", "()*+,/:;=[]^_`|~")
+"""Stands for hex digits, so that a test's ``assertNotContains`` finds no word or number in them."""
+
+_BACKUP: Final = re.compile(r'<template data-tidegate="[^"]*"></template>')
+_BASELINE: Final = re.compile(r"<!--tidegate-html [^>]*-->")
+
 
 class _LiveNode(template.Node):  # type: ignore[misc]
     def __init__(self, parts: list[Any], nodelist: Any, tag: int, every: Any) -> None:
@@ -36,7 +44,7 @@ class _LiveNode(template.Node):  # type: ignore[misc]
     def render(self, context: Any) -> str:
         content: str = self.nodelist.render(context)
         request = getattr(context, "request", None) or context.get("request")
-        if not _is_page(request):
+        if not hasattr(request, "headers"):
             return content
         _prepare_request(request)
         values = {name: part.resolve(context, True) for name, part in self._parts.items()}
@@ -51,7 +59,10 @@ class _LiveNode(template.Node):  # type: ignore[misc]
         if self._every is not None and (every := self._every.resolve(context, True)) is not None:
             marker += f" every={_parse_every(every):g}"
             script = script or _render_script(context, request)
-        return f"<!--tidegate {marker}-->{content}<!--/tidegate-->{script}"
+        start = _render_marker(request, f"tidegate {marker}")
+        if " " in marker or "<" in content:
+            start = _render_marker(request, _pack_baseline(request, content)) + start
+        return f"{start}{content}{_render_marker(request, '/tidegate')}{script}"
 
 
 def _is_literal(part: Any) -> bool:
@@ -101,11 +112,34 @@ def _parse_every(value: Any) -> float:
 register.tag("live", _parse_live)
 
 
+def _render_marker(request: Any, data: str) -> str:
+    """Return a comment. htmx's parser can drop it, so htmx also gets its data in an element."""
+    backup = f'<template data-tidegate="{data}"></template>'
+    return f"<!--{data}-->{backup if 'HX-Request' in request.headers else ''}"
+
+
+def _pack_baseline(request: Any, content: str) -> str:
+    """Return a marker with a compressed copy of `content`, which js/src/baseline.ts reads.
+
+    Scripts can change the block before ours runs, and a second render can differ from this one.
+    """
+    data = _BASELINE.sub("<!--tidegate-html-->", _BACKUP.sub("", content)).encode(errors="replace")
+    packed = zlib.compress(data).hex().translate(_PUNCTUATION)
+    # Like GZipMiddleware's padding, this blurs the length that a BREACH attack measures.
+    padding = "." * (hashlib.sha256(data).digest()[0] % 100)
+    address = f"{request.path}?{request.META.get('QUERY_STRING', '')}"
+    origin = f"{zlib.crc32(address.encode(errors='replace')):x}" if _is_page(request) else "partial"
+    return f"tidegate-html {origin} {packed} {padding}"
+
+
 def _is_page(request: Any) -> bool:
-    """Return whether a GET of the browser's address would reproduce this response."""
-    return getattr(request, "method", None) == "GET" and not (
-        "HX-Request" in request.headers
-        or request.headers.get("X-Requested-With") == "XMLHttpRequest"
+    """Return whether a plain GET of the same address would reproduce this response."""
+    headers = request.headers
+    is_visit = "HX-Boosted" in headers or "HX-History-Restore-Request" in headers
+    return request.method == "GET" and not (
+        ("HX-Request" in headers and not is_visit)
+        or "Turbo-Frame" in headers
+        or headers.get("X-Requested-With") == "XMLHttpRequest"
     )
 
 

@@ -357,10 +357,19 @@ class Tag(SimpleTestCase):
             '<script type="module" src="/live/live.js" data-tidegate nonce="abc">'
         ]
 
-    def test_emails_posts_and_fragments_are_static(self):
-        source = "{% live 'a' %}hello{% endlive %}"
-        assert Template(source).render(Context()) == self.render(source, "post") == "hello"
-        assert self.render(source, headers={"HX-Request": "true"}) == "hello"
+    def test_emails_are_static(self):
+        assert Template("{% live 'a' %}hello{% endlive %}").render(Context()) == "hello"
+
+    def test_posts_and_fragments_are_marked_as_partials(self):
+        source, htmx = "{% live 'a' %}hello{% endlive %}", {"HX-Request": "true"}
+        assert " partial " in self.render(source, "post")
+        assert " partial " in self.render(source, headers=htmx)
+        assert " partial " not in self.render(source, headers=htmx | {"HX-Boosted": "true"})
+
+    def test_the_baseline_adds_no_searchable_text(self):
+        page = self.render("{% live 'a' %}<p>hello 42</p>{% endlive %}")
+        assert re.match(r"<!--tidegate-html \w+ [^a-zA-Z0-9<>]+-->", page)
+        assert page.count("hello") == 1
 
     def test_mistakes_are_named(self):
         with pytest.raises(TemplateSyntaxError, match="needs a channel"):

@@ -1,0 +1,109 @@
+// Notices when the application or its libraries change the document's blocks: in a Turbo visit,
+// an htmx swap, or any other way.
+import { findComment, findLastTrees } from "./baseline.js";
+import { type Block, findBlocks, findWholeBlocks } from "./blocks.js";
+import { getKind, pairElements } from "./pairing.js";
+import { isTag, readText, readTrees, type Tree } from "./tree.js";
+
+/** A block, and where it was last seen. */
+interface Seen {
+  block: Block;
+  marker: string;
+  parent: Element | null;
+  comment?: Comment;
+}
+
+export function getAddress(): string {
+  return location.href.split("#")[0] as string;
+}
+
+/** Calls `onSwap` after each such change. Call the result after changing blocks yourself. */
+export function watchSwaps(onSwap: () => void): () => void {
+  let seen: Seen[] = [];
+  /** Blocks whose markers a swap has removed. A later swap can bring their content back. */
+  let lost: Seen[] = [];
+  let address = "";
+
+  function remember(): void {
+    address = getAddress();
+    seen = findWholeBlocks(document).map((block) => ({
+      block,
+      marker: block.start.data,
+      parent: block.start.parentElement,
+      comment: findComment(block),
+    }));
+  }
+
+  function check(): void {
+    reviveMarkers();
+    const blocks = findBlocks(document);
+    const markers = new Map(blocks.map(({ start }) => [start, start.data]));
+    const gone = seen.filter(({ block, marker }) => markers.get(block.start) !== marker);
+    const tags = new Set(blocks.map(({ tag }) => tag));
+    const wasLost = [...lost, ...gone].filter(({ block }) => !block.nested && !tags.has(block.tag));
+    lost = wasLost.filter((one) => !restoreMarkers(one));
+    const isRestored = lost.length < wasLost.length;
+    const hasMoved = address !== getAddress();
+    lost = lost.filter(({ parent }) => parent?.isConnected && !hasMoved);
+    const known = new Set(seen.map(({ block }) => block.start));
+    const isNew = ({ start, end }: Block) => !known.has(start) && start.parentNode?.contains(end);
+    if (!gone.length && !isRestored && !hasMoved && !blocks.some(isNew)) return;
+    remember();
+    onSwap();
+  }
+
+  reviveMarkers();
+  remember();
+  document.addEventListener("htmx:beforeHistorySave", backUpMarkers);
+  new MutationObserver(check).observe(document, {
+    childList: true,
+    characterData: true,
+    subtree: true,
+  });
+  return remember;
+}
+
+/**
+ * htmx parses with Document.parseHTMLUnsafe, which can drop comments. In its responses and its
+ * snapshots, each marker is therefore followed by a <template> with the same data.
+ */
+function backUpMarkers(): void {
+  for (const block of findBlocks(document)) {
+    for (const marker of [findComment(block) ?? [], block.start, block.end].flat()) {
+      const backup = document.createElement("template");
+      backup.dataset.tidegate = marker.data;
+      marker.after(backup);
+    }
+  }
+}
+
+function reviveMarkers(): void {
+  // Nested blocks can end with two equal markers in a row.
+  const revived = new Set<Comment>();
+  for (const backup of document.querySelectorAll<HTMLElement>("template[data-tidegate]")) {
+    const [data, before] = [backup.dataset.tidegate, backup.previousSibling];
+    const hasSurvived = before instanceof Comment && before.data === data && !revived.has(before);
+    const marker = hasSurvived ? before : new Comment(data);
+    revived.add(marker);
+    backup.replaceWith(...(hasSurvived ? [] : [marker]));
+  }
+}
+
+/** Puts the markers back around the rows of a partial that lacks the tag. */
+function restoreMarkers({ block, parent, comment }: Seen): boolean {
+  const trees = findLastTrees(block);
+  const container = parent?.isConnected ? parent : document.getElementById(parent?.id ?? "");
+  if (!trees || !container || container === document.body) return false;
+  const content = readTrees(container.childNodes);
+  const [before, after] = [trees.filter(isTag), content.filter(isTag)];
+  const kinds = new Set(before.map(getKind));
+  const isRow = (tree: Tree) =>
+    /^(li|tr)$/.test(tree.name) || (tree.attributes.has("class") && kinds.has(getKind(tree)));
+  const isText = !before.length && !after.length && content.some(readText);
+  const isEmptyList = !after.length && container.matches("ul, ol, tbody");
+  if (!isText && !isEmptyList && !after.some(isRow) && !pairElements(before, after).size)
+    return false;
+  container.prepend(...(comment ? [comment] : []), block.start);
+  container.append(block.end);
+  return true;
+}
