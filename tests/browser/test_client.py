@@ -259,6 +259,22 @@ async def test_a_leader_with_a_new_login_stops_reading_for_the_others(page, node
     assert [one["channels"] for one in streams if one["user"] == "after"] == [["login3"]]
 
 
+async def test_a_leader_with_a_rejected_token_hands_over_and_catches_up(page, node, api):
+    token, follower = make_token(), await page.context.new_page()
+    await page.expose_function("getToken", lambda: token)
+    await subscribe(page, node, name="rejected", channels="rejected", token=None, cacheToken=False)
+    await subscribe(follower, node, name="rejected", channels="rejected")
+    await wait_for(page, "stream.status === 'open'")
+    token = "rejected"
+    await page.evaluate("stream.setChannels('rejected')")
+    await wait_for(page, "errors.includes(401)")
+    await publish(api, "rejected", "kept")
+    await assert_seen(follower, ["kept"])
+    assert await follower.evaluate("errors") == []
+    token = make_token()
+    await assert_seen(page, ["kept"])
+
+
 async def test_a_blocked_leader_is_replaced_and_catches_up(page, node, api):
     follower = await page.context.new_page()
     for tab in page, follower:

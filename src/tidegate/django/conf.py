@@ -16,6 +16,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
     databases: Annotated[list[str], msgspec.Meta(min_length=1)] | None = None
     max_age: Annotated[float, msgspec.Meta(gt=0)] = 300.0
     options: dict[str, Any] = {}
+    replica_lag: Annotated[float, msgspec.Meta(ge=0, le=3600)] | None = None
     runs: dict[str, Any] = {}
 
 
@@ -26,5 +27,5 @@ def read_settings() -> Settings:
     except msgspec.ValidationError as error:
         raise ImproperlyConfigured(
             f"The TIDEGATE setting is invalid: {error}. "
-            "Use a dict with any of BROKER, DATABASES, MAX_AGE, OPTIONS and RUNS."
+            "Use a dict with any of BROKER, DATABASES, MAX_AGE, OPTIONS, REPLICA_LAG and RUNS."
         ) from None

@@ -13,6 +13,7 @@ from django.utils.cache import get_conditional_response, set_response_etag
 from django.views.decorators.http import require_GET, require_safe
 
 from tidegate.backends.sql import IN_MEMORY
+from tidegate.django.conf import read_settings
 from tidegate.django.databases import list_aliases, read_name
 from tidegate.django.signing import read_lifetime, verify_channels
 
@@ -76,11 +77,11 @@ def serve_stream(request: Any) -> Any:
 
 def _build_headers() -> dict[str, str]:
     """Tell js/src/refresher.ts when the page needs a refresh that no event announces."""
-    headers = {"Tidegate-Signature-Lifetime": str(read_lifetime())}
-    # Django does not mark replicas, and any view can choose another database.
-    if router.routers or len(connections.settings) > 1:
-        headers["Tidegate-Replica-Lag"] = str(_REPLICA_LAG_SECONDS)
-    return headers
+    lag = read_settings().replica_lag
+    if lag is None:
+        # Django does not mark replicas, and any view can choose another database.
+        lag = _REPLICA_LAG_SECONDS if router.routers or len(connections.settings) > 1 else 0
+    return {"Tidegate-Signature-Lifetime": str(read_lifetime()), "Tidegate-Replica-Lag": f"{lag:g}"}
 
 
 def _can_stream(request: Any) -> bool:
