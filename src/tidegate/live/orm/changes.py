@@ -125,7 +125,11 @@ class Changes:
             if assigned is None or assigned & reader.moving or compared or not certain:
                 # On MySQL, only a locking read returns current values.
                 own = lock if certain or not locked or self._is_mysql else None
-                locked |= self._remember_keys(reader, plan.table, keys, own) == len(rows)
+                found = self._remember_keys(reader, plan.table, keys, own)
+                locked |= (
+                    bool(own) and plan.table in reader.mapper.tables and len(found) == len(rows)
+                )
+                keys += found  # the database may spell them differently than the application
             if certain and not compared and (assigned is None or assigned - reader.ignored):
                 self._mark(reader, keys)
         for link in self._filter(plan.links) if certain else ():
@@ -259,8 +263,8 @@ class Changes:
 
     def _remember_keys(
         self, reader: Reader, table: sa.Table, keys: list[Key], lock: Lock | None
-    ) -> int:
-        """Read the old values that are not known yet. Returns the number of rows that it locked."""
+    ) -> list[Key]:
+        """Read the old values that are not known yet, and return the keys of those rows."""
         affected = self._affected.get(reader, {})
         unread = [
             key
@@ -269,7 +273,7 @@ class Changes:
         ]
         rows = self._read(reader, match_in_chunks(reader.key, unread), lock and (table, lock))
         self._remember(reader, rows)
-        return len(rows) if lock and table in reader.mapper.tables else 0
+        return [*rows]
 
     def _mark(self, reader: Reader, keys: Iterable[Key]) -> None:
         affected = self._affected.setdefault(reader, {})

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
 import sqlalchemy as sa
-from sqlalchemy.orm import Mapper
+from sqlalchemy.orm import Mapper, RelationshipProperty
 
 from tidegate.live.orm.watch import Parent, Reader, Watch, list_tables
 
@@ -25,7 +25,7 @@ _WRITING_ACTIONS: Final = ("CASCADE", "SET NULL", "SET DEFAULT")
 watches_by_table: Final[defaultdict[str, WeakSet[Watch]]] = defaultdict(WeakSet)
 """By the table's name in lower case, for statements that give nothing else."""
 
-_configurations = 0  # grows when new mappers are configured, which outdates all graphs
+_configurations = 0  # grows when a mapper is defined or configured, which outdates all graphs
 
 
 class Link(NamedTuple):
@@ -133,10 +133,13 @@ class Graph:
     def get_plans(self) -> dict[sa.Table, Plan]:
         """Return the plans, after building them if the models or watches have changed."""
         if self._version != (_configurations, len(self.watches)):
-            for watch in self.watches:
-                watch.mapper.registry.configure(cascade=True)
+            registries = {watch.mapper.registry for watch in self.watches}
+            # Core statements work while a related class is missing, but configuring fails for good.
+            is_complete = not any(map(_lacks_classes, registries))
+            for one in registries if is_complete else ():
+                one.configure(cascade=True)
             version = _configurations, len(self.watches)
-            self._plans = _build_plans(self.watches)
+            self._plans = _build_plans(self.watches, use_relations=is_complete)
             self._version = version
             for table in self._plans:  # a path may lead to the tables of another metadata
                 other = table.metadata.info.setdefault(_GRAPH, self)
@@ -148,6 +151,7 @@ def add_watch(new: Watch) -> Watch:
     """Register a watch, and return it or the equal one that was registered before."""
     if not sa.event.contains(Mapper, "after_configured", _count_configuration):
         sa.event.listen(Mapper, "after_configured", _count_configuration)
+        sa.event.listen(Mapper, "after_mapper_constructed", _count_configuration)
     graph = new.mapper.tables[0].metadata.info.setdefault(_GRAPH, Graph())  # type: ignore[attr-defined]
     for watch in graph.watches:
         if _describe(watch) == _describe(new):
@@ -172,9 +176,22 @@ def parse_action(action: str | None) -> str | None:
     return next((one for one in _WRITING_ACTIONS if (action or "").upper().startswith(one)), None)
 
 
-def _count_configuration() -> None:
+def _count_configuration(*_: object) -> None:
     global _configurations  # noqa: PLW0603
     _configurations += 1
+
+
+def _lacks_classes(registry: Any) -> bool:
+    """Return whether a relationship names a class that is not imported yet."""
+    return any(
+        isinstance(one, RelationshipProperty)
+        and isinstance(one.argument, str)
+        and one.argument.isidentifier()
+        and one.argument not in registry._class_registry
+        for mapper in registry.mappers
+        if not mapper.configured
+        for one in mapper._props.values()
+    )
 
 
 def _describe(watch: Watch) -> object:
@@ -183,19 +200,23 @@ def _describe(watch: Watch) -> object:
     return watch.mapper, watch.bulk, texts, events.name, events.sent, events.ignored
 
 
-def _build_plans(watches: Iterable[Watch]) -> dict[sa.Table, Plan]:
+def _build_plans(watches: Iterable[Watch], *, use_relations: bool) -> dict[sa.Table, Plan]:
     plans: dict[sa.Table, Plan] = {}
 
     def get_plan(table: sa.Table) -> Plan:
         return plans.setdefault(table, Plan(table))
 
+    if not use_relations:
+        watches = [one for one in watches if not any("." in name for name in one.events.needed)]
     for reader in _build_readers(watches):
         mappers = [one for one in reader.mapper.self_and_descendants if _shares_rows(one, reader)]
         for table, key in dict(pair for one in mappers for pair in list_tables(one)).items():
             get_plan(table).owners.append((reader, key))
         for parent in reader.parents:
             get_plan(parent.table).children.append((reader, parent))
-        for table, link in _list_links(reader, mappers) if reader.watch.bulk else ():
+        for table, link in (
+            _list_links(reader, mappers) if reader.watch.bulk and use_relations else ()
+        ):
             get_plan(table).links.append(link)
     pending = [plan for plan in plans.values() if any(map(_sees_bulk, _list_own_readers(plan)))]
     for child in pending:
@@ -211,8 +232,11 @@ def _build_plans(watches: Iterable[Watch]) -> dict[sa.Table, Plan]:
 def _build_readers(watches: Iterable[Watch]) -> Iterator[Reader]:
     for watch in watches:
         for mapper in watch.mapper.self_and_descendants:
-            # A concrete subclass has rows and keys of its own.
-            if mapper is watch.mapper or mapper.concrete:
+            # A concrete subclass has rows, keys and columns of its own.
+            names = {
+                name for name in (*watch.events.needed, *watch.events.ignored) if "." not in name
+            }
+            if mapper is watch.mapper or (mapper.concrete and names <= {*mapper.columns.keys()}):
                 yield Reader(watch, mapper)
 
 

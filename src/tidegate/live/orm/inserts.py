@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy.sql import visitors
 
 from tidegate.live.orm.keys import list_columns, match_in_chunks, pick, substitute
 from tidegate.live.orm.transactions import is_autocommit, note_unseen_write
@@ -72,15 +73,26 @@ class Insert:
         self._needed = tuple(dict.fromkeys(column for group in groups for column in group))
 
     def needs_single_sets(self) -> bool:
-        """Return whether an upsert's parameter sets must run one by one to return their keys.
+        """Return whether the parameter sets must run one by one to return their keys.
 
-        With ``RETURNING``, SQLAlchemy would merge them into one statement, which fails on
-        PostgreSQL if two of them conflict with the same row.
+        With ``RETURNING``, SQLAlchemy would merge them into one statement. A subquery would then
+        miss the earlier rows, and PostgreSQL would reject two conflicts with the same row.
         """
-        is_merged = bool(self.statement._returning or self.statement._return_defaults)
-        is_upsert = bool(self._assigned and self._needed and len(self.sets) > 1)
-        can_return = self._dialect.insert_returning
-        return is_upsert and can_return and not is_merged and not self._is_found_by_values()
+        statement, dialect = self.statement, self._dialect
+        is_merged = bool(statement._returning or statement._return_defaults)
+        if len(self.sets) == 1 or is_merged or not (self._needed and self._can_return()):
+            return False
+        if self._assigned:
+            return not self._is_found_by_values()
+        if statement.select is not None:
+            return True
+        generators: list[Any] = [column.default for column in self._table.c if column.default]
+        defaults = [one.arg for one in generators if one.is_clause_element]
+        return not dialect.use_insertmanyvalues_wo_returning and any(
+            isinstance(element, sa.ScalarSelect | sa.TextClause)
+            for value in (*(statement._values or {}).values(), *defaults)
+            for element in visitors.iterate(value)
+        )
 
     def observe(self) -> Callable[[_Result], None] | None:
         """Prepare for the statement. Pass its result to the returned function."""
@@ -132,18 +144,27 @@ class Insert:
         if is_simple:
             given = self._list_given_rows()
             missing = {c for c in self._needed if not all(_is_known(row, c) for row in given)}
+            returns_many = table.implicit_returning and self._dialect.insert_executemany_returning
             reports_key = not (statement._returning or statement._inline) and (
-                len(given) == 1
-                or (statement._return_defaults and self._dialect.insert_executemany_returning)
+                len(given) == 1 or (statement._return_defaults and returns_many)
             )
             if not missing or (reports_key and missing <= set(table.primary_key)):
                 return lambda result: self._read_parameters(result, given, bool(missing))
         is_batched_upsert = self._assigned and len(self.sets) > 1 and not statement._returning
-        if self._dialect.insert_returning and not (
-            is_batched_upsert and self._is_found_by_values()
-        ):
+        if self._can_return() and not (is_batched_upsert and self._is_found_by_values()):
             return self._add_returning()
         return self._prepare_lookup(existing)
+
+    def _can_return(self) -> bool:
+        """Return whether ``RETURNING`` is available, and leaves the application's result intact."""
+        dialect, is_many = self._dialect, len(self.sets) > 1
+        if not (dialect.insert_executemany_returning if is_many else dialect.insert_returning):
+            return False
+        if dialect.name not in ("mysql", "mariadb") or self.statement._returning:
+            return True
+        # With it, MariaDB reports neither lastrowid nor the row count 2 of an upsert that updates.
+        has_lookup = self._table.autoincrement_column is not None or self._is_found_by_values()
+        return not has_lookup or (is_many and not self._assigned)
 
     def _read_parameters(self, result: _Result, given: list[Row], has_key: bool) -> list[Row]:
         rows = [
@@ -160,7 +181,8 @@ class Insert:
 
     def _add_returning(self) -> _ReadRows:
         statement, needed, table = self.statement, self._needed, self._table
-        own, added = bool(statement._returning), 0
+        own = bool(statement._returning)
+        missing: list[Any] = []
         is_implicit = "_emit_insert_table" in statement._annotations or not (
             own or statement._multi_values or statement.select is not None
         )
@@ -170,10 +192,11 @@ class Insert:
             key = statement._return_defaults_columns or key
             self.statement = statement.return_defaults(*key, supplemental_cols=needed)
         elif missing := list_unreturned(statement, needed):
-            added = len(missing) if own else 0
             # "raw" keeps the ORM from replacing the result, and so its row count, by objects.
             plain = statement if own else statement._annotate({"dml_strategy": "raw"})
-            self.statement = plain.returning(*missing)
+            # Labels, because the application's ``RETURNING *`` would make the names ambiguous.
+            labels = [column.label(f"tidegate_{n}") for n, column in enumerate(missing)]
+            self.statement = plain.returning(*labels)
         is_key_given = self._dialect.name == "sqlite" or (
             is_implicit and all(_is_known(self._list_given_rows()[0], c) for c in table.primary_key)
         )
@@ -183,13 +206,20 @@ class Insert:
             rows = context.returned_default_rows or () if is_implicit else result.all()
             if not is_implicit:
                 result._rewind(rows)
-                if added:
-                    result.columns(*range(len(result.keys()) - added))
+                if own and missing:
+                    result.columns(*range(len(result.keys()) - len(missing)))
             if not own:
                 result.rowcount = len(rows)
+                if not statement._supplemental_returning:  # the application expects no rows
+                    result._rewind([])
+                    context._is_explicit_returning = False
                 if is_implicit and is_key_given and not rows:
                     context.inserted_primary_key_rows = context._setup_ins_pk_from_empty()
-            return [{column: row._mapping[column] for column in needed} for row in rows]
+            added = {column: index - len(missing) for index, column in enumerate(missing)}
+            return [
+                {c: row[added[c]] if c in added else row._mapping[c] for c in needed}
+                for row in rows
+            ]
 
         return read
 
@@ -349,7 +379,9 @@ class Insert:
 
 def list_unreturned(statement: Any, columns: Sequence[Any]) -> list[Any]:
     """Return those of a table's columns that a statement's ``RETURNING`` lacks."""
-    returned = {one for one in statement._all_selected_columns if isinstance(one, sa.Column)}
+    # Not `_all_selected_columns`, whose cached value survives a later call of returning().
+    selected = (one for entry in statement._returning for one in entry._select_iterable)
+    returned = {one for one in selected if isinstance(one, sa.Column)}
     return [column for column in columns if column not in returned]
 
 
@@ -371,7 +403,14 @@ def _find_by_name(table: sa.Table, key: Any) -> sa.Column[Any] | None:
 def _resolve(value: Any, parameters: dict[str, Any]) -> Any:
     if isinstance(value, sa.BindParameter):
         return parameters.get(value.key, value.effective_value)
-    return None if isinstance(value, sa.Null) else value
+    if not isinstance(value, sa.ClauseElement):
+        return value
+
+    def bind(element: Any, **_: object) -> Any:
+        is_given = isinstance(element, sa.BindParameter) and element.key in parameters
+        return sa.literal(parameters[element.key], element.type) if is_given else None
+
+    return None if isinstance(value, sa.Null) else visitors.replacement_traverse(value, {}, bind)
 
 
 def _is_value(value: object) -> bool:

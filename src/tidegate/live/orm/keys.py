@@ -25,12 +25,15 @@ _CHUNK_TUPLES: Final = 1000
 """PostgreSQL's parser recurses for each tuple of a list."""
 
 
-def match_keys(columns: Sequence[Any], keys: Iterable[Key]) -> sa.ColumnElement[bool]:
-    """Return ``columns IN keys``."""
-    if len(columns) == 1:
-        condition: sa.ColumnElement[bool] = columns[0].in_([key[0] for key in keys])
-        return condition
-    return sa.tuple_(*columns).in_(list(keys))
+def match_keys(
+    columns: Sequence[Any], keys: Iterable[Key], *, inline: bool = False
+) -> sa.ColumnElement[bool]:
+    """Return ``columns IN keys``, with parameters or with the values in the SQL."""
+    is_single = len(columns) == 1
+    left: sa.ColumnElement[Any] = columns[0] if is_single else sa.tuple_(*columns)
+    values = [key[0] if is_single else key for key in keys]
+    # The columns' types, as in an INSERT. A comparison would infer them from the values.
+    return left.in_(sa.bindparam(None, values, left.type, expanding=True, literal_execute=inline))
 
 
 def match_in_chunks(
@@ -49,10 +52,7 @@ def match_at_once(columns: Sequence[Any], keys: Sequence[Key]) -> sa.ColumnEleme
         return match_keys(columns, keys)
     if not all(find_python_type(column) in (int, str, UUID) for column in columns):
         return None
-    is_single = len(columns) == 1
-    values = [key[0] for key in keys] if is_single else keys
-    inlined: Any = sa.bindparam(None, values, expanding=True, literal_execute=True)
-    return (columns[0] if is_single else sa.tuple_(*columns)).in_(inlined)
+    return match_keys(columns, keys, inline=True)
 
 
 def pick(row: Row, columns: Columns) -> Key:

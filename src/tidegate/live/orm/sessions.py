@@ -7,9 +7,9 @@ transaction's others, and tells whether the change was made inside `suppress`.
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections import defaultdict
-from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -143,7 +143,7 @@ def listen_to_assignments(mapper: Mapper[Any]) -> None:
                 _listen_to_attribute(one.class_, name, attribute)
 
 
-@contextmanager
+@contextlib.contextmanager
 def suppress() -> Iterator[None]:
     """Like `suppression.suppress`, also for the objects that the block only marks as deleted."""
     if (session := _find_last_session()) is not None and not is_suppressed():
@@ -172,13 +172,17 @@ def find_operation(connection: sa.Connection) -> Operation | None:
     return None
 
 
-@contextmanager
-def group_statements(session: Session) -> Iterator[None]:
+@contextlib.contextmanager
+def group_statements(session: Session, *, is_many: bool) -> Iterator[None]:
     """Publish the statements of the block as if they were one."""
     state = _get_state(session)
     outer, state.bulk = state.bulk, (operation := Operation())
     try:
         yield
+    except Exception:
+        for changes in operation.changes.values() if is_many else ():
+            publish_after_error(changes)
+        raise
     finally:
         state.bulk = outer
     for changes in operation.changes.values():
@@ -195,6 +199,14 @@ def publish_changes(changes: Changes) -> None:
     ]
     add_events(connection, events, by_hand=False)
     delayed.write_if_flushed(connection)
+
+
+def publish_after_error(changes: Changes) -> None:
+    """Publish for a batch that failed midway. The application may still commit its first rows."""
+    # If the database has aborted the transaction, these reads fail too and nothing can commit.
+    with contextlib.suppress(sa.exc.SQLAlchemyError):
+        if changes.connection.in_transaction():
+            publish_changes(changes)
 
 
 def publish_event(tx: Session | sa.Connection, outbox: Outbox, event: LiveEvent) -> None:

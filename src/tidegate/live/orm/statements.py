@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
 _STEPS: Final = "tidegate_steps"
 """An execution option with the functions that receive the result of an observed statement."""
 
+_BATCH: Final = "tidegate_batch"
+"""An execution option with a weak reference to the `Changes` of several parameter sets."""
+
 
 def listen_to_statements() -> None:
     """Register all listeners, for all engines and sessions. Idempotent."""
@@ -45,6 +49,7 @@ def listen_to_statements() -> None:
         sa.event.listen(sa.Engine, "before_execute", _before_execute, retval=True)
         sa.event.listen(sa.Engine, "after_execute", _after_execute)
         sa.event.listen(sa.Engine, "before_cursor_execute", _before_cursor_execute, retval=True)
+        sa.event.listen(sa.Engine, "handle_error", _on_error)
 
 
 def _on_session_execute(state: ORMExecuteState) -> sa.Result[Any] | None:
@@ -57,13 +62,15 @@ def _on_session_execute(state: ORMExecuteState) -> sa.Result[Any] | None:
         return None
     if state.parameters:
         # The ORM sends a statement per table, and per group of rows with the same columns.
-        with sessions.group_statements(state.session):
+        is_many = state.is_executemany and len(state.parameters) > 1
+        with sessions.group_statements(state.session, is_many=is_many):
             return state.invoke_statement()
     if statement.is_insert and statement._returning:
         # The ORM would pass on any column that is added later.
-        plan, count = find_plan(mapper.local_table), len(statement.returning_column_descriptions)
+        plan = find_plan(mapper.local_table)
         if plan is not None and (missing := list_unreturned(statement, plan.columns)):
-            return state.invoke_statement(statement.returning(*missing)).columns(*range(count))
+            result = state.invoke_statement(statement.returning(*missing))
+            return result.columns(*range(len(result.keys()) - len(missing)))
     return None
 
 
@@ -93,6 +100,8 @@ def _before_execute(
         changes = Changes(connection, options, is_flush=False)
     else:
         changes = operation.get_changes(connection, options)
+    if operation is None and len(many) > 1:
+        write = write.execution_options(**{_BATCH: weakref.ref(changes)})
     observer = _Observer(changes, targets, options, operation)
     observed, sets, steps = observer.observe(write, list(many) or [single])
     if operation is None:
@@ -117,6 +126,16 @@ def _after_execute(
         steps = statement._execution_options.get(_STEPS)
         while steps:  # emptied, because SQLAlchemy's cache keeps the statement
             steps.pop(0)(result)
+
+
+def _on_error(error: sa.engine.ExceptionContext) -> None:
+    context: Any = error.execution_context
+    is_rejected = isinstance(error.sqlalchemy_exception, sa.exc.IntegrityError | sa.exc.DataError)
+    # PostgreSQL aborts the transaction. The others keep the parameter sets before the rejected one.
+    if is_rejected and context is not None and error.dialect.name != "postgresql":
+        reference = getattr(context.invoked_statement, "_execution_options", {}).get(_BATCH)
+        if (changes := reference and reference()) is not None:
+            sessions.publish_after_error(changes)
 
 
 def _before_cursor_execute(

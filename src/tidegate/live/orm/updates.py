@@ -44,7 +44,10 @@ def read_assignments(statement: Any, target: Any, parameters: _Parameters) -> di
     # SQLAlchemy 2.0 keeps ordered values apart.
     given = getattr(statement, "_ordered_values", None) or (statement._values or {}).items()
     values = {
-        column: value for key, value in given if (column := find_column(target, key)) is not None
+        column: value
+        for keys, value in given
+        for key in (keys.clauses if isinstance(keys, sa.Tuple) else [keys])  # SET (a, b) = ...
+        if (column := find_column(target, key)) is not None
     }
     return values | {table.c[key]: value for key, value in parameters.items() if key in table.c}
 
@@ -57,8 +60,8 @@ def find_column(target: Any, key: Any) -> sa.Column[Any] | None:
     while isinstance(key, sa.BinaryExpression):  # an element of an array or a JSON value
         key = key.left
     source = getattr(key, "table", None)
-    is_own = source is not None and _is_same(_unalias(source), table)
-    return table.c.get(key.key) if is_own else None
+    is_own = source is None or _is_same(_unalias(source), table)
+    return table.c.get(key.key) if is_own and isinstance(key, sa.ColumnClause) else None
 
 
 def list_implicit_columns(table: sa.Table) -> set[sa.Column[Any]]:
@@ -228,6 +231,8 @@ class Write:
             query = query.select_from(entity).options(*statement._with_options)
         elif isinstance(statement.table, sa.Join):
             query = query.select_from(statement.table)
+        # A condition in text may refer to them by name.
+        query = query.add_cte(*(c for c in statement._independent_ctes if not c.element.is_dml))
         query = query.where(*statement._where_criteria).limit(_find_limit(statement))
         return add_lock(query, self._target, self._lock)
 
