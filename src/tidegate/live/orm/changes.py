@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 
-from tidegate.live.models import ChangeSet
+from tidegate.live.models import MAX_ROW_EVENTS, ChangeSet
 from tidegate.live.orm.keys import (
     add_lock,
     match_in_chunks,
@@ -187,15 +188,13 @@ class Changes:
             for reader, is_written, cursor in cursors:
                 names, size = self._list_names(reader), len(reader.key)
                 is_stable = is_written and assigned and not assigned & (reader.moving | reader.sent)
-                add = self._get_set(reader).add
+                if is_stable:
+                    self._add_stable(reader, cursor)
+                    continue
                 for rows in cursor.partitions():
-                    if is_stable:
-                        for row in rows:
-                            add(old := dict(zip(names, row, strict=True)), old)
-                    else:
-                        olds = {row[:size]: dict(zip(names, row, strict=True)) for row in rows}
-                        affected = {k: _Affected(v, written=is_written) for k, v in olds.items()}
-                        self._resolve(reader, affected)
+                    olds = {row[:size]: dict(zip(names, row, strict=True)) for row in rows}
+                    affected = {k: _Affected(v, written=is_written) for k, v in olds.items()}
+                    self._resolve(reader, affected)
 
         return finish
 
@@ -355,6 +354,24 @@ class Changes:
                 values = dict(zip(columns, after, strict=True))
                 successors = [row | values for row in rows] if action == "CASCADE" else None
                 self.before_write(child, rows, set(columns), successors=successors)
+
+    def _add_stable(self, reader: Reader, cursor: sa.CursorResult[Any]) -> None:
+        """Add rows whose values stay the same. Those above a channel's limit are only counted."""
+        changes, names = self._get_set(reader), self._list_names(reader)
+        indexes = [names.index(name) for name in reader.events.channel_fields]
+        counts: Counter[Any] = Counter()  # by the channel fields' values
+        limit = float("inf") if self.is_flush else MAX_ROW_EVENTS + 1
+        samples = {}
+        for rows in cursor.partitions():
+            for row in rows:
+                group = tuple([repr(row[index]) for index in indexes])
+                counts[group] += 1
+                if counts[group] <= limit:
+                    samples[group] = values = dict(zip(names, row, strict=True))
+                    changes.add(values, values, row[: len(reader.key)])
+        for group, count in counts.items():
+            if count > limit:
+                changes.count(samples[group], samples[group], count - MAX_ROW_EVENTS - 1)
 
     def _resolve(self, reader: Reader, affected: dict[Key, _Affected]) -> None:
         """Read the rows' new values, and pass those that have changed to the reader's set."""
