@@ -1,6 +1,7 @@
 """The SQL connection policy for each of its users, and the URL forms that reach a server."""
 
 import asyncio
+import gc
 import itertools
 import socket
 import sys
@@ -349,7 +350,8 @@ async def test_handlers_get_the_configured_isolation_and_do_not_conflict(url, re
 
 
 DJANGO = """
-import asyncio, sys, pymysql, sqlalchemy
+import asyncio
+import gc, sys, pymysql, sqlalchemy
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import connection, transaction
@@ -476,3 +478,20 @@ async def test_mysql_tls_modes_are_enforced(mysql, mariadb):
         await upgrade(f"{plain}?ssl-mode=REQUIRED")
     with pytest.raises(InvalidConfig, match="TLS mode"):
         Database(f"{url}?ssl-mode=always")
+
+
+async def test_a_cancelled_sqlite_connect_leaves_no_connection(tmp_path):
+    async def borrow(database):
+        async with database.connect():
+            await asyncio.Event().wait()
+
+    for turns in range(1, 40):
+        database = Database(f"sqlite:///{tmp_path / 'database.db'}")
+        task = asyncio.create_task(borrow(database))
+        for _ in range(turns):
+            await asyncio.sleep(0.0001)
+        task.cancel()
+        await asyncio.wait([task])
+        assert database.engine.pool.checkedout() == 0
+        await database.close()
+    gc.collect()  # aiosqlite warns about an open connection, and warnings are errors

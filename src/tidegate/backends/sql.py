@@ -36,7 +36,7 @@ from tidegate.backends.sql_pool import is_read_only, watch_connection, watch_eng
 from tidegate.backends.sql_watchdog import PROBE_TIMEOUT, SILENT, Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Coroutine, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -315,19 +315,30 @@ class Database:
 @asynccontextmanager
 async def _borrow(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
     """Like ``engine.connect()``, which in SQLAlchemy 2.0 abandons its close if cancelled."""
-    connection = await engine.connect()
+    connection, pool = engine.connect(), engine.pool
+    # A SQLite connection whose setup is cancelled stays open, and opening a file never takes long.
+    opens_file = engine.dialect.name == "sqlite" and (
+        not isinstance(pool, sa.QueuePool) or (not pool.checkedin() and pool.overflow() < 0)
+    )
     try:
+        await (_complete(connection.start()) if opens_file else connection.start())
         yield connection
     finally:
-        closing, cancellation = asyncio.create_task(connection.close()), None
-        while not closing.done():
-            try:
-                await asyncio.wait([closing])
-            except asyncio.CancelledError as error:
-                cancellation = error
-        failure = closing.exception()
-        if raised := cancellation or failure:
-            raise raised
+        if connection.sync_connection is not None:
+            await _complete(connection.close())
+
+
+async def _complete(work: Coroutine[Any, Any, object]) -> None:
+    """Await work to its end. A cancellation is raised only afterwards."""
+    task, cancellation = asyncio.create_task(work), None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    failure = task.exception()
+    if raised := cancellation or failure:
+        raise raised
 
 
 @lru_cache(maxsize=64)  # one process opens several pools for a URL
