@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import cProfile
+import multiprocessing
 import statistics
 import time
 import tracemalloc
+from concurrent.futures import ProcessPoolExecutor
+from functools import cache
 from typing import TYPE_CHECKING
 
 import sqlalchemy as sa
@@ -49,9 +52,23 @@ def update(session: Session, model: type[Row]) -> None:
     session.execute(sa.update(model).where(model.id == 1).values(version=1))
 
 
-def time_write(engine: sa.Engine, write: Callable[..., None], model: type[Row]) -> float:
-    """Return the CPU microseconds per write."""
-    with Session(engine) as session:
+def update_table(session: Session, model: type[Row]) -> None:
+    table = Base.metadata.tables[model.__tablename__]
+    session.connection().execute(sa.update(table).where(table.c.id == 1).values(version=1))
+
+
+@cache
+def open_engine(*, is_live: bool) -> sa.Engine:
+    engine = sa.create_engine("sqlite://")
+    if is_live:
+        Live(engine).watch(Watched, channel="user:{owner}")
+    Base.metadata.create_all(engine)
+    return engine
+
+
+def time_write(write: Callable[..., None], model: type[Row], *, is_live: bool) -> float:
+    """Return the CPU microseconds per write, on in-memory SQLite."""
+    with Session(open_engine(is_live=is_live)) as session:
         flush(session, model)
         started = time.process_time()
         for _ in range(REPEATS):
@@ -59,30 +76,30 @@ def time_write(engine: sa.Engine, write: Callable[..., None], model: type[Row]) 
         return (time.process_time() - started) / REPEATS * 1e6
 
 
-def count_calls(engine: sa.Engine) -> float:
-    time_write(engine, flush, Unwatched)
-    with cProfile.Profile() as profile:
-        time_write(engine, flush, Unwatched)
-    return sum(entry.callcount for entry in profile.getstats()) / (REPEATS + 1)
+def count_added_calls() -> float:
+    """Return the calls that `Live` adds to an unwatched flush. Needs a process without it."""
+    counts = []
+    for is_live in False, True:
+        time_write(flush, Unwatched, is_live=is_live)
+        with cProfile.Profile() as profile:
+            time_write(flush, Unwatched, is_live=is_live)
+        counts.append(sum(entry.callcount for entry in profile.getstats()))
+    return (counts[1] - counts[0]) / (REPEATS + 1)
 
 
-def measure(rounds: int) -> Figures:
-    """Time single writes on in-memory SQLite. The fastest round is the least disturbed."""
-
-    def fastest(write: Callable[..., None], model: type[Row]) -> float:
-        return min(time_write(engine, write, model) for _ in range(rounds))
-
-    engine = sa.create_engine("sqlite://")
-    Base.metadata.create_all(engine)
-    calls, plain = count_calls(engine), [fastest(write, Unwatched) for write in (flush, update)]
-    Live(engine).watch(Watched, channel="user:{owner}")
-    Base.metadata.create_all(engine)
-    figures = {"unwatched flush, added calls": count_calls(engine) - calls}
-    for write, base in zip((flush, update), plain, strict=True):
-        figures[f"{write.__name__} without Live, µs"] = base
-        figures[f"unwatched {write.__name__}, added µs"] = fastest(write, Unwatched) - base
-        figures[f"watched {write.__name__}, added µs"] = fastest(write, Watched) - base
-    return figures
+def measure_single(rounds: int) -> list[tuple[str, float, float, float]]:
+    """Alternate between a process with `Live` and one without, and keep the fastest rounds."""
+    rows, spawn = [], multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(1, spawn) as plain, ProcessPoolExecutor(1, spawn) as live:
+        cases = (plain, Unwatched), (live, Unwatched), (live, Watched)
+        for name, write in ("flush", flush), ("ORM update", update), ("Core update", update_table):
+            times = [
+                [one.submit(time_write, write, m, is_live=one is live).result() for one, m in cases]
+                for _ in range(rounds)
+            ]
+            base, unwatched, watched = map(min, zip(*times, strict=True))
+            rows.append((name, base, unwatched - base, watched - base))
+    return rows
 
 
 def measure_bulk(url: str, rows: int) -> Figures:
@@ -117,13 +134,13 @@ def measure_bulk(url: str, rows: int) -> Figures:
 
 
 def _run(options: Options) -> Report:
-    single = in_new_process(measure, options.size(100, 2))
+    single = measure_single(options.size(40, 2))
     rows = options.size(100_000, 8000)
     with postgres_server() as server:
         bulk = in_new_process(measure_bulk, server.create_database(), rows)
     return Report(
         [
-            Table("Writing one row", ["", "measured"], list(single.items())),
+            Table("Writing one row, µs", ["", "without Live", "+ unwatched", "+ watched"], single),
             Table(f"Updating {rows:,} rows on PostgreSQL", ["", "measured"], list(bulk.items())),
         ]
     )

@@ -107,7 +107,7 @@ def test_an_unwatched_model_adds_no_statement(live, engine, models):
 
 @pytest.mark.slow
 def test_an_unwatched_flush_makes_few_more_calls():
-    code = "from bench.live_flush import measure; print(measure(1)['unwatched flush, added calls'])"
+    code = "from bench.live_flush import count_added_calls; print(count_added_calls())"
     assert float(subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, timeout=100)) < 150
 
 
