@@ -291,3 +291,37 @@ def test_no_stored_value_fails_a_write(engine, models, caplog):
     data.append(run(engine, sa.delete(Note))[1][0][2])
     assert data == [{"id": str(key)}] * 3
     assert caplog.text.count("carries only its primary key") == 1
+
+
+@on_sqlite
+def test_the_first_rows_of_a_failed_batch_of_inserts_publish(engine, items):
+    rows = [{"id": key, "owner_id": 1} for key in (3, 1, 4)]
+    with engine.begin() as connection, pytest.raises(sa.exc.IntegrityError):
+        connection.execute(sa.insert(items.__table__), rows)
+    events = take_events(engine)
+    assert item("created", 1, 3) in events
+    assert item("created", 1, 4) not in events
+
+
+@with_returning
+def test_an_updated_key_cascades_to_the_children(engine, models):
+    class Team(models.Base):
+        __tablename__ = "teams"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        slug: Mapped[str] = mapped_column(unique=True)
+
+    class Note(models.Base):
+        __tablename__ = "notes"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        team: Mapped[str] = mapped_column(sa.ForeignKey("teams.slug", onupdate="CASCADE"))
+
+    Live(engine).watch(Note, "team:{team}")
+    models.Base.metadata.create_all(engine)
+    insert = {"sqlite": sqlite, "postgresql": postgresql}[engine.dialect.name].insert(Team)
+    run(engine, insert := insert.values(id=1, slug="a"))
+    run(engine, sa.insert(Note).values(id=1, team="a"))
+    upsert = insert.on_conflict_do_update(index_elements=["id"], set_={"slug": "c"})
+    for statement, slugs in (sa.update(Team).values(slug="b"), "ab"), (upsert, "bc"):
+        assert run(engine, statement)[1] == [
+            (f"team:{slug}", "note.updated", {"id": 1}) for slug in slugs
+        ]

@@ -92,12 +92,6 @@ class ModelEvents:
         names = [] if row is None else [template.fill(row) for template in self.templates]
         return [name for name in dict.fromkeys(names) if name]
 
-    def list_events(self, old: _Values | None, new: _Values | None) -> list[LiveEvent]:
-        """Return one row's events."""
-        changes = ChangeSet(self, summarize=False)
-        changes.add(old, new)
-        return [event for _, event, _ in changes.build_frames()]
-
     def encode(self, event: LiveEvent) -> tuple[LiveEvent, Frame]:
         """Build an event's frame, with the key alone if the row's values do not fit into one."""
         try:

@@ -305,7 +305,7 @@ class Changes:
             (cascade, action, unread)
             for cascade in plan.cascades
             if (action := cascade.on_delete if assigned is None else cascade.on_update)
-            if assigned is None or (successors and assigned & set(cascade.referred))
+            if assigned is None or assigned & set(cascade.referred)
             if (
                 unread := self._take_unread(
                     (id(cascade), action, assigned is None),
@@ -322,7 +322,7 @@ class Changes:
         if cascades and self._enforces_foreign_keys():
             for cascade, action, keys in cascades:
                 moves = zip(rows, successors, strict=True) if successors else None
-                self._follow_cascade(cascade, action, keys, moves)
+                self._follow_cascade(cascade, action, keys, moves, is_delete=assigned is None)
 
     def _take_unread(self, edge: object, keys: list[Key]) -> list[Key]:
         unread = [key for key in keys if (edge, key) not in self._followed]
@@ -339,10 +339,12 @@ class Changes:
         action: str,
         keys: list[Key],
         moves: Iterable[tuple[Row, Row]] | None,
+        *,
+        is_delete: bool,
     ) -> None:
         """Treat the database's write to the child table as if a statement had made it."""
         child, referred, columns = cascade.child, cascade.referred, cascade.columns
-        if moves is None and action == "CASCADE":
+        if is_delete and action == "CASCADE":
             self.before_write(child, self.read_rows(child, columns, keys, "delete"), None)
             return
         if moves is None:

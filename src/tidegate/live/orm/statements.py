@@ -135,7 +135,18 @@ def _on_error(error: sa.engine.ExceptionContext) -> None:
     if is_rejected and context is not None and error.dialect.name != "postgresql":
         reference = getattr(context.invoked_statement, "_execution_options", {}).get(_BATCH)
         if (changes := reference and reference()) is not None:
+            if context.isinsert:
+                _note_attempted_rows(changes, context)
             sessions.publish_after_error(changes)
+
+
+def _note_attempted_rows(changes: Changes, context: Any) -> None:
+    """Note every row of a failed batch of inserts. Those that do not exist will have no event."""
+    for plan, _ in _list_targets(changes.connection, context.invoked_statement):
+        rows = [{c: one.get(c.key) for c in plan.columns} for one in context.compiled_parameters]
+        changes.after_insert(plan, rows)
+        if any(row[column] is None for row in rows for column in plan.key):
+            transactions.note_unseen_write(changes.connection, [plan.table.name])
 
 
 def _before_cursor_execute(
