@@ -325,3 +325,17 @@ def test_an_updated_key_cascades_to_the_children(engine, models):
         assert run(engine, statement)[1] == [
             (f"team:{slug}", "note.updated", {"id": 1}) for slug in slugs
         ]
+
+
+@on_postgres
+def test_a_number_for_a_text_key(engine, models):
+    class Account(models.Base):
+        __tablename__ = "accounts"
+        id: Mapped[str] = mapped_column(primary_key=True)
+
+    other = sa.create_engine(engine.url.set(drivername="postgresql+psycopg2"))
+    Live(other).watch(Account, "account:{id}")
+    models.Base.metadata.create_all(engine)
+    events = run(other, sa.insert(Account).values(id=7))[1]
+    other.dispose()
+    assert events == [("account:7", "account.created", {"id": "7"})]

@@ -31,6 +31,15 @@ def match_keys(
     """Return ``columns IN keys``, with parameters or with the values in the SQL."""
     is_single = len(columns) == 1
     left: sa.ColumnElement[Any] = columns[0] if is_single else sa.tuple_(*columns)
+    if any(is_text := [isinstance(column.type, sa.String) for column in columns]):
+        # With psycopg2, an INSERT converts these values to text, but a comparison does not.
+        keys = [
+            tuple(
+                str(v) if t and type(v) in (int, UUID) else v
+                for t, v in zip(is_text, key, strict=True)
+            )
+            for key in keys
+        ]
     values = [key[0] if is_single else key for key in keys]
     # The columns' types, as in an INSERT. A comparison would infer them from the values.
     return left.in_(sa.bindparam(None, values, left.type, expanding=True, literal_execute=inline))
