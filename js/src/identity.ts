@@ -1,6 +1,6 @@
 // What tells one row from another: its key, or else its clues, which are the links, form values
 // and data attributes in it.
-import { isTag, memoize, readText, type Tree } from "./tree.js";
+import { isTag, memoize, readText, type Tree, unmaskTokens } from "./tree.js";
 
 export interface Clue {
   /** An action is what a control sends or a key names. Other data can change with the row. */
@@ -12,10 +12,10 @@ export interface Clue {
 export type Clues = Map<string, Clue>;
 
 const ACTION =
-  /^((form)?action|(data-)?hx-(get|post|put|patch|delete|vals)|(on|@|x-on:|hx-on).+|data-(.+-)?(id|pk|key|uuid|slug|code))$/;
+  /^(form|(form)?action|(data-)?hx-(get|post|put|patch|delete|vals)|(on|@|x-on:|hx-on).+|data-(.+-)?(id|pk|key|uuid|slug|code))$/;
 /** Names of fields, parameters and data attributes that describe a state, a place or a response. */
 const VOLATILE =
-  /csrf|(^|[-_])(token|nonce|signature|sig|expires|timestamp|version|v|next|return_url|page|index|position|order|rank|status|state|count|total|updated|modified|toggle)(_at|-at)?$/i;
+  /csrf|(^|[-_])(token|nonce|signature|sig|expires|timestamp|version|v|next|return_url|page|index|position|rank|status|state|count|total|updated|modified|time|progress|toggle)(_at|-at)?$/i;
 
 /** Returns the id, or an attribute that serves as one, or "". */
 export function getKey({ attributes }: Tree): string {
@@ -53,11 +53,16 @@ export const listOwnClues = memoize(({ name, value, attributes }): Clue[] => {
       if (isFixed || name === "button") rank = "action";
     } else if (ACTION.test(attribute)) rank = "action";
     else if (attribute === "href" && name === "a") rank = "link";
+    else if (attribute === "name" && name === "button" && /\d/.test(text)) rank = "action";
     else if (!/^(data-|(id|src|x-data)$)/.test(attribute)) continue;
-    const value = text.replace(/[?&]([\w-]+)=[^&#]*/g, (all, key) =>
+    else if (attribute !== "src" && /^(\/|https?:)/.test(text)) rank = "link";
+    // A control that the user picks names its row, whatever the field is called.
+    const isPicked =
+      attribute === "value" && rank === "action" && attributes.get("type") !== "hidden";
+    const value = unmaskTokens(text).replace(/[?&]([\w-]+)=[^&#]*/g, (all, key) =>
       VOLATILE.test(key) ? "" : all,
     );
-    if (value && value !== "#" && !VOLATILE.test(slot) && !/csrf/i.test(value)) {
+    if (value && value !== "#" && (isPicked || !VOLATILE.test(slot))) {
       clues.push({ rank, slot: `${name} ${slot}`, value });
     }
   }
@@ -94,12 +99,19 @@ export const describeControls: (tree: Tree) => string = memoize((tree) => {
 export interface Comparison {
   /** Clues that both sides have. */
   shared: Clue[];
-  /** Clues that were replaced. `renumbered` ones differ only in a number, as primary keys do. */
-  conflicts: (Clue & { renumbered: boolean })[];
+  /**
+   * Clues that were replaced. `renumbered` ones differ only in a number, as primary keys do.
+   * `reworded` ones agree on their numbers, as /rows/3/done and /rows/3/undo do.
+   */
+  conflicts: (Clue & { renumbered: boolean; reworded: boolean })[];
 }
 
 /** Words with a digit in them: numbers, UUIDs and hashes. */
 const NUMBER = /[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|[a-z\d]*\d[a-z\d]*/gi;
+
+export function getPattern({ slot, value }: Clue): string {
+  return `${slot} ${value.replace(NUMBER, "0")}`;
+}
 
 export function hasNumber({ value }: Clue): boolean {
   return /\d/.test(value);
@@ -111,7 +123,6 @@ export function compareClues(old: Clues, next: Clues, allOld = old, allNew = nex
   const gainedSlots = new Set<string>();
   const gainedPatterns = new Set<string>();
   const gainedNumbers = new Set<string>();
-  const getPattern = ({ slot, value }: Clue) => `${slot} ${value.replace(NUMBER, "0")}`;
   const getNumbers = ({ slot, value }: Clue) => `${slot} ${value.match(NUMBER)}`;
   for (const [key, clue] of next) {
     if (allOld.has(key)) continue;
@@ -123,25 +134,31 @@ export function compareClues(old: Clues, next: Clues, allOld = old, allNew = nex
     if (allNew.has(key)) shared.push(clue);
     else if (gainedSlots.has(clue.slot)) {
       const renumbered = gainedPatterns.has(getPattern(clue));
-      conflicts.push({ ...clue, renumbered });
-      // /rows/3/done and /rows/3/undo agree on the number.
-      if (!renumbered && hasNumber(clue) && gainedNumbers.has(getNumbers(clue))) {
-        shared.push({ ...clue, rank: "data" });
-      }
+      const reworded = !renumbered && hasNumber(clue) && gainedNumbers.has(getNumbers(clue));
+      conflicts.push({ ...clue, renumbered, reworded });
+      if (reworded) shared.push({ ...clue, rank: "data" });
     }
   }
   return { shared, conflicts };
+}
+
+/** Whether a value can be a primary key, alone or behind a prefix. A date or a timestamp cannot. */
+function isKeyLike({ slot, value }: Clue): boolean {
+  return !slot.endsWith(" src") && !/\s|^\d{4}-\d\d-|^1\d{9}(\d{3})?$|^\d+[.:]\d/.test(value);
 }
 
 /** Whether the clues that two elements share outweigh those in which they conflict. */
 export function outweighs({ shared, conflicts }: Comparison, sameTitle: boolean): boolean {
   const numbered = shared.filter(hasNumber);
   const actions = numbered.filter(({ rank }) => rank === "action").length;
-  return conflicts.every(({ rank, renumbered }) => {
-    if (rank === "data") return sameTitle || actions > 0 || (!renumbered && numbered.length > 0);
-    if (rank === "action" && renumbered) return false;
-    if (actions > 1) return true;
-    // Two rows can share a link, such as their author's, so it cannot overrule another link.
-    return sameTitle && (rank === "link" ? actions > 0 : numbered.length > 0);
+  // Two rows can share a link and a title, such as their author's, so those cannot overrule a key.
+  return conflicts.every((clue) => {
+    const { rank, renumbered, reworded } = clue;
+    if (rank === "data") {
+      if (renumbered) return actions > 0 || (sameTitle && !isKeyLike(clue));
+      return sameTitle || numbered.length > 0;
+    }
+    if (rank === "link") return actions > 1 || (sameTitle && actions > 0);
+    return reworded ? sameTitle || actions > 1 : sameTitle && actions > 0 && !hasNumber(clue);
   });
 }

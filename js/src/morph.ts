@@ -201,6 +201,12 @@ function updateNode(old: Tree, next: Tree, update: Update): void {
   if (changed.some((name) => /hx-|^(href|action)$/.test(name))) update.retargeted.push(node);
   if ((node as HTMLElement).isContentEditable && holdsDraft(node, old)) release(old, update);
   else if (old.children.length || next.children.length) {
+    // The server's first text replaces what a script wrote into the empty element.
+    if (!readText(old) && !old.children.some(isTag) && readText(next)) {
+      for (const child of [...node.childNodes]) {
+        if (child instanceof Text && !update.owned.has(child)) child.remove();
+      }
+    }
     updateChildren({ parent: getContent(node) }, old.children, next.children, update);
   }
   restoreInput?.();

@@ -6,6 +6,7 @@ import {
   describeControls,
   getClues,
   getKey,
+  getPattern,
   getTitle,
   getType,
   hasNumber,
@@ -44,6 +45,15 @@ const findAlike = memoize(({ children }) => {
   return new Set([...groups.values()].filter(({ length }) => length > 1).flat());
 });
 
+/** Returns the links and labels that differ from a sibling only in a number, as in a list group. */
+const findInlineRows = memoize(({ children }) => {
+  const groups = groupBy(children, (child) => {
+    const clues = /^(a|label)$/.test(child.name) ? [...getClues(child).values()] : [];
+    return clues.some(hasNumber) ? `${child.name} ${clues.map(getPattern)}` : [];
+  });
+  return new Set([...groups.values()].filter(({ length }) => length > 1).flat());
+});
+
 interface Parts {
   items: Tree[];
   clues: Clue[];
@@ -57,7 +67,8 @@ function split(tree: Tree, parts: Parts = { items: [], clues: [], text: "" }): P
   for (const child of tree.children) {
     child.listed ||= findAlike(tree).has(child);
     const isListed = child.listed || isItem(child) || LIST.test(tree.name);
-    if (isListed && isTag(child) && !INLINE.test(child.name)) parts.items.push(child);
+    const isRow = INLINE.test(child.name) ? findInlineRows(tree).has(child) : isListed;
+    if (isRow && isTag(child)) parts.items.push(child);
     else if (!isIgnored(child)) split(child, parts);
   }
   return parts;
@@ -175,7 +186,7 @@ function markRepeated({ olds, news }: Siblings): void {
 }
 
 function pairByKey(siblings: Siblings): void {
-  const getPattern = (tree: Tree) => getKey(tree).replace(/\d+/, "#");
+  const getKeyPattern = (tree: Tree) => getKey(tree).replace(/\d+/, "#");
   // Ids that count from 0 or 1 may be a loop's counter, which passes from row to row.
   const counts = (trees: Tree[]) => {
     const numbers = trees.map((tree) => Number(getKey(tree).match(/\d+/)?.[0]));
@@ -184,20 +195,19 @@ function pairByKey(siblings: Siblings): void {
   const isCounter = new Map<string, boolean>();
   siblings.pairUnique(getType, (old, next) => {
     if (!getKey(next)) return false;
-    const pattern = getPattern(next);
+    const pattern = getKeyPattern(next);
     if (!isCounter.has(pattern)) {
-      isCounter.set(pattern, siblings.find(getPattern, pattern).every(counts));
+      isCounter.set(pattern, siblings.find(getKeyPattern, pattern).every(counts));
     }
-    if (!isCounter.get(pattern) || serialize(old) === serialize(next)) return true;
+    if (!pattern.includes("#") || serialize(old) === serialize(next)) return true;
     const { shared, conflicts } = compareAroundItems(old, next);
+    const isRetargeted = conflicts.some((one) => one.rank === "action" && one.renumbered);
+    // A counter can also start at a page's offset.
+    if (!isCounter.get(pattern)) return !(isRetargeted && siblings.hasShifted(old, next));
     const isTarget = (clue: Clue) => clue.rank !== "data" && hasNumber(clue);
-    if (
-      shared.some(isTarget) &&
-      !conflicts.some((one) => one.rank === "action" && one.renumbered)
-    ) {
-      return true;
-    }
-    const isOther = getTitle(old) !== getTitle(next) && conflicts.some(isTarget);
+    if (shared.some(isTarget) && !isRetargeted) return true;
+    const isNamesake = siblings.find(getTitle, getTitle(next)).some(({ length }) => length > 1);
+    const isOther = (getTitle(old) !== getTitle(next) || isNamesake) && conflicts.some(isTarget);
     return !isOther && !siblings.hasShifted(old, next, readText);
   });
 }
@@ -322,8 +332,13 @@ function pairLayout(siblings: Siblings, item?: Tree): void {
     // What looks like a wrapper can be the only row of a list.
     const sameTitle = getTitle(old) === getTitle(next);
     const { shared, conflicts } = compareAroundItems(old, next);
-    const doubts = conflicts.filter(({ rank, renumbered }) => {
-      if (rank === "data") return !item && renumbered && !split(next).items.length;
+    const doubts = conflicts.filter(({ rank, renumbered, slot, value }) => {
+      if (rank === "data") {
+        // Below an unchanged title, a number elsewhere than on the row or a control is a quantity.
+        const isOwn = listOwnClues(old).some((one) => one.slot === slot && one.value === value);
+        const isKey = !sameTitle || isOwn || /^(a|button) /.test(slot);
+        return !item && renumbered && isKey && !split(next).items.length;
+      }
       return !item || (renumbered && (rank === "action" || !(sameTitle || ROW.test(item.name))));
     });
     return outweighs({ shared, conflicts: doubts }, sameTitle);

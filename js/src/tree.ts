@@ -105,11 +105,24 @@ export const serialize: (tree: Tree) => string = memoize((tree) => {
   if (tree.name === "#text") return tree.value;
   if (tree.name === "#comment") return `<!${isMarker(tree) ? describeMarker(tree) : tree.value}>`;
   const isToken = tree.attributes.get("name") === "csrfmiddlewaretoken";
-  const attributes = [...tree.attributes].filter(
-    ([name, value]) => !(isToken && name === "value") && !/csrf/i.test(name + value),
-  );
+  const attributes = [...tree.attributes]
+    .filter(([name]) => !(isToken && name === "value") && !/csrf/i.test(name))
+    .map(([name, value]) => [name, unmaskTokens(value)]);
   return `<${tree.name}${JSON.stringify(attributes)}${tree.children.map(serialize).join("")}>`;
 });
+
+const TOKEN_CHARACTERS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789";
+
+/** Django masks its CSRF token anew in each response. Other keys of that length stay distinct. */
+export function unmaskTokens(text: string): string {
+  const unnamed = text.replace(/(csrf\w*["']?\s*[:=]\s*["']?)\w+/gi, "$1");
+  return unnamed.replace(/\b([a-z\d]{32})([a-z\d]{32})\b/gi, (_, mask: string, cipher: string) =>
+    cipher.replace(/./g, (one, at) => {
+      const shift = TOKEN_CHARACTERS.indexOf(one) - TOKEN_CHARACTERS.indexOf(mask.charAt(at));
+      return TOKEN_CHARACTERS.at(shift) as string;
+    }),
+  );
+}
 
 export const readText: (tree: Tree) => string = memoize((tree) =>
   tree.name === "#text" ? tree.value.trim() : tree.children.map(readText).join(""),

@@ -1,8 +1,10 @@
 // Updates the document's blocks from a new response.
 import { getBaseline, isFromPage, setBaseline } from "./baseline.js";
 import { type Block, findBlocks, findWholeBlocks, getSpan, listContent } from "./blocks.js";
+import { compareClues, getClues, getKey } from "./identity.js";
 import { type Changes, morph } from "./morph.js";
-import { groupBy, readTrees } from "./tree.js";
+import { pairElements } from "./pairing.js";
+import { groupBy, readTrees, serialize, type Tree, walk } from "./tree.js";
 
 /** The start markers of blocks from a POST or a partial that the last response did not have. */
 const absent = new WeakSet<Comment>();
@@ -48,7 +50,16 @@ function findSources(blocks: Block[], fetched: Block[]): Map<Block, Block> {
   const unused = groupBy(fetched, getName);
   const own = new Set(blocks.filter(isFromPage));
   const [before, after] = [[...own], fetched].map((all) => groupBy(all, ({ tag }) => tag));
+  const settled = new Set<Block>();
+  for (const [name, group] of groupBy([...own], getName)) {
+    for (const [block, source] of pairByRows(group, unused.get(name) ?? [])) {
+      settled.add(block);
+      if (source) sources.set(block, source);
+      unused.set(name, unused.get(name)?.filter((one) => one !== source) ?? []);
+    }
+  }
   for (const block of new Set([...own, ...blocks])) {
+    if (settled.has(block)) continue;
     // The only block of a tag may change its channel, as after a login.
     const isOnly =
       own.has(block) && [before, after].every((one) => one?.get(block.tag)?.length === 1);
@@ -57,4 +68,41 @@ function findSources(blocks: Block[], fetched: Block[]): Map<Block, Block> {
     if (source) sources.set(block, source);
   }
   return sources;
+}
+
+/**
+ * Blocks in a loop can share a channel. The rows around them then tell which is which, because
+ * those do not move when the server's do. Returns nothing if the order can be trusted.
+ */
+function pairByRows(blocks: Block[], fetched: Block[]): [Block, Block | undefined][] {
+  const [first, second] = blocks.length > 1 ? blocks : fetched;
+  if (!first || !second || first.nested) return [];
+  const listAncestors = (node: Node | null): Node[] =>
+    node ? [node, ...listAncestors(node.parentNode)] : [];
+  const depth = listAncestors(first.start).findIndex((one) => one.contains(second.start)) - 1;
+  const readRows = (all: Block[]) => {
+    const rows = all.map(({ start }) => listAncestors(start)[depth] ?? start);
+    const isLoop = rows.every((row) => row.parentNode === rows[0]?.parentNode);
+    const trees = isLoop && depth > 0 ? readTrees(new Set(rows)) : [];
+    const content = new Set(all.flatMap(listContent));
+    for (const tree of walk(trees)) {
+      tree.children = tree.children.filter(
+        (one) => one.name !== "#comment" && !content.has(one.source),
+      );
+    }
+    return trees;
+  };
+  const [olds, news] = [readRows(blocks), readRows(fetched)];
+  if (olds.length < blocks.length || news.length < fetched.length) return [];
+  const pairs = pairElements(olds, news);
+  const places = new Map(news.map((next, index) => [pairs.get(next), index]));
+  // An unpaired row may only have a new text, unless its key or a link says otherwise.
+  const isInPlace = (old: Tree, index: number) => {
+    if (places.has(old)) return places.get(old) === index;
+    const { conflicts } = compareClues(getClues(old), getClues(news[index] as Tree));
+    return !getKey(old) && !conflicts.some(({ renumbered }) => renumbered);
+  };
+  const areAlike = new Set([...olds, ...news].map(serialize)).size === 1;
+  if (areAlike || (olds.length === news.length && olds.every(isInPlace))) return [];
+  return blocks.map((block, index) => [block, fetched[places.get(olds[index]) ?? -1]]);
 }

@@ -22,6 +22,8 @@ ROWS = {
     "menu": '<li>{name}<input><ul><li><a href="/rows/{n}">Edit</a><li>Help</ul></li>',
     "shared link": '<li><a href="/users/7">Ann</a><a href="/rows/{n}">{name}</a><input></li>',
     "position": '<li data-index="{index}"><a href="/rows/{n}">{name}</a><input></li>',
+    "order": '<li><a href="/u/7">Ann</a><button name="order" value="{n}">{name}</button><input>',
+    "token": '<li>{name}<input><button onclick="remove({n}, csrftoken)">Remove</button></li>',
     "inner counter": '<li><a href="/rows/{n}">{name}</a><input id="field-{index}"></li>',
 }
 DOUBTFUL_ROWS = {
@@ -96,6 +98,57 @@ async def test_input_never_moves_to_another_row(page, kind):
             assert value in ("", NAMES[n]), (before, after)
             if kind in ROWS and kind != "inner counter" and n in before:
                 assert value == NAMES[n], (before, after)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        '<li data-comment="{n}">AUTHOR<input></li>',
+        '<li>AUTHOR<input><p id="comment-{n}"></p></li>',
+        '<li>AUTHOR<input><button data-url="/rows/{slug}">Remove</button></li>',
+        '<li>AUTHOR<input><button form="remove-{n}">Remove</button></li>',
+        '<li>AUTHOR<input><button name="remove-{n}">Remove</button></li>',
+        '<li>AUTHOR<input><button name="remove" value="{slug}">Remove</button></li>',
+        '<li>AUTHOR<input><form action="/rows/{n}-{slug}"></form></li>',
+        '<div data-row="{n}">Untitled<input></div>',
+    ],
+)
+async def test_same_title_does_not_overrule_a_key(page, row):
+    row = row.replace("AUTHOR", '<a href="/users/7">Ann</a>')
+    await show(page, render(row, [0]))
+    await page.fill(FIELDS, "draft")
+    await update(page, render(row, [1]))
+    assert await read_fields(page) == [""]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        '<li id="row-{index}">Untitled<input><button value="{n}">Remove</button></li>',
+        '<li id="row-2{index}">{name}<input><button value="{n}">Remove</button></li>',
+    ],
+)
+async def test_counter_id_does_not_overrule_a_button(page, row):
+    await show(page, render(row, [1, 0]))
+    await page.locator(FIELDS).first.fill("draft")
+    await update(page, render(row, [2, 1]))
+    assert (await read_fields(page))[0] == ""
+
+
+async def test_masked_csrf_token_does_not_replace_a_row(page):
+    row = """<li>Ash<input><button onclick="remove(7, '{}')">Remove</button></li>"""
+    await show(page, row.format("a" * 32 + "c" * 32))
+    await page.fill(FIELDS, "draft")
+    await update(page, row.format("b" * 32 + "d" * 32))
+    assert await read_fields(page) == ["draft"]
+
+
+async def test_list_of_links_keeps_its_rows(page):
+    row = '<a href="/rows/{n}">{name}<input></a>'
+    await show(page, render(row, [1, 0]))
+    await page.locator(FIELDS).first.fill("draft")
+    await update(page, render(row, [2, 1]))
+    assert await read_fields(page) == ["", "draft"]
 
 
 @pytest.mark.parametrize("kind", ROWS)
@@ -214,6 +267,7 @@ MERGES = {
         "<p>an elm</p>",
         "<p>an elm</p>",
     ),
+    "first text": ("<p></p>", "$('p').textContent = '1'", "<p>2</p>", "<p>2</p>"),
     "draft": (
         "<p contenteditable>a</p>",
         "$('p').append('b')",
