@@ -18,8 +18,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MODULES = """
-    publish asgi runs live_flush live_pages baseline centrifugo scale cluster nats_broker
-    postgres_broker outbox consumers scenarios.storm scenarios.refused scenarios.catch_up
+    publish asgi runs live_flush live_django live_pages baseline centrifugo scale cluster
+    nats_broker postgres_broker outbox consumers scenarios.storm scenarios.refused
+    scenarios.catch_up
     scenarios.churn scenarios.drain scenarios.proxies scenarios.slow_clients scenarios.dashboard
 """
 DEFAULT = ("publish", "publish_brokers", "asgi", "runs", "live_flush")

@@ -2,6 +2,8 @@ import pytest
 
 from tests.django_live.project import Project
 
+collect_ignore = ["extras"]  # run by Django's test runner
+
 
 @pytest.fixture
 def create_project(request, tmp_path, monkeypatch):

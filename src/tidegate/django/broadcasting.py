@@ -81,8 +81,9 @@ def _watch(decorated: Any, build: Callable[[Any], Watch], sender: Any, **_: obje
     family = [base for base in sender.__mro__ if issubclass(base, decorated)]
     if [base for base in family if not base._meta.abstract] == [sender]:
         watch = build(sender)
-        if apps.models_ready and sender is decorated:  # otherwise the app checks its paths
-            _ = watch.sources
+        loaded = apps.models_ready and not apps._pending_operations
+        if loaded and sender is decorated:  # otherwise the app checks the paths at startup
+            list(watch.sources)  # raises if a path is invalid
         add_watch(watch)
 
 

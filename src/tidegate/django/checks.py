@@ -15,17 +15,22 @@ from django.utils.module_loading import import_string
 from tidegate.backends.sql import IN_MEMORY
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import is_test_database, list_aliases, read_name
+from tidegate.django.hazards import (
+    leaves_deletes_to_database,
+    list_collisions,
+    list_unseen_cascades,
+)
 from tidegate.django.watches import list_watches
 from tidegate.errors import TidegateError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 
 _DRIVERS: Final = {"postgresql": "asyncpg", "mysql": "asyncmy", "sqlite": "aiosqlite"}
 
 
-def check_project(**_: object) -> list[Any]:
+def check_project(databases: Sequence[str] | None = None, **_: object) -> list[Any]:
     """Report what would keep events from reaching a page."""
     try:
         aliases = list_aliases()
@@ -42,6 +47,12 @@ def check_project(**_: object) -> list[Any]:
         for model in models
         if (alias := router.db_for_write(model)) not in aliases
     ]
+    found += [checks.Warning(text, id="tidegate.W004") for text in list_collisions()]
+    # Without a reason, a check opens only the databases that the command has named.
+    suspected = leaves_deletes_to_database()
+    inspected = [alias for alias in aliases if suspected or alias in (databases or ())]
+    cascades = (text for alias in inspected for text in list_unseen_cascades(connections[alias]))
+    found += [checks.Warning(text, id="tidegate.W005") for text in dict.fromkeys(cascades)]
     if _has_urls():
         found += _check_serving(connections[aliases[0]])
     elif models:

@@ -49,6 +49,8 @@ class Insert:
 
     def __init__(self, compiler: Any, table: Table, returning: Sequence[Any] | None) -> None:
         self._compiler, self._table, self._returning = compiler, table, list(returning or ())
+        # A historical model has its own field objects, so fields are compared by column.
+        self._returned = [field.column for field in self._returning]
         self._connection, self._query = compiler.connection, compiler.query
         self._model, self._key = table.model, table.model._meta.pk_fields
         self._name = self._connection.ops.quote_name(table.model._meta.db_table)
@@ -64,7 +66,7 @@ class Insert:
             created, result = keys, execute()
         elif self._query.on_conflict is None and self._returns_key():
             result = execute()
-            places = [self._returning.index(field) for field in self._key]
+            places = [self._returned.index(field.column) for field in self._key]
             created = self._prepare_keys([[row[place] for place in places] for row in result])
         else:
             created, result = self._execute()
@@ -93,6 +95,11 @@ class Insert:
                     where = combine("OR", conflicts, self._execute()[0].match(self._name))
                     transaction.set_rollback(True, alias)
         written, result = done
+        if not self._can_return and self._predict_keys() is None:
+            # Only inserted rows got a new key. Without any, MySQL reports an updated row's.
+            inserted = len(self._query.objs) - len(locked)
+            generated = bool(written.rows) and written.rows[0] not in locked.rows
+            written.rows = written.rows[: max(inserted, 0)] if generated else []
         match = written.match(self._name)
         if not self._can_return:
             match = combine("OR", conflicts, match)
@@ -169,7 +176,7 @@ class Insert:
     def _returns_key(self) -> bool:
         if not self._connection.features.can_return_columns_from_insert:
             return bool(self._returning) and isinstance(self._model._meta.pk, models.AutoField)
-        return all(field in self._returning for field in self._key)
+        return all(field.column in self._returned for field in self._key)
 
     def _predict_keys(self) -> Keys | None:
         """Return the objects' own keys, or ``None`` if the database chooses them."""

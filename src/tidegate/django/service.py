@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+from contextlib import closing
 from typing import Final
 
+from django import conf
 from django.db import connections
 
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import build_url, list_aliases
+from tidegate.django.hazards import list_collisions, list_unseen_cascades
 from tidegate.errors import TidegateError
 from tidegate.events.bus import EventBus
 from tidegate.events.transports.live import LiveTransport
@@ -70,6 +73,7 @@ class ProjectService(LiveService):
         chain.add(relays)
         try:
             async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(asyncio.to_thread(_log_hazards))
                 for url, alias in self._secondary.items():
                     tasks.create_task(self._relay(url, alias, relays))
                 await asyncio.Event().wait()
@@ -98,6 +102,17 @@ class ProjectService(LiveService):
                         exc_info=not isinstance(error, TidegateError),
                     )
             await asyncio.sleep(_RETRY_SECONDS)
+
+
+def _log_hazards() -> None:
+    """Repeat two system checks, because production servers run none."""
+    silenced = conf.settings.SILENCED_SYSTEM_CHECKS
+    warnings = [] if "tidegate.W004" in silenced else list_collisions()
+    for alias in () if "tidegate.W005" in silenced else list_aliases():
+        with closing(connections[alias]) as connection:
+            warnings += list_unseen_cascades(connection)
+    for warning in warnings:
+        _LOG.warning("%s", warning)
 
 
 class _Relays:

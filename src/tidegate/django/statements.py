@@ -44,7 +44,8 @@ def list_changed_columns(table: Table, fields: Sequence[Any]) -> set[str]:
 
 def list_update_links(table: Table, changed: Collection[str]) -> list[Link]:
     """Return the links that an update of these columns can affect."""
-    name, found = table.model._meta.db_table, {}
+    name = table.model._meta.db_table
+    found: dict[object, Link] = {}
     for link in table.links:
         if link.role is Role.PATH:
             affected = not link.columns.isdisjoint(changed)
@@ -217,7 +218,7 @@ def _skip_locked_strangers(compiler: Any, model: Any, where: SQL) -> SQL:
     A locking read would wait for each locked row that it scans.
     """
     connection, conditions = compiler.connection, compiler.query.where
-    if connection.vendor != "mysql" or reads_snapshots(connection):
+    if connection.vendor != "mysql" or reads_snapshots(connection) or "RAND(" in where.text:
         return where
     if conditions.connector == "AND" and not conditions.negated:
         for one in conditions.children:
@@ -228,7 +229,7 @@ def _skip_locked_strangers(compiler: Any, model: Any, where: SQL) -> SQL:
     if len(found) > MYSQL_BATCH:
         return where
     match = found.match(connection.ops.quote_name(model._meta.db_table))
-    return match if "RAND(" in where.text else combine("AND", match, where)
+    return combine("AND", match, where)
 
 
 def _replace_joins(compiler: Any) -> None:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from tidegate.django.watches import Link, Watch
 
     _Values = dict[str, Any]
+    _Doomed = dict[tuple[str, ...], _Values | None]
 
 
 _shared: Final[ContextVar[Batch | None]] = ContextVar("tidegate batch", default=None)
@@ -204,30 +205,30 @@ class Tracker:
         self, reading: _Reading, row: Row, old: _Values, new: _Values | None, *, written: bool
     ) -> None:
         watch = reading.link.watch
-        doomed = self._list_doomed(watch)
-        if doomed and (told := doomed.get(_name_key(old, watch.events.keys))) is not None:
+        doomed, channels = self._list_doomed(watch), watch.events.list_channels
+        if doomed and (key := _name_key(old, watch.events.keys)) in doomed:
             # Django clears a row's relations before it deletes the row, and may delete its parent
             # first. Only the first of these statements still knows the row's channels.
-            channels = watch.events.list_channels(old)
-            if told.issuperset(channels):
+            first = doomed[key] = doomed[key] or old
+            if new is not None:
                 return
-            told.update(channels)
-            new = None
+            if not set(channels(old)) <= set(channels(first)):  # it has moved meanwhile
+                self.batch.get_changes(watch).add(old, None)
+            old = first
         elif self.origin.collector and not watch.bulk and not reading.deleting:
             return  # SET_NULL
         change = _Change(reading.time, old, new, written)
         self.batch.add(watch, reading.reader.identify(row), change)
 
-    def _list_doomed(self, watch: Watch) -> dict[tuple[str, ...], set[str]]:
-        """Return the rows that the running ``delete()`` removes, with the channels that know it."""
+    def _list_doomed(self, watch: Watch) -> _Doomed:
+        """Return the rows that the running ``delete()`` removes, with their first values read."""
         if (collector := self.origin.collector) is None:
             return {}
-        known: dict[Watch, dict[tuple[str, ...], set[str]]]
-        known = vars(collector).setdefault("_tidegate_doomed", {})
+        known: dict[Watch, _Doomed] = vars(collector).setdefault("_tidegate_doomed", {})
         if watch not in known:
             names = [one.attname for one in watch.model._meta.pk_fields]
             known[watch] = {
-                _name_key(vars(instance), names): set()
+                _name_key(vars(instance), names): None
                 for model, instances in collector.data.items()
                 if model._meta.concrete_model is watch.model
                 for instance in instances

@@ -1,0 +1,126 @@
+"""Finds what would send events to the wrong channel, or to none, without any error."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
+
+from django.apps import apps
+from django.db import Error, models
+
+from tidegate.django.databases import read_name
+from tidegate.django.keys import SQL, fetch
+from tidegate.django.statements import list_delete_links, list_update_links
+from tidegate.django.watches import Role, index_tables, list_watches
+from tidegate.live.collisions import find_collisions
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tidegate.django.watches import Link, Table
+
+
+# For one table: each foreign key's column and parent, and whether it deletes or only updates.
+_ACTIONS: Final = {
+    "postgresql": """
+        SELECT attname::text, parent.relname::text, confdeltype = 'c' FROM pg_constraint
+        JOIN pg_attribute ON attrelid = conrelid AND attnum = conkey[1]
+        JOIN pg_class parent ON parent.oid = confrelid
+        JOIN pg_class child ON child.oid = conrelid AND pg_table_is_visible(child.oid)
+        WHERE child.relname = %s AND confdeltype IN ('c', 'n', 'd')""",
+    "mysql": """
+        SELECT u.column_name, r.referenced_table_name, r.delete_rule = 'CASCADE'
+        FROM information_schema.referential_constraints r
+        JOIN information_schema.key_column_usage u
+            ON u.table_schema = DATABASE() AND u.table_name = r.table_name
+            AND u.constraint_name = r.constraint_name AND u.ordinal_position = 1
+        WHERE r.constraint_schema = DATABASE() AND r.table_name = %s
+            AND r.delete_rule NOT IN ('RESTRICT', 'NO ACTION')""",
+    "sqlite": """
+        SELECT "from", "table", on_delete = 'CASCADE' FROM pragma_foreign_key_list(%s)
+        WHERE seq = 0 AND on_delete NOT IN ('RESTRICT', 'NO ACTION')""",
+}
+
+
+def list_collisions() -> list[str]:
+    """Return a warning for each template, or pair of them, whose names are ambiguous."""
+    return find_collisions(
+        (template, {name: _find_type(source.field) for name, source in watch.sources.items()})
+        for watch in list_watches()
+        for template in watch.events.templates
+    )
+
+
+def leaves_deletes_to_database() -> bool:
+    """Return whether the models suggest that `list_unseen_cascades` could find something."""
+    return any(
+        getattr(field.remote_field, "on_delete", None) is models.DO_NOTHING
+        for table in index_tables().values()
+        for field in table.model._meta.local_concrete_fields
+    )
+
+
+def list_unseen_cascades(connection: Any) -> list[str]:
+    """Return a warning for each ``ON DELETE`` action that changes watched rows without events.
+
+    A database that cannot be reached has none.
+    """
+    if connection.vendor == "sqlite" and not (
+        connection.is_in_memory_db() or Path(read_name(connection)).exists()
+    ):
+        return []
+    try:
+        return [
+            f"Deleting a row of {parent!r} changes {child!r} through the database's ON DELETE "
+            f"action on {column!r}, which publishes no event. Declare the action on a ForeignKey, "
+            "with on_delete=CASCADE or SET_NULL (from Django 6.1, also DB_CASCADE or DB_SET_NULL)."
+            for child, column, parent in _find_unseen(connection)
+        ]
+    except Error:
+        return []
+
+
+def _find_unseen(connection: Any) -> Iterator[tuple[str, str, str]]:
+    tables = index_tables()
+    pending = [name for name, one in tables.items() if any(link.watch.bulk for link in one.links)]
+    for name in pending:
+        table = tables.get(name)
+        for column, parent, deletes in fetch(connection, SQL(_ACTIONS[connection.vendor], [name])):
+            if table and table.links:
+                links = list_delete_links(table) if deletes else list_update_links(table, {column})
+                if all(_is_on_path(link, column, tables.get(parent)) for link in links):
+                    continue
+            elif not deletes:
+                continue
+            if not _is_declared(name, column):
+                yield name, column, parent
+            elif deletes and parent not in pending:
+                pending.append(parent)  # the database may delete the parent too
+
+
+def _is_on_path(link: Link, column: str, parent: Table | None) -> bool:
+    """Return whether a delete of the parent reads this link's rows anyway."""
+    return not link.watch.bulk or any(
+        (other.watch, other.hops[:-1], other.hops[-1].column) == (link.watch, link.hops, column)
+        for other in (parent.links if parent else ())
+        if other.role is Role.PATH
+    )
+
+
+def _is_declared(table: str, column: str) -> bool:
+    return any(
+        field.column == column and field.remote_field.on_delete is not models.DO_NOTHING
+        for model in apps.get_models(include_auto_created=True)
+        if model._meta.db_table == table
+        for field in model._meta.local_concrete_fields
+        if field.remote_field
+    )
+
+
+def _find_type(field: Any) -> type:
+    while field.is_relation:
+        field = field.target_field
+    if isinstance(field, models.UUIDField):
+        return UUID
+    return int if isinstance(field, models.IntegerField) else str

@@ -1,0 +1,129 @@
+import uuid
+
+from django.db import models
+
+from tidegate.django import broadcasts
+
+
+class Team(models.Model):
+    owner = models.IntegerField(null=True)
+    title = models.CharField(max_length=20, default="")
+
+
+class Board(models.Model):
+    team = models.ForeignKey(Team, models.CASCADE, null=True)
+    title = models.CharField(max_length=20, default="")
+
+
+class Label(models.Model):
+    pass
+
+
+class CardQuerySet(models.QuerySet):
+    def finish(self):
+        return self.update(points=0)
+
+
+@broadcasts(["owner:{board.team.owner}", "lane:{lane}"], fields=["points"], ignore=["seen"])
+class Card(models.Model):
+    board = models.ForeignKey(Board, models.CASCADE, null=True)
+    lane = models.IntegerField(null=True)
+    slug = models.CharField(max_length=20, unique=True, null=True)
+    points = models.IntegerField(default=0)
+    seen = models.IntegerField(default=0)
+    cover = models.ForeignKey(Label, models.SET_NULL, null=True, related_name="covered")
+    labels = models.ManyToManyField(Label)
+    objects = CardQuerySet.as_manager()
+
+
+class Epic(Card):
+    size = models.IntegerField(default=0)
+
+
+@broadcasts("bugs:{board__team_id}:{severity}", ignore=["seen"])
+class Bug(Card):
+    severity = models.IntegerField(default=0)
+
+
+@broadcasts("comments:{card.board.team_id}")
+class Comment(models.Model):
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    card = models.ForeignKey(Card, models.CASCADE)
+    text = models.CharField(max_length=20, default="")
+
+
+@broadcasts("folder:{parent.owner}")
+class Folder(models.Model):
+    parent = models.ForeignKey("self", models.SET_NULL, null=True)
+    owner = models.IntegerField(default=0)
+
+
+@broadcasts("row:{row}")
+class Seat(models.Model):
+    pk = models.CompositePrimaryKey("row", "number")
+    row = models.IntegerField()
+    number = models.IntegerField()
+    price = models.IntegerField(default=0)
+
+
+class FragileField(models.TextField):
+    def from_db_value(self, value, *_):
+        if value == "corrupt":
+            raise ValueError(value)
+        return object() if value == "object" else value
+
+
+@broadcasts("notes:{team}:{member}", fields=["text", "due"])
+class Note(models.Model):
+    id = models.CharField(max_length=30, primary_key=True)
+    team = models.CharField(max_length=20, default="a")
+    member = models.CharField(max_length=20, default="b")
+    text = FragileField(default="")
+    due = models.DateField(null=True)
+
+
+@broadcasts("draft:{owner}", bulk=False)
+class Draft(models.Model):
+    owner = models.IntegerField()
+    board = models.ForeignKey(Board, models.CASCADE, null=True)
+    cover = models.ForeignKey(Label, models.SET_NULL, null=True, related_name="+")
+    labels = models.ManyToManyField(Label)
+
+
+class Log(models.Model):
+    text = models.TextField(default="")
+
+
+class Site(models.Model):
+    owner = models.IntegerField(default=0)
+
+
+class Region(models.Model):
+    pass
+
+
+@broadcasts("site:{site.owner}")
+class Probe(models.Model):
+    """The tests create its table, with ON DELETE CASCADE."""
+
+    site = models.ForeignKey(Site, models.DO_NOTHING)
+    region = models.ForeignKey(Region, models.DO_NOTHING, null=True)
+
+    class Meta:
+        managed = False
+
+
+if hasattr(models, "DB_CASCADE"):  # Django 6.1
+
+    class Forum(models.Model):
+        pass
+
+    class Topic(models.Model):
+        forum = models.ForeignKey(Forum, models.DB_CASCADE)
+
+    @broadcasts("author:{author}")
+    class Post(models.Model):
+        author = models.IntegerField()
+        topic = models.ForeignKey(Topic, models.DB_CASCADE, null=True)
+        reply_to = models.ForeignKey("self", models.DB_CASCADE, null=True)
+        quotes = models.ForeignKey(Topic, models.DB_SET_NULL, null=True, related_name="+")

@@ -1,0 +1,432 @@
+"""Each kind of write, and the events that it causes. Run by test_writes.py."""
+
+import json
+import threading
+import tracemalloc
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from django.core import checks
+from django.core.management import call_command
+from django.db import IntegrityError, connection, connections, migrations, models, transaction
+from django.db.migrations.state import ProjectState
+from django.db.models import Count, F, signals
+from django.db.models.functions import Lower, Random
+from django.test import TestCase, TransactionTestCase
+from django.test.utils import CaptureQueriesContext, isolate_apps
+
+from tidegate.django import broadcasts, publish, raw_sql, suppress, watches
+from tidegate.errors import ConfigError, SchemaMismatch
+from tidegate.testing import capture_published
+from writes import models as app
+from writes.models import (
+    Board,
+    Bug,
+    Card,
+    Comment,
+    Draft,
+    Epic,
+    Label,
+    Log,
+    Note,
+    Probe,
+    Region,
+    Seat,
+    Site,
+    Team,
+)
+
+
+@contextmanager
+def publishes(*expected):
+    with capture_published() as events:
+        yield events
+    found = Counter(f"{event.channel} {event.type}" for event in events)
+    assert found == Counter(expected), found
+
+
+def create_board(owner):
+    return Board.objects.create(team=Team.objects.create(owner=owner))
+
+
+def upsert(cards, *fields):
+    target = connection.features.supports_update_conflicts_with_target
+    unique = ["slug"] if target else None
+    return Card.objects.bulk_create(
+        cards, update_conflicts=True, update_fields=fields, unique_fields=unique
+    )
+
+
+def execute(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+
+
+class Statements(TestCase):
+    def test_update(self):
+        card = Card.objects.create(lane=1, points=3)
+        Card.objects.create(lane=2)
+        with publishes("lane:1 card.updated") as events:
+            assert Card.objects.filter(points=3).finish() == 1
+            assert Card.objects.filter(points=3).finish() == Card.objects.none().finish() == 0
+        assert events[0].data == {"id": card.pk, "points": 0}
+
+    def test_a_channel_that_a_row_leaves_gets_only_its_key(self):
+        card = Card.objects.create(lane=1)
+        with publishes("lane:1 card.updated", "lane:2 card.updated") as events:
+            Card.objects.update(lane=F("lane") + 1, points=5)
+        assert [event.data for event in events] == [{"id": card.pk}, {"id": card.pk, "points": 5}]
+
+    def test_a_random_condition_is_evaluated_once(self):
+        Card.objects.bulk_create(Card(lane=lane) for lane in range(60))
+        with capture_published() as events:
+            count = Card.objects.alias(dice=Random()).filter(dice__lt=0.5).update(points=1)
+        written = {f"lane:{card.lane}" for card in Card.objects.filter(points=1)}
+        assert {event.channel for event in events} == written
+        assert count == len(written)
+
+    def test_joins_and_aggregates(self):
+        card = Card.objects.create(board=create_board(1))
+        Comment.objects.create(card=card)
+        Card.objects.create(board=create_board(2))
+        with publishes("owner:1 card.updated"):
+            Card.objects.annotate(n=Count("comment")).filter(n=1).update(points=1)
+        with publishes(f"comments:{card.board.team_id} comment.deleted"):
+            assert Comment.objects.filter(card__board__team__owner=1).delete()[0] == 1
+
+    def test_a_new_primary_key(self):
+        Note.objects.create(id="it's 100%")
+        with publishes("notes:a:b note.deleted", "notes:a:b note.created") as events:
+            Note.objects.update(id=Lower(models.Value('"NEW\\')))
+        assert [event.data["id"] for event in events] == ["it's 100%", '"new\\']
+
+    def test_conflicts(self):
+        Card.objects.create(slug="a", lane=1)
+        with publishes("lane:3 card.created"):
+            cards = [Card(slug="a", lane=2), Card(slug="b", lane=3)]
+            Card.objects.bulk_create(cards, ignore_conflicts=True)
+            Card.objects.bulk_create(cards[:1], ignore_conflicts=True)
+        with publishes("lane:1 card.updated", "lane:4 card.updated", "lane:5 card.created"):
+            cards = upsert([Card(slug="a", lane=4), Card(slug="c", lane=5)], "lane")
+        if connection.features.can_return_rows_from_bulk_insert:
+            assert cards == [Card.objects.get(slug=slug) for slug in "ac"]
+        with publishes("lane:4 card.updated", "lane:5 card.updated"):
+            upsert([Card(slug="c", points=1), Card(slug="a", points=1)], "points")
+        with publishes("lane:6 card.created"):
+            upsert([Card(slug="a", seen=1), Card(lane=6)], "seen")
+
+    def test_a_failed_write_publishes_nothing(self):
+        Card.objects.bulk_create([Card(slug="a", lane=1), Card(lane=1)])
+        with publishes(), pytest.raises(IntegrityError), transaction.atomic():
+            Card.objects.update(slug="a")
+
+    def test_summaries(self):
+        with publishes("lane:1 card.changed", *["lane:2 card.created"] * 100) as events:
+            Card.objects.bulk_create([Card(lane=1) for _ in range(101)])
+            Card.objects.bulk_create([Card(lane=2) for _ in range(100)])
+        assert events[0].data == {"count": 101}
+        with publishes(*["lane:1 card.deleted"] * 101):
+            Card.objects.filter(lane=1).delete()
+
+    def test_large_statements(self):
+        board = create_board(1)
+        with suppress():
+            Card.objects.bulk_create(Card(board=board, lane=n // 2999) for n in range(3000))
+            Seat.objects.bulk_create(Seat(row=1, number=n) for n in range(1500))
+        with publishes("owner:1 card.changed", "lane:0 card.changed", "lane:1 card.updated") as got:
+            assert Card.objects.update(points=1) == 3000
+        assert [event.data.get("count") for event in got] == [3000, 2999, None]
+        assert got[2].data["points"] == 1
+        with publishes("owner:1 card.changed", "owner:2 card.changed") as got:
+            Team.objects.update(owner=2)
+        assert [event.data for event in got] == [{"count": 3000}] * 2
+        with publishes("row:1 seat.changed") as got:
+            assert Seat.objects.update(price=1) == 1500
+        assert got[0].data == {"count": 1500}
+
+    def test_memory_is_flat_on_postgresql(self):
+        if connection.vendor == "postgresql":
+            peaks = []
+            for lane, rows in enumerate([12_000, 36_000]):
+                with suppress():
+                    execute(
+                        f"INSERT INTO writes_card (lane, points, seen) "
+                        f"SELECT {lane}, 0, 0 FROM generate_series(1, {rows})"
+                    )
+                tracemalloc.start()
+                assert Card.objects.filter(lane=lane).update(lane=9) == rows
+                peaks.append(tracemalloc.get_traced_memory()[1])
+                tracemalloc.stop()
+            assert peaks[1] < 1.5 * peaks[0]
+
+    def test_mysql_splits_long_lists_of_keys(self):
+        Card.objects.bulk_create(Card(lane=1) for _ in range(5))
+        with (
+            mock.patch("tidegate.django.statements.MYSQL_BATCH", 2),
+            publishes(*["lane:1 card.updated"] * 5),
+        ):
+            assert Card.objects.update(points=F("points") + 1) == 5
+        assert {card.points for card in Card.objects.all()} == {1}
+
+    def test_unwatched_writes_add_no_sql(self):
+        team = Team.objects.create()
+        with self.assertNumQueries(4):
+            Log.objects.create()
+            Log.objects.update(text="a")
+            Log.objects.all().delete()
+            Team.objects.filter(pk=team.pk).update(title="a")
+
+    def test_reads_of_a_save(self):
+        card = Card.objects.create(board=create_board(1))
+        for instance, most in (Comment.objects.create(card=card), 3), (card.board, 1):
+            with CaptureQueriesContext(connection) as queries:
+                instance.save()
+            assert sum(one["sql"].startswith("SELECT") for one in queries) <= most
+
+
+class Relations(TestCase):
+    def test_many_to_many(self):
+        card, label = Card.objects.create(lane=1), Label.objects.create()
+        for write in card.labels.add, card.labels.remove, lambda one: one.card_set.add(card):
+            with publishes("lane:1 card.updated"):
+                write(label)
+        with publishes():
+            card.labels.add(label)
+        with publishes("lane:1 card.updated"):
+            label.delete()
+
+    def test_set_null(self):
+        card = Card.objects.create(lane=1, cover=Label.objects.create())
+        with publishes("lane:1 card.updated"):
+            card.cover.delete()
+
+    def test_a_parent_moves(self):
+        card = Card.objects.create(board=create_board(1), lane=1)
+        with publishes():
+            card.board.team.save()
+        with publishes("owner:1 card.updated", "owner:2 card.updated"):
+            card.board.team.owner = 2
+            card.board.team.save()
+
+    def test_a_deleted_row_publishes_only_that(self):
+        label, board = Label.objects.create(), create_board(1)
+        card = Epic.objects.create(board=board, lane=1)
+        card.labels.add(label)
+        Comment.objects.create(card=card)
+        comments = f"comments:{board.team_id} comment.deleted"
+        with publishes("owner:1 card.deleted", "lane:1 card.deleted", comments):
+            board.team.delete()
+
+    def test_inherited_tables_publish_once(self):
+        board = create_board(None)
+        old, new = (f"bugs:{board.team_id}:{severity}" for severity in (0, 1))
+        with publishes(f"{old} bug.created"):
+            bug = Bug.objects.create(board=board)
+        with publishes(f"{old} bug.updated"):
+            Card.objects.filter(pk=bug.pk).update(points=1)
+        with publishes(f"{old} bug.updated", f"{new} bug.updated", "lane:1 card.updated"):
+            assert Bug.objects.update(lane=1, severity=1) == 1
+        with publishes(f"{new} bug.updated", f"{old} bug.updated", "lane:1 card.updated"):
+            bug.lane = 1
+            bug.save()
+
+    def test_a_save_precedes_its_receivers(self):
+        def announce(**_):
+            publish("a", "b")
+
+        signals.post_save.connect(announce, Epic)
+        self.addCleanup(signals.post_save.disconnect, announce, Epic)
+        with capture_published() as events:
+            Epic.objects.create(lane=1)
+        assert [event.type for event in events] == ["card.created", "b"]
+
+    def test_a_child_that_precedes_its_parent(self):
+        if connection.features.can_defer_constraint_checks:
+            Card.objects.create(board_id=900)
+            with publishes("owner:1 card.updated"):
+                Board.objects.create(pk=900, team=Team.objects.create(owner=1))
+
+    if hasattr(app, "Post"):
+
+        def test_declared_database_cascades(self):
+            topic = app.Topic.objects.create(forum=app.Forum.objects.create())
+            first = app.Post.objects.create(author=1, topic=topic)
+            second = app.Post.objects.create(author=2, reply_to=first)
+            app.Post.objects.create(author=3, reply_to=second)
+            app.Post.objects.create(author=4, quotes=topic)
+            app.Post.objects.create(author=5)
+            deleted = [f"author:{author} post.deleted" for author in (1, 2, 3)]
+            with publishes(*deleted, "author:4 post.updated"):
+                topic.forum.delete()
+
+
+class Values(TestCase):
+    def test_colons_are_escaped(self):
+        with publishes("notes:a%3Ab:c note.created", "notes:a:b%3Ac note.created"):
+            Note.objects.create(id="1", team="a:b", member="c")
+            Note.objects.create(id="2", team="a", member="b:c")
+
+    def test_bad_values_leave_the_key(self):
+        Note.objects.create(id="1")
+        writes = [{"text": text} for text in ("corrupt", "object", "x" * 1_100_000)]
+        if connection.vendor == "postgresql":
+            writes.append({"text": "", "due": models.expressions.RawSQL("'infinity'", [])})
+        with self.assertLogs("tidegate.live") as logs, capture_published() as events:
+            for values in writes:
+                assert Note.objects.update(**values) == 1
+        assert [event.data for event in events] == [{"id": "1"}] * len(writes), events
+        assert len(logs.output) == 1
+        if connection.vendor == "sqlite":
+            with publishes("notes:a:b note.updated"):
+                Note.objects.update(text=models.expressions.RawSQL("CAST(X'FF' AS TEXT)", []))
+
+    def test_ignore(self):
+        card = Epic.objects.create(lane=1)
+        with publishes():
+            with self.assertNumQueries(1):
+                Card.objects.update(seen=1)
+            card.seen = 2
+            card.save()
+        with publishes("lane:1 card.updated"):
+            card.seen = card.size = 3
+            card.save()
+
+    def test_suppress(self):
+        with publishes("a b"), suppress():
+            Card.objects.create(lane=1).delete()
+            publish("a", "b")
+
+    def test_without_bulk(self):
+        label, board = Label.objects.create(), create_board(1)
+        with publishes("draft:1 draft.created", "draft:1 draft.updated"):
+            draft = Draft.objects.create(owner=1, cover=label, board=board)
+            draft.save()
+        with publishes(), self.assertNoLogs("tidegate.live"):
+            Draft.objects.update(owner=2)
+            Draft.objects.bulk_create([Draft(owner=1)])
+            draft.labels.add(label)
+            label.delete()
+            execute("UPDATE writes_draft SET cover_id = NULL")
+        with publishes("draft:2 draft.deleted"):
+            board.delete()
+
+    @isolate_apps("writes")
+    def test_mistakes_are_named(self):
+        class Line(models.Model):
+            board = models.ForeignKey(Board, models.CASCADE)
+            text = models.TextField()
+
+        for channel, options, message in [
+            ("a:{board.missing}", {}, "Board has no column 'missing'"),
+            ("a:{text.length}", {}, "not a ForeignKey"),
+            ("a:{board.card.lane}", {}, "Board has no column 'card'"),
+            ("a:{board.team}", {"ignore": ["board_id"]}, "cannot ignore 'board'"),
+            ("a", {"ignore": ["missing"]}, "no column 'missing'"),
+        ]:
+            with pytest.raises(ConfigError, match=message):
+                broadcasts(channel, **options)(Line)
+
+    def test_colliding_templates_are_reported(self):
+        assert not checks.run_checks(tags=["tidegate"])[1:]  # besides the missing URLs
+        options = {"fields": [], "name": None, "ignore": [], "bulk": True}
+        watch = watches.Watch(Note, ["user:{team}", "user:{team}:billing"], **options)
+        with mock.patch("tidegate.django.hazards.list_watches", return_value=[watch]):
+            assert "tidegate.W004" in [one.id for one in checks.run_checks(tags=["tidegate"])]
+
+
+class Commits(TransactionTestCase):
+    def setUp(self):
+        raw_sql._warned.clear()
+
+    def test_the_first_statement_of_a_thread(self):
+        Card.objects.create(lane=1)
+
+        def write():
+            Card.objects.update(points=1)
+            connections.close_all()
+
+        with publishes("lane:1 card.updated"):
+            (thread := threading.Thread(target=write)).start()
+            thread.join(60)
+
+    async def test_async(self):
+        with publishes("lane:1 card.created", "lane:1 card.updated"):
+            await Card.objects.abulk_create([Card(lane=1)])
+            await Card.objects.aupdate(points=1)
+
+    def test_raw_sql_warns_once(self):
+        with self.assertLogs("tidegate.live") as logs:
+            for _ in range(2):
+                with transaction.atomic():
+                    Card.objects.create(lane=1)
+                    execute("UPDATE writes_card SET points = 1")
+        assert len(logs.output) == 1
+        assert "'writes_card'" in logs.output[0]
+
+    def test_raw_sql_that_needs_no_warning(self):
+        with self.assertNoLogs("tidegate.live"):
+            execute("DELETE FROM writes_log")
+            execute("UPDATE writes_team SET title = 'a'")
+            steps = [lambda: execute("DELETE FROM writes_card"), lambda: publish("a", "b")]
+            for ordered in steps, steps[::-1]:
+                with transaction.atomic():
+                    for step in ordered:
+                        step()
+            with transaction.atomic():
+                steps[0]()
+                transaction.set_rollback(True)
+            with suppress():
+                steps[0]()
+        with self.assertLogs("tidegate.live"):
+            steps[0]()
+
+    def test_undeclared_database_cascades(self):
+        execute(
+            "CREATE TABLE writes_probe (id bigint PRIMARY KEY, site_id bigint, region_id bigint, "
+            "FOREIGN KEY (site_id) REFERENCES writes_site (id) ON DELETE CASCADE, "
+            "FOREIGN KEY (region_id) REFERENCES writes_region (id) ON DELETE CASCADE)"
+        )
+        self.addCleanup(execute, "DROP TABLE writes_probe")
+        (warning,) = [one for one in checks.run_checks() if one.id == "tidegate.W005"]
+        assert "'writes_region' changes 'writes_probe'" in warning.msg
+        site = Site.objects.create(owner=1)
+        Probe.objects.create(pk=1, site=site, region=Region.objects.create())
+        with publishes("site:1 probe.deleted"):
+            site.delete()
+
+    def migrate(self, write):
+        migration = migrations.Migration("seed", "writes")
+        migration.operations = [migrations.RunPython(lambda apps, _: write(apps))]
+        with connection.schema_editor() as editor:
+            migration.apply(ProjectState.from_apps(Card._meta.apps), editor)
+
+    @contextmanager
+    def renamed(self, statement):
+        execute(statement.format("", "_old"))
+        try:
+            yield
+        finally:
+            execute(statement.format("_old", ""))
+
+    def test_migrations_and_fixtures_on_older_schemas(self):
+        def seed(apps):
+            for model in apps.get_model("writes", "Card"), Card:
+                model.objects.create(lane=1)
+                model.objects.filter(points=0).update(points=1)
+            call_command("loaddata", "cards.json", verbosity=0)
+
+        fixture = [{"model": "writes.card", "pk": 5000, "fields": {"lane": 2, "points": 1}}]
+        Path("cards.json").write_text(json.dumps(fixture))
+        with publishes(*["lane:1 card.created", "lane:1 card.updated"] * 2, "lane:2 card.created"):
+            self.migrate(seed)
+        outbox = "ALTER TABLE tidegate_outbox{} RENAME TO tidegate_outbox{}"
+        for statement in outbox, "ALTER TABLE writes_team RENAME COLUMN owner{} TO owner{}":
+            with self.renamed(statement), publishes():
+                self.migrate(seed)
+                call_command("loaddata", "cards.json", verbosity=0)
+        with self.renamed(outbox), pytest.raises(SchemaMismatch):
+            Card.objects.update(points=2)
+        assert Card.objects.filter(points=1).count() == 7

@@ -1,0 +1,302 @@
+"""Random writes, with the tables as the truth. Run by test_writes.py."""
+
+import json
+import os
+import random
+import threading
+from collections import defaultdict
+from contextlib import suppress
+
+from django.core.exceptions import ObjectDoesNotExist
+from django.db import DatabaseError, IntegrityError, connection, connections, transaction
+from django.db.models import F
+from django.test import TestCase, TransactionTestCase
+
+from tidegate.testing import capture_published
+from writes.models import Board, Bug, Card, Comment, Epic, Folder, Label, Seat, Team
+from writes.test_examples import create_board, publishes, upsert
+
+STEPS = int(os.environ.get("STEPS", "150"))
+SEED = int(os.environ.get("SEED", "1"))
+
+
+def read_channels():
+    """Return each channel's rows, by ordinary queries with joins."""
+    found = defaultdict(set)
+    labels = defaultdict(frozenset)
+    for card, label in Card.labels.through.objects.values_list("card", "label"):
+        labels[card] |= {label}
+    columns = ["pk", "board", "lane", "slug", "points", "cover", "epic__size", "bug__severity"]
+    for owner, team, *row in Card.objects.values_list(
+        "board__team__owner", "board__team", *columns
+    ):
+        values = (*row, labels[row[0]])
+        for channel in f"owner:{owner}", f"lane:{row[2]}", f"bugs:{team}:{row[-1]}":
+            found[channel].add(values)
+    for prefix, path, model in [
+        ("comments", "card__board__team", Comment),
+        ("folder", "parent__owner", Folder),
+        ("row", "row", Seat),
+    ]:
+        own = [field.attname for field in model._meta.concrete_fields]
+        for row in model.objects.annotate(channel=F(path)).values_list("channel", *own):
+            found[f"{prefix}:{row[0]}"].add(row)
+    return {channel: rows for channel, rows in found.items() if "None" not in channel}
+
+
+def read_outbox():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT channels, event_type, frame FROM tidegate_outbox ORDER BY id")
+        return [(*row, json.loads(bytes(frame))["data"]) for *row, frame in cursor.fetchall()]
+
+
+class Writer:
+    """Every write assigns a new value, so a channel is touched exactly if its rows differ."""
+
+    def __init__(self, seed):
+        self.random = random.Random(seed)
+        self.writes = [getattr(self, name) for name in dir(self) if name.startswith("write_")]
+
+    def small(self):
+        return self.random.randrange(4)
+
+    def fresh(self):
+        return self.random.randrange(2**30)
+
+    def pick(self, model):
+        rows = list(model.objects.order_by("pk"))
+        if not rows:
+            raise model.DoesNotExist
+        return self.random.choice(rows)
+
+    def maybe(self, model):
+        return self.pick(model) if self.small() else None
+
+    def values(self):
+        return {"lane": self.small() or None, "board": self.maybe(Board), "points": self.fresh()}
+
+    def build_cards(self):
+        slugs = self.random.sample("abcdefgh", 3)
+        return [Card(slug=slug, **self.values()) for slug in slugs[: self.small() or 1]]
+
+    def choose_cards(self):
+        model = self.random.choice([Card, Card, Epic, Bug])
+        name = self.random.choice(["lane", "lane__gt", "board__team__owner"])
+        return model.objects.filter(**{name: self.small()})
+
+    def write_parents(self):
+        Board.objects.create(team=Team.objects.create(owner=self.small()))
+        Label.objects.create()
+
+    def write_create(self):
+        model = self.random.choice([Card, Epic, Bug])
+        model.objects.create(cover=self.maybe(Label), **self.values())
+
+    def write_create_children(self):
+        card = self.pick(Card)
+        Comment.objects.bulk_create([Comment(card=card), Comment(card=self.pick(Card))])
+        Bug.objects.create(**self.values()).comment_set.create()
+
+    def write_save(self):
+        card = self.pick(self.random.choice([Card, Epic, Bug]))
+        for name, value in (self.values() | {"severity": self.small()}).items():
+            setattr(card, name, value)
+        card.save(update_fields=self.random.choice([None, ["points"], ["board", "points"]]))
+
+    def write_update(self):
+        values = {name: one for name, one in self.values().items() if self.small() < 2}
+        self.choose_cards().update(**values | {"points": self.fresh()})
+
+    def write_inherited(self):
+        Epic.objects.filter(lane=self.small()).update(size=self.fresh())
+        Bug.objects.filter(lane=self.small()).update(severity=self.small(), **self.values())
+
+    def write_ignored(self):
+        self.choose_cards().update(seen=self.fresh())
+
+    def write_bulk_create(self):
+        Card.objects.bulk_create(self.build_cards(), ignore_conflicts=True)
+        Card.objects.bulk_create([Card(**self.values()), Card(**self.values())])
+
+    def write_upsert(self):
+        upsert(self.build_cards(), "points", self.random.choice(["lane", "board"]))
+
+    def write_bulk_update(self):
+        keys = {self.pick(Card).pk for _ in range(3)}
+        cards = [Card(pk=key, **self.values()) for key in sorted(keys)]
+        Card.objects.bulk_update(cards, ["lane", "board", "points"], batch_size=2)
+
+    def write_update_or_create(self):
+        Card.objects.update_or_create(slug=self.random.choice("abc"), defaults=self.values())
+
+    def write_related_manager(self):
+        board, card = self.pick(Board), self.pick(Card)
+        if card.board_id != board.pk:
+            self.random.choice([lambda: board.card_set.add(card), board.card_set.clear])()
+
+    def write_labels(self):
+        card, label = self.pick(Card), self.pick(Label)
+        self.random.choice(
+            [
+                lambda: card.labels.add(label),
+                lambda: label.card_set.add(card, self.pick(Card)),
+                lambda: card.labels.set([label]),
+                lambda: card.labels.remove(label),
+                label.card_set.clear,
+            ]
+        )()
+
+    def write_move_board(self):
+        board = self.pick(Board)
+        board.team = self.maybe(Team)
+        board.save()
+
+    def write_move_teams(self):
+        Team.objects.filter(owner=self.small()).update(owner=self.small())
+
+    def write_comments(self):
+        Comment.objects.filter(card__lane=self.small()).update(
+            card=self.pick(Card), text=str(self.fresh())
+        )
+
+    def write_delete(self):
+        self.pick(self.random.choice([Team, Board, Label, Card, Epic, Bug, Folder])).delete()
+
+    def write_delete_many(self):
+        rows = [self.choose_cards(), Comment.objects.filter(card__board__team__owner=self.small())]
+        self.random.choice(rows).delete()
+
+    def write_folder(self):
+        Folder.objects.create(parent=self.maybe(Folder), owner=self.small())
+
+    def write_folders(self):
+        old = self.small()
+        Folder.objects.filter(owner=old).update(owner=(old + 1) % 4, parent=self.maybe(Folder))
+
+    def write_seats(self):
+        seats = [Seat(row=self.small(), number=self.small()) for _ in range(2)]
+        self.random.choice(
+            [
+                lambda: Seat.objects.bulk_create(seats, ignore_conflicts=True),
+                lambda: Seat.objects.filter(number=self.small()).update(price=self.fresh()),
+                lambda: Seat.objects.filter(row=self.small()).update(row=self.fresh()),
+                Seat.objects.filter(number=self.small()).delete,
+            ]
+        )()
+
+
+class RandomWrites(TestCase):
+    def test_exactly_the_changed_channels_are_notified(self):
+        writer, before, changes = Writer(SEED), {}, 0
+        for step in range(STEPS):
+            write = writer.random.choice(writer.writes) if step > 3 else writer.write_parents
+            with capture_published() as events, suppress(ObjectDoesNotExist), transaction.atomic():
+                write()
+            after = read_channels()
+            changed = {name for name in {*before, *after} if before.get(name) != after.get(name)}
+            notified = {event.channel for event in events}
+            assert notified == changed, (SEED, step, write.__name__, notified ^ changed, events)
+            before, changes = after, changes + len(changed)
+        assert changes > STEPS / 2
+
+
+def start_thread(work, *arguments):
+    def run():
+        try:
+            work(*arguments)
+        except BaseException as error:  # noqa: BLE001 - raised again by join
+            errors.append(error)
+        finally:
+            connections.close_all()
+
+    def join():
+        thread.join(120)
+        assert not thread.is_alive()
+        for error in errors:
+            raise error
+
+    errors, thread = [], threading.Thread(target=run)
+    thread.start()
+    return join
+
+
+class ConcurrentWrites(TransactionTestCase):
+    def before_statement(self, verb, work):
+        """Let another connection commit between the lock and the statement."""
+        pending = [work]
+
+        def interrupt(execute, sql, *arguments):
+            if sql.startswith(verb) and "writes_card" in sql and pending:
+                start_thread(pending.pop())()
+            return execute(sql, *arguments)
+
+        return connection.execute_wrapper(interrupt)
+
+    def test_writers_leave_no_channel_stale(self):
+        """A client that applies the events in the outbox's order ends with the table's rows."""
+        boards = [create_board(owner) for owner in range(4)]
+
+        def write_many(seed):
+            writer = Writer(seed)
+            names = ["create", "save", "update", "bulk_create", "upsert", "bulk_update"]
+            writes = [getattr(writer, f"write_{name}") for name in [*names, "delete_many"]]
+            for _ in range(STEPS // 4):
+                try:
+                    with suppress(ObjectDoesNotExist, IntegrityError), transaction.atomic():
+                        writer.random.choice(writes)()
+                except DatabaseError as error:  # the application's own, on unordered rows
+                    if not any(text in str(error) for text in ("eadlock", "did not affect")):
+                        raise
+
+        Label.objects.create()
+        with connection.cursor() as cursor:
+            cursor.execute("DELETE FROM tidegate_outbox")
+        for join in [start_thread(write_many, SEED * 10 + n) for n in range(4)]:
+            join()
+        shown = defaultdict(dict)
+        for channel, action, data in read_outbox():
+            if action == "card.deleted" or "points" not in data:
+                shown[channel].pop(data.get("id"), None)
+            else:
+                shown[channel][data["id"]] = data["points"]
+        cards = Card.objects.values_list("pk", "points")
+        for n in range(len(boards)):
+            assert shown[f"lane:{n}"] == dict(cards.filter(lane=n)), shown
+            assert shown[f"owner:{n}"] == dict(cards.filter(board__team__owner=n))
+        assert any(shown.values())
+
+    if connection.vendor != "sqlite":  # which has one writer at a time
+
+        def test_a_row_that_starts_to_match(self):
+            Card.objects.bulk_create([Card(lane=1, points=1), Card(lane=2)])
+
+            def join_in():
+                Card.objects.filter(lane=2).update(points=1)
+
+            with capture_published() as events, self.before_statement("UPDATE", join_in):
+                count = Card.objects.filter(points=1).update(points=5)
+            written = {f"lane:{card.lane}" for card in Card.objects.filter(points=5)}
+            assert {event.channel for event in events if event.data["points"] == 5} == written
+            assert count == len(written)
+
+        def test_a_row_that_starts_to_conflict(self):
+            with (
+                publishes("lane:1 card.created", "lane:1 card.updated", "lane:2 card.updated"),
+                self.before_statement("INSERT", lambda: Card.objects.create(slug="a", lane=1)),
+            ):
+                upsert([Card(slug="a", lane=2)], "lane")
+
+        def test_other_rows_stay_unlocked(self):
+            board = create_board(1)
+            card, _ = (Card.objects.create(board=board, lane=lane) for lane in (1, 2))
+
+            def write_others():
+                Team.objects.update(owner=2)
+                board.save()
+                assert Card.objects.filter(lane=2).update(points=2) == 1
+                if connection.vendor == "postgresql":
+                    Comment.objects.create(card=card)  # its foreign key shares the card's lock
+
+            with transaction.atomic():
+                Card.objects.filter(board__team__owner=1, lane=1).update(points=1)
+                start_thread(write_others)()
