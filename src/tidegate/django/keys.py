@@ -88,16 +88,21 @@ class StoredKeys(Keys):
         return int(self._count)
 
     def match(self, alias: str) -> SQL:
-        """Return the condition for these rows, by which the planner can also find them."""
-        arrays = ", ".join(f"unnest({array})" for array in self._arrays)
-        return SQL(f"{self._qualify(alias)} IN (SELECT {arrays})")
+        """Return the condition for these rows, for a query that has no other."""
+        if len(self._arrays) > 1:
+            return self.narrow(alias, complete=False)
+        kind = self._arrays[0].rpartition("::")[2]
+        return SQL(f"{self._qualify(alias)} = ANY((SELECT {self._arrays[0]})::{kind})")
 
-    def filter(self, alias: str) -> SQL:
-        """Return a condition to add to one that finds these rows, without changing its plan.
+    def narrow(self, alias: str, *, complete: bool) -> SQL:
+        """Return a condition to add to others, which are ``complete`` if they find these rows.
 
-        In this form PostgreSQL always builds a hash table. A join could take quadratic time if the
-        table's statistics are stale.
+        It then leaves their plan alone, and PostgreSQL always builds a hash table for it. An array
+        or a join could take quadratic time.
         """
+        if not complete:
+            arrays = ", ".join(f"unnest({array})" for array in self._arrays)
+            return SQL(f"{self._qualify(alias)} IN (SELECT {arrays})")
         arrays = ", ".join(f"unnest((SELECT {array}))" for array in self._arrays)
         return SQL(f"({self._qualify(alias)} IN (SELECT {arrays})) IS TRUE")
 

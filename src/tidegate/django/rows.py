@@ -123,7 +123,8 @@ class Reader:
         """
         name = f"tidegate_{next(_cursor_numbers)}"
         select = self._build_query(self._follow(keys), sent=False)
-        with run(self._connection, SQL(f"DECLARE {name} CURSOR FOR {select.text}", select.params)):
+        declare = f"DECLARE {name} CURSOR FOR {select.text}"
+        with run(self._connection, SQL(declare, select.params)):
             return self._fetch_chunks(name)
 
     def _fetch_chunks(self, cursor: str) -> Iterator[list[Row]]:
@@ -201,6 +202,7 @@ class Snapshot:
 
     def __init__(self, reader: Reader, keys: Keys, *, may_stream: bool) -> None:
         may_stream = may_stream and keys.connection.vendor == "postgresql"
-        rows = reader.read(keys, MAX_IN_MEMORY + 1 if may_stream else None)
-        self.streamed = may_stream and len(rows) > MAX_IN_MEMORY
+        large = may_stream and len(keys) > MAX_IN_MEMORY
+        rows = [] if large else reader.read(keys, MAX_IN_MEMORY + 1 if may_stream else None)
+        self.streamed = large or (may_stream and len(rows) > MAX_IN_MEMORY)
         self.chunks = reader.stream(keys) if self.streamed else iter([rows])

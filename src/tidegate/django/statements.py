@@ -191,10 +191,10 @@ def _narrow(compiler: Any, keys: Keys) -> Iterator[None]:
     # may not be unique. The others, such as a random sample, could choose other rows this time.
     kept = [one for one in conditions if not meta.managed or _is_repeatable(one)]
     table = compiler.connection.ops.quote_name(meta.db_table)
-    complete = isinstance(keys, StoredKeys) and len(kept) == len(conditions)
-    text, params = (
-        keys.filter(table) if isinstance(keys, StoredKeys) and complete else keys.match(table)
-    )
+    if isinstance(keys, StoredKeys):
+        text, params = keys.narrow(table, complete=len(kept) == len(conditions))
+    else:
+        text, params = keys.match(table)
     query.where = WhereNode([*kept, ExtraWhere([text], list(params))])
     try:
         yield

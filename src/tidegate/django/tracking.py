@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import itertools
-from collections import Counter
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.django.keys import StoredKeys
 from tidegate.django.publishing import write_frames
 from tidegate.django.raw_sql import in_orm
 from tidegate.django.rows import Reader, Snapshot
@@ -16,7 +16,7 @@ from tidegate.django.watches import Role
 from tidegate.live.models import MAX_ROW_EVENTS, ChangeSet
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from tidegate.django.keys import Keys
     from tidegate.django.origins import Origin
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from tidegate.django.watches import Link, Watch
 
     _Values = dict[str, Any]
+    _Pair = tuple[Row, Row, bool]
+    """A row before and after a statement, and whether the row itself has changed."""
     _Doomed = dict[tuple[str, ...], _Values | None]
 
 
@@ -118,6 +120,8 @@ class _Reading:
     time: int = 0
     old: Snapshot | None = None
     """Not read if the statement can change neither the rows' channels nor which rows these are."""
+    uncounted: list[Row] | None = None
+    """For such a statement with stored keys, the rows that no summary will replace."""
 
 
 class Tracker:
@@ -147,6 +151,9 @@ class Tracker:
             if whole or moving or compared or (link.hops and link.hops[-1].target in columns):
                 may_stream = batch.summarize and not batch.merges and not whole
                 reading.old = Snapshot(reader, keys, may_stream=may_stream)
+            elif isinstance(keys, StoredKeys) and not batch.merges:
+                # Counting is much faster before the statement doubles the table's row versions.
+                reading.uncounted = self._count_unmoved(reading, reader.stream(keys))
             self._readings.append(reading)
 
     def read_after(self, *, gone: Keys | None = None) -> None:
@@ -174,32 +181,63 @@ class Tracker:
 
     def _add_touched(self, reading: _Reading) -> None:
         reader, batch = reading.reader, self.batch
-        reading.time, overflow = next(_times), _Overflow(batch, reading)
-        now = Snapshot(reader, reading.keys, may_stream=batch.summarize and not batch.merges)
-        for chunk in now.chunks:
-            rows = [row for row in chunk if overflow.admit(row, row)]
-            for row in reader.read_again(rows) if now.streamed else rows:
-                values = reader.decode(row)
-                self._add(reading, row, values, values, written=True)
-        overflow.count()
+        reading.time = next(_times)
+        rows, partial = reading.uncounted, True
+        if rows is None:
+            now = Snapshot(reader, reading.keys, may_stream=batch.summarize and not batch.merges)
+            rows, partial = self._count_unmoved(reading, now.chunks), now.streamed
+        for row in reader.read_again(rows) if partial else rows:
+            values = reader.decode(row)
+            self._add(reading, row, values, values, written=True)
+
+    def _count_unmoved(self, reading: _Reading, chunks: Iterable[list[Row]]) -> list[Row]:
+        pairs = ((row, row, True) for chunk in chunks for row in chunk)
+        return [row for row, _, _ in self._count_large_groups(reading, pairs)]
 
     def _add_compared(self, reading: _Reading, before: Snapshot, *, deleted: bool) -> None:
         reader, role = reading.reader, reading.link.role
-        overflow = _Overflow(self.batch, reading)
-        for chunk in before.chunks:
-            after = {
-                reader.identify(row): row for row in reader.read_again(() if deleted else chunk)
-            }
-            for old in chunk:
-                if (new := after.get(reader.identify(old))) is None:
-                    # Otherwise the row was not locked, and whoever deleted it has published that.
-                    if reading.deleting or role is Role.OWN:
+
+        def list_pairs() -> Iterator[_Pair]:
+            for chunk in before.chunks:
+                current = () if deleted else reader.read_again(chunk)
+                after = {reader.identify(row): row for row in current}
+                for old in chunk:
+                    if (new := after.get(reader.identify(old))) is not None:
+                        yield old, new, role is not Role.PATH and reader.differs(old, new)
+                    elif reading.deleting or role is Role.OWN:
+                        # Any other row was not locked, and whoever deleted it has published that.
                         self._add(reading, old, reader.decode(old), None, written=True)
-                    continue
-                written = role is not Role.PATH and reader.differs(old, new)
-                if overflow.admit(old, new, moved=not written):
-                    self._add(reading, old, reader.decode(old), reader.decode(new), written=written)
-        overflow.count()
+
+        for old, new, written in self._count_large_groups(reading, list_pairs()):
+            self._add(reading, old, reader.decode(old), reader.decode(new), written=written)
+
+    def _count_large_groups(self, reading: _Reading, pairs: Iterable[_Pair]) -> Iterable[_Pair]:
+        """Return the rows that need adding, and only count those that a summary will replace.
+
+        Rows with the same old and new channels form a group. One row stands for a large group, so
+        the others are neither kept nor decoded.
+        """
+        if not self.batch.summarize or self.batch.merges:
+            return pairs
+        reader, kept = reading.reader, []
+        sizes: dict[tuple[str, str, bool], int] = {}
+        for pair in pairs:
+            old, new, written = pair
+            group = (
+                before := reader.sign(old),
+                before if new is old else reader.sign(new),
+                written,
+            )
+            size = sizes[group] = sizes.get(group, 0) + 1
+            if size <= MAX_ROW_EVENTS:
+                kept.append((group, pair, size == 1))
+        for group, (old, new, written), first in kept:
+            if first and sizes[group] > MAX_ROW_EVENTS:
+                changes = self.batch.get_changes(reading.link.watch)
+                values = reader.decode(old), reader.decode(new)
+                (changes.add if written else changes.add_move)(*values)
+                changes.count(*values, sizes[group] - 1, moved=not written)
+        return [pair for group, pair, _ in kept if sizes[group] <= MAX_ROW_EVENTS]
 
     def _add(
         self, reading: _Reading, row: Row, old: _Values, new: _Values | None, *, written: bool
@@ -234,34 +272,6 @@ class Tracker:
                 for instance in instances
             }
         return known[watch]
-
-
-class _Overflow:
-    """Only counts the rows of channels that will get a summary, because decoding them is slow."""
-
-    def __init__(self, batch: Batch, reading: _Reading) -> None:
-        self._batch, self._reading, self._sign = batch, reading, reading.reader.sign
-        self._active = batch.summarize and not batch.merges
-        self._counts: Counter[tuple[str, str, bool]] = Counter()
-        self._samples: dict[tuple[str, str, bool], tuple[Row, Row]] = {}
-
-    def admit(self, old: Row, new: Row, *, moved: bool = False) -> bool:
-        """Return whether the caller must add this row itself."""
-        if not self._active:
-            return True
-        kind = (before := self._sign(old), before if new is old else self._sign(new), moved)
-        count = self._counts[kind] = self._counts[kind] + 1
-        if count <= MAX_ROW_EVENTS + 1:
-            return True
-        self._samples[kind] = old, new
-        return False
-
-    def count(self) -> None:
-        """Add the rows that were not admitted."""
-        for kind, rows in self._samples.items():
-            old, new = map(self._reading.reader.decode, rows)
-            changes = self._batch.get_changes(self._reading.link.watch)
-            changes.count(old, new, self._counts[kind] - MAX_ROW_EVENTS - 1, moved=kind[2])
 
 
 def _name_key(values: _Values, names: Sequence[str]) -> tuple[str, ...]:

@@ -162,7 +162,7 @@ class ChangeSet:
         self._keep(tag, entered, "updated", new, events.sent)
 
     def count(self, old: _Values, new: _Values, rows: int, *, moved: bool = False) -> None:
-        """Count more rows like one that `add` or `add_move` got over `MAX_ROW_EVENTS` times."""
+        """Count more rows like one just added. Together they must exceed `MAX_ROW_EVENTS`."""
         before, after = (set(self._events.list_channels(row)) for row in (old, new))
         for channel in before ^ after if moved else before | after:
             self._counts[channel] += rows
