@@ -86,6 +86,11 @@ class _Compiler:
     def _accept(self, origin: Origin, links: list[Link]) -> list[Link]:
         """Return the links for which this statement can and should publish."""
         if origin.maintenance:
+            meta = self.query.get_meta()
+            # Before a migration makes a column the primary key, it may be null or repeated.
+            keys = meta.pk_fields, index_tables()[meta.db_table].model._meta.pk_fields
+            if len({tuple(one.column for one in fields) for fields in keys}) > 1:
+                return []
             return [one for one in links if one.watch.bulk and _is_migrated(self.connection, one)]
         return [link for link in links if link.watch.bulk or self._is_from_object(origin, link)]
 
@@ -154,7 +159,8 @@ class _DeleteCompiler(_Compiler):
             every = [
                 link for one in index_tables().values() for link in one.links if link.watch.bulk
             ]
-            cascades = self._accept(origin, every) == every and _has_cascades(self.connection)
+            cascades = bool(every) and self._accept(origin, every) == every
+            cascades = cascades and _has_cascades(self.connection)
         if not links and not cascades:
             return execute()
         with (

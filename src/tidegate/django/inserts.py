@@ -7,7 +7,17 @@ from typing import TYPE_CHECKING, Any, Final
 from django.db import DatabaseError, models, transaction
 from django.db.models.constants import OnConflict
 
-from tidegate.django.keys import SQL, Keys, combine, fetch, find_keys, list_keys, lock_rows, run
+from tidegate.django.keys import (
+    SQL,
+    Keys,
+    combine,
+    fetch,
+    find_keys,
+    list_keys,
+    lock_rows,
+    reads_snapshots,
+    run,
+)
 from tidegate.django.statements import list_changed_columns, list_update_links
 from tidegate.django.tracking import Tracker
 from tidegate.django.watches import Role
@@ -63,7 +73,8 @@ class Insert:
         if self._query.on_conflict == OnConflict.UPDATE:
             created, result = self._upsert(updates, tracker)
         elif self._query.on_conflict is None and (keys := self._predict_keys()) is not None:
-            created, result = keys, execute()
+            result = execute()
+            created = self._predict_keys() or keys  # a field's pre_save() may have set the key
         elif self._query.on_conflict is None and self._returns_key():
             result = execute()
             places = [self._returned.index(field.column) for field in self._key]
@@ -74,16 +85,23 @@ class Insert:
         return result
 
     def _upsert(self, links: list[Link], tracker: Tracker) -> tuple[Keys, Any]:
-        """Lock and read the conflicting rows first, and start again if there are more by then."""
+        """Read the conflicting rows first, and start again if there are more by then."""
         connection, alias = self._connection, self._connection.alias
         changed = list_changed_columns(self._table, self._query.update_fields)
-        conflicts = combine("OR", *(one.match(self._name) for one in self._list_unique_values()))
-        where, counts = conflicts, []
+        unique = self._list_unique_values()
+        arriving = [link for link in links if link.hops and link.hops[-1].target in changed]
+        tracker.batch.merges |= bool(arriving)
+        # If no old value matters, the statement takes its own locks, in its own order. A row that
+        # another transaction inserts meanwhile then counts as created.
+        guarded = all(len(one) < len(self._query.objs) for one in unique) or any(
+            link in arriving or link.watch.ignored or link.columns & changed for link in links
+        )
+        conditions, counts = unique, []
         while True:
-            locked, _ = lock_rows(connection, self._model, where)
+            locked = self._find_conflicts(conditions, lock=guarded)
             counts.append(len(locked))
             # If the lock finds no more rows, the statement conflicts with itself.
-            last = len(counts) == _ATTEMPTS or counts[-3:] == [len(locked)] * 3
+            last = not guarded or len(counts) == _ATTEMPTS or counts[-3:] == [len(locked)] * 3
             with transaction.atomic(alias):
                 attempt = Tracker(tracker.batch, tracker.origin)  # a rollback closes its cursors
                 attempt.read_before(links, locked, changed)
@@ -92,7 +110,7 @@ class Insert:
                 transaction.set_rollback(True, alias)
             if self._can_return:  # also finds conflicts on computed and null values
                 with transaction.atomic(alias):
-                    where = combine("OR", conflicts, self._execute()[0].match(self._name))
+                    conditions = [*unique, self._execute()[0]]
                     transaction.set_rollback(True, alias)
         written, result = done
         if not self._can_return and self._predict_keys() is None:
@@ -102,11 +120,28 @@ class Insert:
             written.rows = written.rows[: max(inserted, 0)] if generated else []
         match = written.match(self._name)
         if not self._can_return:
-            match = combine("OR", conflicts, match)
+            match = combine("OR", *(one.match(self._name) for one in unique), match)
         old = locked.match(self._name)
         attempt.read_after()
+        attempt.read_arrivals(arriving, locked)
         new = combine("AND", match, SQL(f"NOT ({old.text})", old.params))
         return find_keys(connection, self._model, new), result
+
+    def _find_conflicts(self, conditions: list[Keys], *, lock: bool) -> Keys:
+        """Return the rows that an upsert will update.
+
+        Applications sort their objects to avoid deadlocks, so the rows are locked in order. Each
+        constraint has its own query, because MySQL would scan and lock other rows for an ``OR``.
+        """
+        connection, model, order = self._connection, self._model, self._query.unique_fields
+        lock = lock or connection.vendor == "sqlite" or reads_snapshots(connection)
+        found = [
+            lock_rows(connection, model, where, order=order)[0]
+            if lock
+            else find_keys(connection, model, where)
+            for where in (one.match(self._name) for one in conditions if one)
+        ]
+        return Keys(connection, self._key, list({row: 0 for one in found for row in one.rows}))
 
     def _try_upsert(self, allowed: Keys | None) -> tuple[Keys, Any] | None:
         """Execute the upsert, or return ``None`` if it meets a row that is not allowed."""

@@ -115,6 +115,7 @@ def lock_rows(
     deleting: bool = False,
     values: Sequence[SQL] = (),
     store: bool = False,
+    order: Sequence[Any] = (),
 ) -> tuple[Keys, list[Any] | None]:
     """Lock the rows that a statement is about to write, as strongly as it will.
 
@@ -125,6 +126,7 @@ def lock_rows(
         deleting: whether it is a ``DELETE``.
         values: expressions to read as well.
         store: whether a large result may stay in the server.
+        order: the fields by which to sort the rows before they are locked.
 
     Returns:
         The keys, and each row's ``values`` unless the keys are stored.
@@ -136,6 +138,9 @@ def lock_rows(
         _lock_sqlite(connection, model)
     elif connection.vendor == "postgresql" and not deleting:
         clause = " FOR NO KEY UPDATE"
+    if order:
+        names = ", ".join(f"{table}.{connection.ops.quote_name(one.column)}" for one in order)
+        clause = f" ORDER BY {names}{clause}"
     lock = SQL(f"FROM {table} WHERE {where.text}{clause}", where.params)
     columns = [list_keys(connection, model), *(select_raw(connection, one.text) for one in values)]
     store = store and connection.vendor == "postgresql"
@@ -225,7 +230,8 @@ def _write_literal(value: Any) -> str:
     if value is None:
         return "NULL"
     if isinstance(value, int | float):
-        return repr(int(value) if isinstance(value, int) else float(value))
+        number = repr(int(value) if isinstance(value, int) else float(value))
+        return number.replace("inf", "9e999").replace("nan", "NULL")
     if isinstance(value, bytes | bytearray | memoryview):
         return f"X'{value.hex()}'"
     text = format(value) if not isinstance(value, str) else str.__str__(value)

@@ -124,7 +124,8 @@ def run_delete(
     cascades: bool,
 ) -> Any:
     """Execute a delete, and return its row count. ``cascades`` follows the database's own."""
-    if not compiler.single_alias:
+    given = compiler.query.where
+    if not compiler.single_alias or given.contains_aggregate or given.contains_over_clause:
         _replace_joins(compiler)
     if (where := _compile(compiler, compiler.query.where)) is None:
         return execute()
@@ -195,6 +196,12 @@ def _narrow(compiler: Any, keys: Keys) -> Iterator[None]:
         text, params = keys.narrow(table, complete=len(kept) == len(conditions))
     else:
         text, params = keys.match(table)
+        values = getattr(query, "values", ())
+        shifts = any(hasattr(value, "resolve_expression") for *_, value in values)
+        if shifts and len(keys) > 1 and len(kept) == len(conditions):
+            # A unique column can be shifted only in the order of its index, so the planner must
+            # not find the rows by their keys instead.
+            text = f"CASE WHEN {text} THEN 1 END = 1"
     query.where = WhereNode([*kept, ExtraWhere([text], list(params))])
     try:
         yield

@@ -155,7 +155,8 @@ class Watch:
             yield Link(
                 self, Role.PART if hops else Role.OWN, hops, frozenset(columns.get(hops, ()))
             )
-            for relation in member._meta.local_many_to_many if self.bulk else ():
+            has_relations = self.bulk and not member._meta.swapped
+            for relation in member._meta.local_many_to_many if has_relations else ():
                 if (
                     isinstance(relation, models.ManyToManyField)
                     and relation.name not in self._ignore

@@ -90,6 +90,35 @@ class Draft(models.Model):
     labels = models.ManyToManyField(Label)
 
 
+class CodeField(models.CharField):
+    def pre_save(self, instance, add):
+        instance.code = instance.code or uuid.uuid4().hex
+        return instance.code
+
+
+@broadcasts("album:{owner}")
+class Album(models.Model):
+    code = CodeField(max_length=32, primary_key=True)
+    owner = models.IntegerField()
+    labels = models.ManyToManyField(Label, through="Sticker")
+
+
+class Sticker(models.Model):
+    album = models.ForeignKey(Album, models.CASCADE)
+    label = models.ForeignKey(Label, models.CASCADE)
+    slug = models.CharField(max_length=20, unique=True)
+
+
+@broadcasts("steps:{plan}")
+class Step(models.Model):
+    plan = models.IntegerField(default=1)
+    position = models.FloatField()
+    done = models.BooleanField(default=False)
+
+    class Meta:
+        unique_together = (("plan", "position"),)
+
+
 class Log(models.Model):
     text = models.TextField(default="")
 

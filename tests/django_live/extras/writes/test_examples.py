@@ -13,8 +13,8 @@ from django.core import checks
 from django.core.management import call_command
 from django.db import IntegrityError, connection, connections, migrations, models, transaction
 from django.db.migrations.state import ProjectState
-from django.db.models import Count, F, signals
-from django.db.models.functions import Lower, Random
+from django.db.models import Count, F, Window, signals
+from django.db.models.functions import Lower, Random, RowNumber
 from django.test import TestCase, TransactionTestCase
 from django.test.utils import CaptureQueriesContext, isolate_apps
 
@@ -23,6 +23,7 @@ from tidegate.errors import ConfigError, SchemaMismatch
 from tidegate.testing import capture_published
 from writes import models as app
 from writes.models import (
+    Album,
     Board,
     Bug,
     Card,
@@ -36,6 +37,8 @@ from writes.models import (
     Region,
     Seat,
     Site,
+    Step,
+    Sticker,
     Team,
 )
 
@@ -52,11 +55,10 @@ def create_board(owner):
     return Board.objects.create(team=Team.objects.create(owner=owner))
 
 
-def upsert(cards, *fields):
+def upsert(rows, *fields, unique=("slug",)):
     target = connection.features.supports_update_conflicts_with_target
-    unique = ["slug"] if target else None
-    return Card.objects.bulk_create(
-        cards, update_conflicts=True, update_fields=fields, unique_fields=unique
+    return type(rows[0]).objects.bulk_create(
+        rows, update_conflicts=True, update_fields=fields, unique_fields=unique if target else None
     )
 
 
@@ -117,6 +119,43 @@ class Statements(TestCase):
             upsert([Card(slug="c", points=1), Card(slug="a", points=1)], "points")
         with publishes("lane:6 card.created"):
             upsert([Card(slug="a", seen=1), Card(lane=6)], "seen")
+
+    def test_upsert_that_cannot_move_rows_adds_no_lock(self):
+        steps = [Step(position=1), Step(position=2 if connection.vendor == "mysql" else 1e999)]
+        Step.objects.create(position=1)
+        with (
+            publishes("steps:1 step.updated", "steps:1 step.created"),
+            CaptureQueriesContext(connection) as queries,
+        ):
+            upsert(steps, "done", unique=["plan", "position"])
+        assert not [one for one in queries if " FOR " in one["sql"] and "_step" in one["sql"]]
+
+    def test_key_set_by_pre_save(self):
+        with publishes("album:1 album.created", "album:2 album.created"):
+            Album.objects.create(owner=1)
+            Album.objects.bulk_create([Album(owner=2)])
+
+    def test_delete_filtered_by_window_or_aggregate(self):
+        Step.objects.bulk_create(Step(plan=n, position=n) for n in (1, 2))
+        ranked = Step.objects.annotate(rank=Window(RowNumber(), order_by="position"))
+        with publishes("steps:2 step.deleted"):
+            ranked.filter(rank__gt=1).delete()
+        with publishes("steps:1 step.deleted"):
+            Step.objects.annotate(count=Count("pk")).filter(count=1).delete()
+
+    if connection.vendor == "mysql":
+
+        def test_shift_is_not_planned_by_primary_key(self):
+            Step.objects.bulk_create(Step(position=n) for n in (3, 4, 1))
+            with CaptureQueriesContext(connection) as queries:
+                Step.objects.filter(plan=1, position__gt=2).update(position=F("position") - 1)
+            (update,) = [one["sql"] for one in queries if one["sql"].startswith("UPDATE")]
+            with connection.cursor() as cursor:
+                cursor.execute(f"EXPLAIN {update}")
+                plan = dict(
+                    zip([one[0] for one in cursor.description], cursor.fetchone(), strict=True)
+                )
+            assert "PRIMARY" not in plan["possible_keys"]
 
     def test_a_failed_write_publishes_nothing(self):
         Card.objects.bulk_create([Card(slug="a", lane=1), Card(lane=1)])
@@ -197,6 +236,13 @@ class Relations(TestCase):
             card.labels.add(label)
         with publishes("lane:1 card.updated"):
             label.delete()
+
+    def test_upsert_moves_a_many_to_many_row(self):
+        old, new = (Album.objects.create(owner=owner) for owner in (1, 2))
+        label = Label.objects.create()
+        Sticker.objects.create(album=old, label=label, slug="a")
+        with publishes("album:1 album.updated", "album:2 album.updated"):
+            upsert([Sticker(album=new, label=label, slug="a")], "album")
 
     def test_set_null(self):
         card = Card.objects.create(lane=1, cover=Label.objects.create())
@@ -410,6 +456,24 @@ class Commits(TransactionTestCase):
             yield
         finally:
             execute(statement.format("_old", ""))
+
+    def test_migration_fills_a_future_primary_key(self):
+        def fill(apps, _):
+            probes = apps.get_model("writes", "Probe").objects
+            probes.create()
+            assert probes.update(id=F("old_id")) == 1
+
+        fields = [(name, models.BigIntegerField(null=True)) for name in ("id", "site_id")]
+        migration = migrations.Migration("fill", "writes")
+        migration.operations = [
+            migrations.CreateModel(
+                "Probe", [("old_id", models.AutoField(primary_key=True)), *fields]
+            ),
+            migrations.RunPython(fill),
+        ]
+        self.addCleanup(execute, "DROP TABLE IF EXISTS writes_probe")
+        with connection.schema_editor() as editor:
+            migration.apply(ProjectState(), editor)
 
     def test_migrations_and_fixtures_on_older_schemas(self):
         def seed(apps):

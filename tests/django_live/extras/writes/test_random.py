@@ -286,6 +286,19 @@ class ConcurrentWrites(TransactionTestCase):
             ):
                 upsert([Card(slug="a", lane=2)], "lane")
 
+        def test_sorted_upserts_do_not_deadlock(self):
+            slugs = [f"{n:02}" for n in range(30)]
+            Card.objects.bulk_create(Card(slug=slug) for slug in slugs)
+
+            def write_many(seed):
+                sample = random.Random(seed).sample
+                for _ in range(15):
+                    upsert([Card(slug=slug) for slug in sorted(sample(slugs, 10))], "lane")
+
+            for join in [start_thread(write_many, seed) for seed in range(4)]:
+                join()
+            assert Card.objects.count() == len(slugs)
+
         def test_other_rows_stay_unlocked(self):
             board = create_board(1)
             card, _ = (Card.objects.create(board=board, lane=lane) for lane in (1, 2))
