@@ -10,7 +10,7 @@ import secrets
 import sys
 import time
 
-from sqlalchemy import create_engine, insert, text
+from sqlalchemy import create_engine, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
@@ -24,6 +24,11 @@ SHAPES = {"single": 12, "batch": 4, "savepoints": 3, "rejected": 1}
 
 LOCK = text("UPDATE counters SET number = number WHERE channel = :channel")
 COUNT = text("UPDATE counters SET number = number + 1 WHERE channel = :channel RETURNING number")
+# Raw SQL, because the watch would add its own event to the one that is published by hand.
+INSERT = text(
+    "INSERT INTO changes (channel, number, id, padding, api, shape) "
+    "VALUES (:channel, :number, :id, :padding, :api, :shape)"
+)
 
 
 class Writer:
@@ -65,7 +70,7 @@ class Writer:
                 if api == "live.watch":
                     tx.add(Change(**row))
                 else:
-                    tx.execute(insert(Change.__table__), row)
+                    tx.execute(INSERT, row)
             if api == "live.publish":
                 self.live.publish(tx, channels[0], "changed", data)
             elif api == "bus.publish":
