@@ -205,7 +205,7 @@ class Tracker:
                     if (new := after.get(reader.identify(old))) is not None:
                         yield old, new, role is not Role.PATH and reader.differs(old, new)
                     elif reading.deleting or role is Role.OWN:
-                        # Any other row was not locked, and whoever deleted it has published that.
+                        # Any other row was not locked, and its deleter has published that.
                         self._add(reading, old, reader.decode(old), None, written=True)
 
         for old, new, written in self._count_large_groups(reading, list_pairs()):

@@ -134,7 +134,7 @@ class Graph:
         """Return the plans, after building them if the models or watches have changed."""
         if self._version != (_configurations, len(self.watches)):
             registries = {watch.mapper.registry for watch in self.watches}
-            # Core statements work while a related class is missing, but configuring fails for good.
+            # Core statements work without a related class, but configuring fails permanently.
             is_complete = not any(map(_lacks_classes, registries))
             for one in registries if is_complete else ():
                 one.configure(cascade=True)

@@ -158,7 +158,7 @@ def list_tables(mapper: Mapper[Any]) -> Iterator[tuple[sa.Table, Columns]]:
 def follow_path(mapper: Mapper[Any], path: str) -> tuple[list[Mapper[Any]], Any]:
     """Return the mappers on a path and its last column, as far as their classes are defined.
 
-    This does not configure the mappers, which would fail for good while a class is missing.
+    This does not configure the mappers, which would fail permanently while a class is missing.
 
     Raises:
         ConfigError: the path is invalid, whatever is defined later.
