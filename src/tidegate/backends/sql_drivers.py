@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import os
 import re
 import ssl
 from contextlib import suppress
@@ -83,6 +84,8 @@ class PostgresConnector:
             del query["schema"]
         if schema := query.pop("schema", None) or query.pop("currentSchema", None):
             query["search_path"] = schema
+        if "application_name" not in query.get("options", ""):
+            query.setdefault("application_name", os.environ.get("PGAPPNAME") or "tidegate")
         self.ignored = tuple(sorted(query.keys() & {*_FOREIGN_OPTIONS, *_LIBPQ_OPTIONS}))
         url = sa.URL.create("postgresql", url.username, url.password, database=url.database)
         self._url = url.set(query=query).difference_update_query(_FOREIGN_OPTIONS)
