@@ -184,7 +184,7 @@ venv-brokers:
 	@scripts/bootstrap.sh databases nats
 
 venv-backends:
-	@scripts/bootstrap.sh compiler browser curl databases backends nats promtool proxies npm
+	@scripts/bootstrap.sh compiler browser curl databases backends nats promtool proxies uwsgi npm
 
 venv-bench:
 	@scripts/bootstrap.sh compiler databases nats bench

@@ -21,6 +21,7 @@
 #   nats        nats-server 2.12 or later from the PATH, otherwise from conda-forge or built with Go
 #   promtool    Prometheus's rule checker
 #   proxies     nginx and Caddy
+#   uwsgi       uWSGI, compiled into .venv
 #   npm         the npm packages pinned in js/ and tests/interop/
 #   bench       taskset, wrk, and where available iproute2 and nginx with nchan
 #   centrifugo  Centrifugo, built into .tools with Go
@@ -317,6 +318,16 @@ install_python_side() {
     say "ready"
 }
 
+install_uwsgi() {
+    say "compiling uWSGI into $VENV"
+    need_compiler
+    need_headers
+    "$VENV/bin/python" -m pip --disable-pip-version-check --no-input install -q -c "$LOCK" uwsgi ||
+        die "pip could not build uWSGI (see above)"
+}
+
+uwsgi_fresh() { [ -z "$UWSGI" ] || [ -x "$VENV/bin/uwsgi" ]; }
+
 # --- JavaScript clients ------------------------------------------------------------------------
 
 npm_fingerprint() {
@@ -339,6 +350,7 @@ install_npm() {
 
 COMPILER=
 NPM=
+UWSGI=
 PYTHON_GROUPS=
 for need in "$@"; do
     case "$need" in
@@ -358,6 +370,7 @@ for need in "$@"; do
         nats) need_nats ;;
         promtool) need_servers promtool:prometheus ;;
         proxies) need_servers nginx:nginx caddy:caddy ;;
+        uwsgi) UWSGI=1 ;;
         npm) NPM=1 ;;
         bench) need_bench ;;
         centrifugo) need_centrifugo ;;
@@ -370,12 +383,13 @@ case "$NPM$PYTHON_GROUPS" in
     1*) die "the group npm needs Node, which the groups test and dev install; add one of them" ;;
 esac
 
-fresh && npm_fresh js && npm_fresh tests/interop && exit 0
+fresh && uwsgi_fresh && npm_fresh js && npm_fresh tests/interop && exit 0
 if command -v flock >/dev/null 2>&1; then
     exec 9>.bootstrap.lock
     flock -w 900 9 || die "another bootstrap has held .bootstrap.lock for 15 minutes"
 fi
 fresh || install_python_side
+uwsgi_fresh || install_uwsgi
 for folder in js tests/interop; do
     npm_fresh "$folder" || install_npm "$folder"
 done
