@@ -70,6 +70,25 @@ class Process:
         return parent is None
 
 
+def find_unretrieved():
+    """Return the futures whose exception asyncio would report if they were freed now."""
+    kinds = (asyncio.Future, asyncio.StreamReaderProtocol)
+    found = [one for one in gc.get_objects() if issubclass(type(one), kinds)]
+    for one in found:
+        # A stream keeps its connection's error for `wait_closed`, which is optional. Its finalizer
+        # retrieves the error, but in a reference cycle it runs only after this check.
+        if isinstance(one, asyncio.StreamReaderProtocol):
+            one.__del__()
+    return [one for one in found if isinstance(one, asyncio.Future) and _is_unretrieved(one)]
+
+
+def _is_unretrieved(future):
+    try:
+        return future._log_traceback
+    except RuntimeError:  # another thread is still constructing it
+        return False
+
+
 class Detector(logging.Handler):
     """Also a handler of asyncio's log, which reports a lost task when it is freed."""
 
@@ -128,11 +147,10 @@ class Detector(logging.Handler):
 
     def check_futures(self, item):
         # Older objects are frozen, so this visits and collects only those of the current test.
-        for one in gc.get_objects():
+        for one in find_unretrieved():
             # In an open loop, a task may be about to retrieve the exception.
-            if issubclass(type(one), asyncio.Future) and one._log_traceback:  # noqa: SIM102
-                if one.get_loop().is_closed():
-                    self.messages.append(f"unretrieved exception {one.exception()!r} of {one!r}")
+            if one.get_loop().is_closed():
+                self.messages.append(f"unretrieved exception {one.exception()!r} of {one!r}")
         one = None
         # Finalizers, such as an open socket's warning, must not run during a later test.
         getattr(item, "funcargs", {}).clear()
@@ -206,6 +224,7 @@ async def _check_tasks(request):
         messages.append(f"task {task!r}")
         task.cancel()
     # If the loop outlives the test, anyio would raise an unretrieved exception in the next one.
+    find_unretrieved()  # the collector may finalize a stream's future before the stream
     gc.collect()
 
 

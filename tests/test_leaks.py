@@ -8,7 +8,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 SAMPLES = """
-import asyncio, socket, subprocess, sys, threading, time
+import asyncio, socket, struct, subprocess, sys, threading, time
 import pytest
 from tests import leaks
 
@@ -47,6 +47,29 @@ def test_exception_already_freed():
     async def main():
         asyncio.get_running_loop().create_future().set_exception(OSError("sample"))
     asyncio.run(main())
+
+async def write_after_reset():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        _, writer = await asyncio.open_connection(*server.getsockname())
+        with server.accept()[0] as peer:
+            peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    kept.append(writer)
+    while True:
+        writer.write(b"x")
+        await writer.drain()
+
+def test_clean_after_reset_stream():
+    with pytest.raises(ConnectionError):
+        asyncio.run(write_after_reset())
+
+def test_exception_of_reset_stream():
+    async def main():
+        kept.append(asyncio.create_task(write_after_reset()))
+        await asyncio.wait(kept[-1:])
+    asyncio.run(main())
+
+def test_clean_with_future_under_construction():
+    kept.append(asyncio.Future.__new__(asyncio.Future))
 
 def test_socket_in_cycle():
     cycle = [socket.socket()]
@@ -114,6 +137,7 @@ LEAKS = {
     "test_exception_still_referenced": "Leaked unretrieved exception OSError('sample')",
     "test_exception_already_freed": "exception was never retrieved",
     "test_exception_in_shared_loop": "OSError: sample",
+    "test_exception_of_reset_stream": "Leaked unretrieved exception ",
     "test_socket_in_cycle": "unclosed <socket.socket",
     "test_thread": "Leaked thread 'sample'",
     "test_thread_of_shared_fixture": "Leaked thread 'sample'",
@@ -147,4 +171,4 @@ def test_leak_fails_its_own_test(errors, sample, message):
 
 def test_other_tests_pass(errors):
     others = {name: error for name, error in errors.items() if name.startswith("test_clean")}
-    assert list(others.values()) == [""] * 4
+    assert list(others.values()) == [""] * 6

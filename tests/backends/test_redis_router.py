@@ -49,8 +49,9 @@ async def proxy():
 
     async def forward(reader, writer):
         proxy.links.append(link := SimpleNamespace(state="open"))
-        replies, commands = await asyncio.open_connection("127.0.0.1", proxy.server.port)
-        await asyncio.gather(copy(reader, commands, link), copy(replies, writer, link))
+        with closing(writer):
+            replies, commands = await asyncio.open_connection("127.0.0.1", proxy.server.port)
+            await asyncio.gather(copy(reader, commands, link), copy(replies, writer, link))
 
     tasks = []
     with redis_server() as server:

@@ -72,6 +72,7 @@ class Proxy:
         self._silent = False
         self._links: set[_Link] = set()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._writers: list[asyncio.StreamWriter] = []
         self._problems: list[BaseException] = []
         self._ready = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()), name="proxy")
@@ -143,14 +144,22 @@ class Proxy:
         server = await asyncio.start_server(self._accept, sock=self._listener)
         self._ready.set()
         await self._stop.wait()
-        server.close()
+        # asyncio leaks the socket of a connection that it is accepting when the server closes.
+        self._loop.remove_reader(self._listener)
+        self._up = False
         self._cut()
-        while self._tasks:
+        while others := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in self._tasks:
                 task.cancel()
-            await asyncio.wait(self._tasks)
+            await asyncio.wait(others)
+        server.close()
+        # A task may have been cancelled before it started, and `close` waits for unsent data.
+        for writer in self._writers:
+            if writer.get_extra_info("socket").fileno() != -1:
+                writer.transport.abort()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._writers.append(writer)
         task = self._loop.create_task(self._forward(reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._ended)
@@ -169,6 +178,7 @@ class Proxy:
         except OSError:
             _reset(client)
             return
+        self._writers.append(server)
         link = _Link(client, server)
         if not self._up:  # since then
             link.reset()
