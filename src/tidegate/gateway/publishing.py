@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
+from collections.abc import Mapping  # noqa: TC003 - msgspec reads it
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -20,7 +21,7 @@ from tidegate.gateway.names import checked_name
 from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from tidegate.gateway.brokers.base import Broker, HistoryPolicy, PublishResult
     from tidegate.gateway.namespaces import Namespaces

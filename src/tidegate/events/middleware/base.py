@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
+from tidegate.events.envelope import Envelope  # noqa: TC001 - msgspec reads it
+from tidegate.events.transports.base import Receipt  # noqa: TC001 - msgspec reads it
+
 if TYPE_CHECKING:
-    from tidegate.events.envelope import Envelope
-    from tidegate.events.transports.base import Frame, Receipt
+    from tidegate.events.transports.base import Frame
 
 
 Answers = Sequence[BaseException | None]

@@ -6,21 +6,21 @@ Every transport must pass `tidegate.testing.check_transport`.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from datetime import datetime  # noqa: TC003 - msgspec reads it
 from typing import TYPE_CHECKING, Any, NotRequired, Protocol, TypedDict
 
 import msgspec
 
+from tidegate.config import Config  # noqa: TC001 - msgspec reads it
 from tidegate.events.capabilities import Capabilities
+from tidegate.events.envelope import Envelope  # noqa: TC001 - msgspec reads it
+from tidegate.events.retry import Retry  # noqa: TC001 - msgspec reads it
+from tidegate.events.router import Router  # noqa: TC001 - msgspec reads it
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from datetime import datetime
+    from collections.abc import Iterable
 
-    from tidegate.config import Config
-    from tidegate.events.envelope import Envelope
-    from tidegate.events.retry import Retry
-    from tidegate.events.router import Router
 
 __all__ = [
     "BusContext",

@@ -6,6 +6,7 @@ Any ordered store can implement it. `tidegate.testing.check_broker` tests the co
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence  # noqa: TC003 - msgspec reads it
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
@@ -13,7 +14,7 @@ import msgspec
 from tidegate.namespace import SNAPSHOT_TTL, HistoryPolicy
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable
 
 __all__ = [
     "HISTORY_LIMIT",

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import datetime  # noqa: TC003 - msgspec reads the annotations
+from collections.abc import Sequence  # noqa: TC003 - msgspec reads it
+from datetime import datetime  # noqa: TC003 - msgspec reads it
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
@@ -21,7 +22,7 @@ from tidegate.events.transports.outbox.lease import has_claims
 from tidegate.events.transports.outbox.store import CHUNK
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
