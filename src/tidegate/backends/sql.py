@@ -78,6 +78,7 @@ class Database:
     Args:
         url: a database URL with any driver or none; the async driver is chosen here.
         schema: the PostgreSQL schema of Tidegate's tables; by default the search path decides.
+        allow_memory: accept in-memory SQLite, for a caller that never connects, such as a `Writer`.
         engine_options: passed to ``create_async_engine``.
 
     Attributes:
@@ -90,7 +91,14 @@ class Database:
 
     migration_advice = "Create them with `tidegate db upgrade`."
 
-    def __init__(self, url: str, schema: str | None = None, **engine_options: Any) -> None:
+    def __init__(
+        self,
+        url: str,
+        schema: str | None = None,
+        *,
+        allow_memory: bool = False,
+        **engine_options: Any,
+    ) -> None:
         try:
             self.url = parse_url(url)
             self.dialect = DIALECTS[self.url.get_backend_name()]
@@ -108,12 +116,13 @@ class Database:
         if self.dialect == "sqlite":
             if "uri" in self.url.query:
                 self.name = unquote(self.name.removeprefix("file:"))
-            if self.name in ("", ":memory:") or self.url.query.get("mode") == "memory":
+            in_memory = self.name in ("", IN_MEMORY) or self.url.query.get("mode") == "memory"
+            if in_memory and not allow_memory:
                 raise InvalidConfig(
                     "An in-memory SQLite database cannot be shared between connections. "
                     "Use a file: sqlite:///PATH."
                 )
-            self.name = str(Path(self.name).resolve())
+            self.name = IN_MEMORY if in_memory else str(Path(self.name).resolve())
         self._configured_name = self.name
         self._options = engine_options
         self._engine: AsyncEngine | None = None
