@@ -84,6 +84,10 @@ def _quote(name: object) -> str:
 class TidegateError(Exception):
     """Base class of all Tidegate exceptions."""
 
+    def __init__(self, *args: object) -> None:
+        # The built-in __init__ has no signature for `inspect` and `help`.
+        super().__init__(*args)
+
 
 class SseError(TidegateError):
     """Base class of SSE encoding and decoding errors."""
