@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-import os
 import re
 import ssl
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import unquote, urlencode
 
 import sqlalchemy as sa
 
+from tidegate.backends import libpq
+from tidegate.backends.application_engine import (
+    ENGINE_OPTION,
+    find_engine,
+    read_asyncpg_objects,
+    read_search_path,
+)
 from tidegate.errors import InvalidConfig
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 
 CONNECT_TIMEOUT: Final = 10
@@ -33,13 +40,16 @@ _FOREIGN_OPTIONS: Final = (
     *("allowPublicKeyRetrieval", "serverTimezone", "parseTime", "connect_timeout", "encoding"),
     *("command_timeout", "timeout", "conn_max_age", "conn_health_checks", "pool_max_conns"),
     *("autoReconnect", "characterEncoding", "useUnicode", "prepareThreshold", "connectTimeout"),
+    "async_fallback",
     "listen_url",  # the broker's
 )
-_LIBPQ_OPTIONS: Final = (
-    *("channel_binding", "gssencmode", "tcp_user_timeout", "load_balance_hosts", "sslsni"),
-    *("keepalives", "keepalives_count", "keepalives_idle", "keepalives_interval"),
-    *("fallback_application_name", "sslcompression", "client_encoding"),
+# Whether a connection sees the outbox table, or null while no schema has one.
+_SEES_TABLES: Final = (
+    "SELECT bool_or(pg_table_is_visible(oid)) FROM pg_class WHERE relname = 'tidegate_outbox'"
 )
+_SET: Final = "SELECT set_config($1, $2, false)"
+_UNKNOWN_DATABASE: Final = "3D000"
+_DECODES_NAMES: Final = not sa.__version__.startswith("2.0.")  # as in postgresql:///my%20shop
 _TLS_MODES: Final = {
     **dict.fromkeys(("true", "1", "required", "no-verify", "skip-verify"), "require"),
     **dict.fromkeys(("false", "0", "disabled"), "disable"),
@@ -64,52 +74,51 @@ def parse_url(text: str | sa.URL) -> sa.URL:
 
 
 class PostgresConnector:
-    """Connects with asyncpg, or describes a connection for psycopg."""
+    """Connects with asyncpg, or describes a connection for psycopg.
+
+    Service files and ``PG*`` variables are read for each connection, as libpq does.
+    """
 
     def __init__(self, url: sa.URL) -> None:
         query = {name: ",".join(values) for name, values in url.normalized_query.items()}
-        hosts = query.pop("host", url.host or "").split(",")
-        ports = query.pop("port", str(url.port or "")).split(",")
-        self._addresses = [
-            (found[1] or found[3], found[2] or found[4] or port)
-            if (found := _ADDRESS.fullmatch(host))
-            else (host, port)
-            for host, port in zip(hosts, ports * len(hosts), strict=False)
-        ]
-        if len(hosts) > 1:
-            query.setdefault("target_session_attrs", "read-write")
+        self._engine_key = query.pop(ENGINE_OPTION, None)
+        self._driver = url.drivername.partition("+")[2]
         if mode := query.pop("ssl", None) or query.get("sslmode"):
             query["sslmode"] = _normalize_tls_mode(mode)
         if query.get("schema") == "public":  # Prisma's default; a pooler may refuse any search path
             del query["schema"]
         if schema := query.pop("schema", None) or query.pop("currentSchema", None):
             query["search_path"] = schema
-        if "application_name" not in query.get("options", ""):
-            query.setdefault("application_name", os.environ.get("PGAPPNAME") or "tidegate")
-        self.ignored = tuple(sorted(query.keys() & {*_FOREIGN_OPTIONS, *_LIBPQ_OPTIONS}))
-        url = sa.URL.create("postgresql", url.username, url.password, database=url.database)
-        self._url = url.set(query=query).difference_update_query(_FOREIGN_OPTIONS)
+        self.ignored = tuple(sorted(query.keys() & {*_FOREIGN_OPTIONS, *libpq.IGNORED}))
+        parts = {"host": url.host, "port": url.port, "user": url.username, "password": url.password}
+        parts["dbname"] = url.database or query.get("database")
+        self._options = {name: str(value) for name, value in parts.items() if value}
+        self._settings: dict[str, str] = {}  # the server's
+        for name, value in query.items():
+            if name in libpq.FOLLOWED or name in libpq.IGNORED:
+                self._options[name] = value
+            elif name not in (*_FOREIGN_OPTIONS, "database"):
+                self._settings[name] = value
+        self._first = 0  # the index of the host that responded last, and is tried first
+        # The application's search path if only that leads to the tables, "" if ours does, and
+        # None while there are no tables.
+        self._search_path: str | None = None
 
     async def connect(self) -> Any:
         """Return a connection to the first host that responds and suits the URL."""
-        url, options = self._url.difference_update_query(_LIBPQ_OPTIONS), {}
-        if url.query.get("sslrootcert") == "system":
-            url, options = url.difference_update_query(["sslrootcert"]), {"ssl": True}
-        addresses = self._addresses
+        engine = find_engine(self._engine_key)
+        options = self._resolve(engine)
+        servers, first = _list_servers(options), self._first
         # One by one, because asyncpg would spend its whole timeout on a silent first host.
-        for tried, (host, port) in enumerate(addresses, 1):
+        timeout = CONNECT_TIMEOUT if len(servers) == 1 else CONNECT_TIMEOUT / 3
+        for tried in range(len(servers)):
+            index = (first + tried) % len(servers)
             try:
-                return await _connect_asyncpg(
-                    url.render_as_string(hide_password=False),
-                    host=host or None,
-                    port=int(port) if port else None,
-                    timeout=CONNECT_TIMEOUT if len(addresses) == 1 else CONNECT_TIMEOUT / 3,
-                    statement_cache_size=0,
-                    **options,
-                )
+                arguments = self._build_arguments(options, servers[index], engine)
+                return await self._open(arguments | {"timeout": timeout}, engine)
             except Exception:
-                self._addresses = addresses[tried:] + addresses[:tried]
-                if tried == len(addresses):
+                self._first = index + 1
+                if tried + 1 == len(servers):
                     raise
         raise AssertionError
 
@@ -123,16 +132,96 @@ class PostgresConnector:
 
     def describe_sync(self, driver: str) -> tuple[sa.URL, dict[str, Any]]:
         """Return the URL and ``connect_args`` for a synchronous driver."""
-        hosts, ports = map(",".join, zip(*self._addresses, strict=True))
-        given = {"host": hosts, "port": ports, "connect_timeout": CONNECT_TIMEOUT}
-        options: dict[str, Any] = {name: value for name, value in given.items() if value}
-        query = self._url.query
-        if path := str(query.get("search_path", "")).replace(" ", r"\ "):
-            options["options"] = f"{query.get('options', '')} -csearch_path={path}"
+        options: dict[str, Any] = self._resolve(find_engine(self._engine_key))
+        columns = zip(*_list_servers(options), strict=True)
+        for name, values in zip(_Server._fields, columns, strict=True):
+            if any(values):
+                options[name] = ",".join(values)
+        settings = self._settings | ({"search_path": path} if (path := self._search_path) else {})
+        for name, value in settings.items():
+            escaped = re.sub(r"[\\\s]", r"\\\g<0>", value)
+            options["options"] = f"{options.get('options', '')} -c{name}={escaped}"
+        options["connect_timeout"] = CONNECT_TIMEOUT
         if driver == "psycopg":
             options["prepare_threshold"] = None  # for PgBouncer
-        url = self._url.difference_update_query(["search_path"])
-        return url.set(drivername=f"postgresql+{driver}"), options
+        return sa.URL.create(f"postgresql+{driver}", database=options.get("dbname")), options
+
+    def _resolve(self, engine: sa.Engine | None) -> dict[str, str]:
+        driver = self._driver if engine is None else engine.dialect.driver
+        options = libpq.resolve_options(self._options, like_asyncpg=driver in ("asyncpg", "pg8000"))
+        if "application_name" not in options.get("options", ""):
+            options.setdefault("application_name", "tidegate")
+        if len(_list_servers(options)) > 1:
+            options.setdefault("target_session_attrs", "read-write")
+        return options
+
+    def _build_arguments(
+        self, options: dict[str, str], server: _Server, engine: sa.Engine | None
+    ) -> dict[str, Any]:
+        """Return the arguments of ``asyncpg.connect``."""
+        host, address, port = server
+        passed = (*libpq.TLS_OPTIONS, "passfile", "target_session_attrs", "krbsrvname", "gsslib")
+        query = urlencode({name: options[name] for name in passed if name in options})
+        settings = {k: options[k] for k in ("application_name", "options") if k in options}
+        objects = {} if engine is None else read_asyncpg_objects(engine)
+        return {
+            "dsn": f"postgresql://?{query}",
+            "host": address or host or None,
+            "port": int(port) if port else None,
+            "user": options.get("user"),
+            "database": options.get("dbname"),
+            "password": options.get("password")
+            or libpq.find_password(options, host or address, port),
+            "ssl": None if "ssl" in objects else libpq.create_tls_context(options, host),
+            # Like Django, `_open` sets the role afterwards, because a pooler rejects it here.
+            "server_settings": settings | {k: v for k, v in self._settings.items() if k != "role"},
+            "statement_cache_size": 0,
+            **objects,
+        }
+
+    async def _open(self, arguments: dict[str, Any], engine: sa.Engine | None) -> Any:
+        try:
+            connection = await _connect_asyncpg(**arguments)
+        except Exception as error:
+            # SQLAlchemy 2.0 reads the name literally, but a provider's URL is percent-encoded.
+            name = arguments["database"] or ""
+            is_unknown = getattr(error, "sqlstate", None) == _UNKNOWN_DATABASE
+            if _DECODES_NAMES or not is_unknown or unquote(name) == name:
+                raise
+            connection = await _connect_asyncpg(**arguments | {"database": unquote(name)})
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT):
+                if role := self._settings.get("role"):
+                    await connection.execute(_SET, "role", role)
+                if engine is not None and self._search_path is None:
+                    sees_tables = await connection.fetchval(_SEES_TABLES)
+                    if sees_tables is not None:
+                        self._search_path = "" if sees_tables else await read_search_path(engine)
+                if self._search_path:
+                    await connection.execute(_SET, "search_path", self._search_path)
+        except BaseException:
+            connection.terminate()
+            raise
+        return connection
+
+
+class _Server(NamedTuple):
+    """One entry of libpq's lists. Each part may be empty."""
+
+    host: str
+    hostaddr: str
+    port: str
+
+
+def _list_servers(options: Mapping[str, str]) -> list[_Server]:
+    hosts, addresses, ports = (options.get(name, "").split(",") for name in _Server._fields)
+    pairs = list(zip_longest(hosts, addresses, fillvalue=""))
+    return [
+        _Server(found[1] or found[3], address, found[2] or found[4] or port)
+        if (found := _ADDRESS.fullmatch(host))
+        else _Server(host, address, port)
+        for (host, address), port in zip(pairs, ports * len(pairs), strict=False)
+    ]
 
 
 class MySqlConnector:
@@ -243,9 +332,9 @@ class MySqlConnector:
         return context
 
 
-async def _connect_asyncpg(url: str, **options: Any) -> Any:
+async def _connect_asyncpg(**options: Any) -> Any:
     """Delay a cancellation briefly. asyncpg leaks an exception if it comes as the socket opens."""
-    connecting = asyncio.create_task(importlib.import_module("asyncpg").connect(url, **options))
+    connecting = asyncio.create_task(importlib.import_module("asyncpg").connect(**options))
     try:
         return await asyncio.shield(connecting)
     except asyncio.CancelledError:

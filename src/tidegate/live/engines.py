@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
+import logging
 import ssl
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,6 +11,8 @@ from urllib.parse import unquote
 
 import sqlalchemy as sa
 
+from tidegate.backends import libpq
+from tidegate.backends.application_engine import ENGINE_OPTION, read_connect_args, register_engine
 from tidegate.backends.sql import DIALECTS
 
 MEMORY: Final = ":memory:"
@@ -21,13 +23,30 @@ _URL_PARTS: Final = {
     **dict.fromkeys(("password", "passwd"), "password"),
     "user": "username",
 }
-_OPTIONS: Final = ("host", "port", "unix_socket", "options", "passfile", "target_session_attrs")
+# Without the application's name, so that Tidegate's connections can be told from its own.
+_OPTIONS: Final = {*libpq.FOLLOWED, "unix_socket"} - {"application_name", *_URL_PARTS}
+_LOG: Final = logging.getLogger("tidegate.live")
+
+
+def build_engine_url(engine: sa.Engine) -> str:
+    """Return the URL with which Tidegate connects like an engine. Warns if that may fail."""
+    url = describe_engine(engine)
+    if url.drivername != "sqlite" and read_connect_args(engine) is None:
+        _LOG.warning(
+            "Tidegate's connections use only the engine's URL, without its connect_args and their "
+            "TLS settings. The engine has a creator=, or SQLAlchemy %s no longer keeps them in "
+            "pool._creator. Pass a complete URL as Live(engine, url=...).",
+            sa.__version__,
+        )
+    if url.drivername == "postgresql":
+        url = url.update_query_dict({ENGINE_OPTION: register_engine(engine)})
+    return url.render_as_string(hide_password=False)
 
 
 def describe_engine(engine: sa.Engine) -> sa.URL:
     """Return a URL without a driver that includes the relevant ``connect_args``. Does no I/O."""
     url = engine.url.set(drivername=DIALECTS.get(engine.dialect.name, engine.dialect.name))
-    arguments = _read_connect_args(engine)
+    arguments = read_connect_args(engine) or {}
     if url.drivername == "sqlite":
         name = url.database or MEMORY
         if "uri" in url.query:
@@ -50,13 +69,3 @@ def describe_engine(engine: sa.Engine) -> sa.URL:
         elif name in _OPTIONS or name.startswith("ssl"):
             query[name] = ",".join(map(str, value)) if isinstance(value, list | tuple) else value
     return url.update_query_dict({name: str(value) for name, value in query.items()})
-
-
-def _read_connect_args(engine: sa.Engine) -> dict[str, Any]:
-    # SQLAlchemy keeps them only in the closure that opens connections.
-    creator = getattr(engine.pool, "_creator", None)
-    if not inspect.isfunction(creator):
-        return {}
-    arguments = inspect.getclosurevars(creator).nonlocals.get("cparams", {})
-    from_url = engine.dialect.create_connect_args(engine.url)[1]
-    return {k: v for k, v in arguments.items() if v is not None and v != from_url.get(k)}

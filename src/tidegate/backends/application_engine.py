@@ -1,0 +1,72 @@
+"""Gives Tidegate's PostgreSQL connections the settings of an engine that a URL cannot express.
+
+Those are an `ssl.SSLContext`, a password function, and a search path that an event listener sets.
+The URL refers to the engine with the option `ENGINE_OPTION`, which has no effect in other programs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import secrets
+import ssl
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import sqlalchemy as sa
+from sqlalchemy.util import greenlet_spawn
+
+ENGINE_OPTION: Final = "application_engine"
+
+_SEARCH_PATH: Final = (
+    "SELECT current_setting('search_path') WHERE to_regclass('tidegate_outbox') IS NOT NULL"
+)
+_keys: Final[WeakKeyDictionary[sa.Engine, str]] = WeakKeyDictionary()
+
+
+def register_engine(engine: sa.Engine) -> str:
+    """Return the value of `ENGINE_OPTION` that refers to an engine while it exists."""
+    return _keys.setdefault(engine, secrets.token_hex(4))
+
+
+def find_engine(key: str | None) -> sa.Engine | None:
+    """Return the engine that `register_engine` gave this key."""
+    # `keyrefs` copies, so another thread may register meanwhile.
+    engines = [reference() for reference in _keys.keyrefs()] if key else []
+    return next((one for one in engines if one is not None and _keys[one] == key), None)
+
+
+def read_connect_args(engine: sa.Engine) -> dict[str, Any] | None:
+    """Return an engine's ``connect_args``, or ``None`` if they cannot be found."""
+    # SQLAlchemy keeps them only in the closure that opens connections.
+    creator = getattr(engine.pool, "_creator", None)
+    variables = inspect.getclosurevars(creator).nonlocals if inspect.isfunction(creator) else {}
+    if (arguments := variables.get("cparams")) is None:
+        return None
+    from_url = engine.dialect.create_connect_args(engine.url)[1]
+    return {k: v for k, v in arguments.items() if v is not None and v != from_url.get(k)}
+
+
+def read_asyncpg_objects(engine: sa.Engine) -> dict[str, Any]:
+    """Return the engine's TLS context and password function as arguments for asyncpg."""
+    arguments, objects = read_connect_args(engine) or {}, {}
+    if isinstance(context := arguments.get("ssl", arguments.get("ssl_context")), ssl.SSLContext):
+        objects["ssl"] = context
+    if callable(password := arguments.get("password")):
+        objects["password"] = password
+    return objects
+
+
+async def read_search_path(engine: sa.Engine) -> str:
+    """Return the search path of the engine's new connections, if it leads to Tidegate's tables."""
+
+    def read() -> str:
+        # A pool with the same listeners. The engine's may be exhausted, or in another event loop.
+        pool = engine.pool.recreate()
+        try:
+            with sa.Connection(engine, pool.connect()) as connection:
+                return str(connection.exec_driver_sql(_SEARCH_PATH).scalar() or "")
+        finally:
+            pool.dispose()
+
+    return await (greenlet_spawn(read) if engine.dialect.is_async else asyncio.to_thread(read))
