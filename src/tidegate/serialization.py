@@ -28,7 +28,7 @@ _SURROGATE_ESCAPE: Final = re.compile(
 def dump_json(value: object) -> bytes:
     """Encode `value` as compact UTF-8 JSON, with NaN and infinity as ``null``.
 
-    Accepts everything msgspec does, plus pydantic models and numpy scalars and arrays.
+    Accepts everything msgspec does, plus IP addresses, pydantic models and numpy values.
 
     Raises:
         TypeError: the value contains an unsupported type.
@@ -70,6 +70,8 @@ def _convert(value: Any) -> object:
         return float.__float__(value)
     if isinstance(value, msgspec.Raw):
         return msgspec.json.decode(value)
+    if type(value).__module__ == "ipaddress":  # from PostgreSQL's INET and CIDR columns
+        return str(value)
     dump = getattr(value, "model_dump", None)
     if callable(dump) and not isinstance(value, type):
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
 from tidegate.backends.postgres_schema import quote_name
@@ -9,8 +10,12 @@ from tidegate.channel.names import RESERVED_TYPES
 from tidegate.events.envelope import DLQ_PREFIX, MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_TYPE
 
 _MAX_DATA: Final = MAX_BODY_BYTES - 128  # the gateway's default limit includes its metadata
+_MAX_DIGITS: Final = 4300  # Python refuses to parse a longer integer
 _RESERVED: Final = ", ".join(f"'{name}'" for name in sorted(RESERVED_TYPES | {"open", "error"}))
-_BODY: Final = f"""
+# Backslashes are in E'' strings, which do not depend on standard_conforming_strings.
+_HIGH_SURROGATE: Final = r"\\\\u[dD][89abAB][0-9a-fA-F]{2}"
+_LOW_SURROGATE: Final = r"\\\\u[dD][c-fC-F][0-9a-fA-F]{2}"
+_BODY: Final = rf"""
 DECLARE
   body text := coalesce(data::json::text, 'null');
   key_bytes bytea := convert_to(coalesce(nullif(key, ''), channel), 'UTF8');
@@ -37,6 +42,26 @@ DECLARE
 BEGIN
   IF problem IS NOT NULL THEN
     RAISE invalid_parameter_value USING MESSAGE = 'tidegate_publish: ' || problem;
+  END IF;
+  -- chr(1) cannot occur in JSON. It stands for an escaped backslash, so the others start escapes.
+  IF body ~ E'\\\\u[dD][89a-fA-F]' THEN  -- replace half an emoji, as Python's publishers do
+    body := replace(regexp_replace(replace(body, repeat(chr(92), 2), chr(1)),
+      E'{_HIGH_SURROGATE}(?!{_LOW_SURROGATE})|(?<!{_HIGH_SURROGATE}){_LOW_SURROGATE}',
+      E'\\\\ufffd', 'g'), chr(1), repeat(chr(92), 2));
+  END IF;
+  IF body ~ '[0-9]([eE][+]?[0-9]{{3}}|[0-9]{{200}})' AND EXISTS (
+    SELECT FROM regexp_split_to_table(
+      regexp_replace(regexp_replace(body, E'\\\\.', '', 'g'), '"[^"]*"', '', 'g'),
+      '[^0-9.eE+-]+') AS number
+    WHERE CASE
+      WHEN number !~ '[0-9]' THEN false
+      WHEN length(number) > {_MAX_DIGITS} OR number ~ '[eE][+]?0*[1-9][0-9]{{3}}' THEN true
+      WHEN number !~ '[.eE]' OR number ~ '[eE]-0*[1-9][0-9]{{3}}' THEN false
+      ELSE abs(number::numeric) > {sys.float_info.max}
+    END
+  ) THEN
+    RAISE invalid_parameter_value USING MESSAGE = 'tidegate_publish: the data has a number that '
+      || 'is too large for subscribers to read. Send it as a string.';
   END IF;
   -- The slot is the CRC-32 of the key, modulo 64.
   FOR i IN 0 .. length(key_bytes) - 1 LOOP

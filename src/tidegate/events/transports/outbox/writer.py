@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import sqlite3
 import zlib
+from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
@@ -39,6 +40,9 @@ EVENT_COLUMNS: Final = (
 
 _MYSQL_BYTES: Final = 6 * 1024 * 1024
 """Per statement. Escaping can double it, and MariaDB's max_allowed_packet is 16 MiB by default."""
+
+_BINARY: Final = ("event_key", "frame")
+"""Sent as Base64 in arrays, which psycopg corrupts if ``standard_conforming_strings`` is off."""
 
 _DBAPI_DRIVERS: Final = {"postgresql": "psycopg2", "mysql": "pymysql", "sqlite": "pysqlite"}
 _SCHEMAS: Final = (
@@ -129,6 +133,8 @@ class Writer:
         with self._translate_errors():
             if self._database.dialect == "postgresql":
                 arrays = {name: [row[name] for row in rows] for name in (*EVENT_COLUMNS, "status")}
+                for name in _BINARY:
+                    arrays[name] = [_encode_base64(one) for one in arrays[name]]
                 connection.execute(self._insert_arrays, arrays, execution_options=options)
             elif self._database.dialect == "mysql":
                 values = [row | {"created_at": self._database.now()} for row in rows]
@@ -143,9 +149,15 @@ class Writer:
     def _insert_arrays(self) -> sa.Insert:
         names = (*EVENT_COLUMNS, "status")
         types = {name: sa.ARRAY(self._table.c[name].type) for name in names}
+        types |= dict.fromkeys(_BINARY, sa.ARRAY(sa.Text()))
         arrays = [sa.cast(sa.bindparam(name, type_=types[name]), types[name]) for name in names]
         rows = sa.func.unnest(*arrays).table_valued(*names).render_derived()
-        return self._insert_from(sa.select(rows))
+        base64: Any = sa.literal_column("'base64'")
+        columns = [
+            sa.func.decode(one, base64).label(one.name) if one.name in _BINARY else one
+            for one in rows.c
+        ]
+        return self._insert_from(sa.select(*columns))
 
     def write_sync(self, tx: Any, rows: list[dict[str, Any]]) -> None:
         """Like `write`, for a DBAPI connection or Django's."""
@@ -220,6 +232,7 @@ class Writer:
         """Return the PostgreSQL schema that the relay reads, given the caller's `_SCHEMAS`."""
         pairs: list[Any] = [row.values() if isinstance(row, dict) else row for row in found]
         visible: dict[str, bool] = dict(pairs)
+        seen_by_caller = next((name for name in visible if visible[name]), None)
         query = str(self._database.url.query).lower()
         if visible.keys() - {"public"} or "search_path" in query or "schema" in query:
             try:
@@ -237,6 +250,13 @@ class Writer:
                     ) from error
             else:
                 visible = {name: True for name in visible if visible[name]}
+        if not visible and seen_by_caller:
+            raise SchemaMismatch(
+                f"Tidegate's tables in {self._database} are in the schema {seen_by_caller!r}, "
+                "which is not on the search path of Tidegate's own connections. Add "
+                f"?options=-csearch_path%3D{seen_by_caller} to the database URL, or to url= of "
+                f'Live. In Django, set OPTIONS["options"] to "-c search_path={seen_by_caller}".'
+            )
         if not visible:
             raise self._database.missing_tables()
         return next(iter(visible))
@@ -310,6 +330,10 @@ class Writer:
                 "the connection is in AUTOCOMMIT mode, so a rollback would not undo the event. "
                 "Begin a transaction first; in Django, use transaction.atomic().",
             )
+
+
+def _encode_base64(value: bytes | None) -> str | None:
+    return None if value is None else b64encode(value).decode()
 
 
 def _describe(tx: Any) -> tuple[str, str | None, bool] | None:
