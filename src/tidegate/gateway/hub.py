@@ -12,7 +12,7 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.local import CALL_SECONDS, LocalChannel, Phase
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterator
 
     from tidegate.gateway.local import ChannelHost
     from tidegate.gateway.namespaces import Namespace
@@ -29,7 +29,8 @@ class Hub:
 
     Concurrent first subscribers share one subscribe call. If it fails, they all fail and no state
     remains. A channel is unsubscribed once it has been unused for ``unsubscribe_delay`` seconds on
-    the monotonic ``clock``. It is never subscribed while its unsubscribe is in flight.
+    the monotonic ``clock``. It is never subscribed while its unsubscribe is in flight. Each
+    subscribe first awaits ``wake``, so that no stream starts on a node that has not caught up.
     """
 
     def __init__(
@@ -39,7 +40,9 @@ class Hub:
         unsubscribe_delay: float,
         clock: Callable[[], float],
         options_of: Callable[[str], Namespace],
+        wake: Callable[[], Awaitable[None]],
     ) -> None:
+        self._wake = wake
         self._host = host
         self._delay = unsubscribe_delay
         self._clock = clock
@@ -116,6 +119,7 @@ class Hub:
     async def _subscribe(self, batch: dict[str, LocalChannel]) -> None:
         try:
             async with asyncio.timeout(CALL_SECONDS):
+                await self._wake()
                 heads = await self._host.broker.subscribe(batch)
         except Exception as error:  # noqa: BLE001 - reported to the waiting streams
             problem = error

@@ -106,6 +106,16 @@ class LossMonitor:
         self._gaps.update(dict.fromkeys(channels, secrets.token_hex(8)))
 
     @property
+    def watching(self) -> bool:
+        """Whether there are events whose loss only this node would notice."""
+        return bool(self._watched)
+
+    @property
+    def settled(self) -> bool:
+        """Whether no mark waits to be stored, and no suspicion to be checked."""
+        return not (self._gaps or (self._watched and (self._sweeps or self._unchecked)))
+
+    @property
     def due(self) -> bool:
         """Whether `check` has work."""
         return bool(self._gaps or (self._watched and self._monotonic() >= self._next_check))

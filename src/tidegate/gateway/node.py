@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from tidegate.activity import Activity, Sleeper
 from tidegate.errors import BrokerUnavailable, UnknownNamespace
 from tidegate.gateway.brokers.memory import list_channels
 from tidegate.gateway.consumer import ChannelConsumer, StartMode
@@ -26,9 +27,11 @@ from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.snapshots import fetch_snapshot
 from tidegate.gateway.subscription import StreamRequest, Subscription
 from tidegate.health import Health, Problems, RecentError, describe_problem
+from tidegate.tasks import is_periodic, on_the_second, wait_for_event
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
+    from contextlib import AbstractContextManager
 
     from tidegate.gateway.brokers.base import (
         Broker,
@@ -95,6 +98,7 @@ class Node:
             unsubscribe_delay=unsubscribe_delay,
             clock=monotonic,
             options_of=namespaces.of,
+            wake=self.wake,
         )
         self._hub = self._create_hub()
         self._caching: list[LocalChannel] = []
@@ -116,6 +120,7 @@ class Node:
         self.health = Health(self._find_problems)
         self._write_error = RecentError()
         self._outage: str | None = None
+        self.activity = Activity(self.start_task)
 
     # -- lifecycle -------------------------------------------------------------------------
 
@@ -133,7 +138,11 @@ class Node:
             self._has_moved = asyncio.Event()
             self._stopped = self._checking = self._available = False
         self._idle = IdleChannels(self.broker, self._hub, self._rng)
+        self.activity.reset()
+        self.activity.uses.append(lambda: self._streams)
         await self.broker.start(self)
+        if isinstance(self.broker, Sleeper):
+            self.activity.parts.append(self.broker)
         self._available = True
         self.interrupted_at = float("-inf")
         self._housekeeper = self.start_task(self._run_housekeeping, "housekeeper")
@@ -152,6 +161,25 @@ class Node:
         with suppress(TimeoutError):
             async with asyncio.timeout(_TICK):
                 await self.losses.store_marks()
+
+    async def wake(self) -> None:
+        """Wait until the node has caught up, if it was sleeping. See `Activity.wake`."""
+        await self.activity.wake()
+
+    def keep_awake(self) -> AbstractContextManager[None]:
+        """Return a context during which the node does not sleep."""
+        return self.activity.keep_awake()
+
+    @property
+    def can_sleep(self) -> bool:
+        """Whether the node has nothing to finish, and nobody relies on its relay unnoticed.
+
+        A node without a relay may join a shared broker at any time. Only a broker that is a
+        `Sleeper` tells a sleeping node about that.
+        """
+        if self.broker.capabilities.shared and not isinstance(self.broker, Sleeper):
+            return False
+        return self.healthy and not len(self._hub) and self.losses.settled
 
     @property
     def available(self) -> bool:
@@ -448,14 +476,21 @@ class Node:
             self.losses.suspect()
             self._check_losses()
 
+    def on_node_joined(self) -> None:
+        """Wake up, because the new node may need this process's relay."""
+        self.activity.touch()
+
+    def on_connection_lost(self) -> None:
+        """Wake up if a failover may have lost events that only this node knows about."""
+        if self.losses.watching:
+            self.activity.touch()
+
     # -- housekeeping --------------------------------------------------------------------------
 
     async def _run_housekeeping(self) -> None:
         while True:
             # Only cursor updates need the shorter tick.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_TICK):
-                    await self._has_moved.wait()
+            if await wait_for_event(self._has_moved, on_the_second(_TICK)):
                 await asyncio.sleep(_MOVED_TICK)
             self._has_moved.clear()
             try:
@@ -471,8 +506,10 @@ class Node:
         if self._moved:
             self._has_moved.set()
         self._expire_joins()
-        self._check_idle()
-        self._check_losses()
+        self.activity.check()
+        if self.activity.awake:
+            self._check_idle()
+            self._check_losses()
 
     def _check_losses(self) -> None:
         idle = self._loss_check is None or self._loss_check.done()
@@ -504,6 +541,7 @@ class Node:
             self.start_task(partial(self._check_in_batches, due), "check")
 
     async def _check_in_batches(self, due: list[LocalChannel]) -> None:
+        is_periodic.set(True)
         try:
             if await self._check(due):
                 self._idle.mark_checked(due)
