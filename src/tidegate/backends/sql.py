@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
+from tidegate.backends.missing_tables import EventTablesMissing
 from tidegate.errors import DatabaseUnavailable, InvalidConfig, MissingExtra, SchemaMismatch
 
 try:
@@ -252,7 +253,9 @@ class Database:
 
     def missing_tables(self) -> SchemaMismatch:
         """Return the error for a database without Tidegate's tables."""
-        return SchemaMismatch(f"Tidegate's tables are missing in {self}. {self.migration_advice}")
+        return EventTablesMissing(
+            f"Tidegate's tables are missing in {self}.", self.migration_advice
+        )
 
     def _abort(self, connection: Any) -> None:
         """Close a DBAPI connection's socket without waiting for the server."""

@@ -375,6 +375,8 @@ def _convert_error(error: PublishError) -> Exception:
             return UnknownNamespace(namespace_of(error.channel))
         case "access_denied":
             return PublishRefused(403, error.code, error.error)
+        case "broker_error" if error.certain:  # the broker can never store this event
+            return Permanent(error.error)
         case _:
             return TransportUnavailable(error.error)
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import sqlalchemy as sa
 
+from tidegate.backends.missing_tables import BrokerTablesMissing
 from tidegate.backends.postgres_schema import BROKER_VERSION, quote_name
 from tidegate.backends.postgres_staging import Stage, StagingStore
 from tidegate.backends.sql import Database
@@ -154,9 +155,10 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         if server < 13:
             raise ConfigError(f"{self._database} runs PostgreSQL {server}. Upgrade to 13 or later.")
         if schema is None:
-            raise ConfigError(
-                f"The broker's tables are missing in {self._database}. Create them with "
-                "`tidegate db upgrade --url URL`, or add ?schema=NAME if they are elsewhere."
+            raise BrokerTablesMissing(
+                f"The broker's tables are missing in {self._database}.",
+                "Create them with `tidegate db upgrade --url URL`, or add ?schema=NAME if they "
+                "are elsewhere.",
             )
         self._schema = schema
         pool.schema = tail_pool.schema = quote_name(schema)
