@@ -45,6 +45,7 @@ def cut(data, places):
         (HEAD + b"connection: close\r\n\r\n", True, False),
         (HEAD + b"content-length: 3\r\n\r\n", False, False),
         (HEAD + b"content-encoding: gzip\r\ntransfer-encoding: chunked\r\n\r\n", False, True),
+        (HEAD + b"content-encoding: identity\r\ntransfer-encoding: chunked\r\n\r\n", True, True),
         (HEAD + b"transfer-encoding: gzip, chunked\r\n\r\n", False, False),
         (HEAD + b"transfer-encoding: gzip\r\ntransfer-encoding: chunked\r\n\r\n", False, False),
         (CHUNKED.replace(b"200 OK", b"201 Created"), False, True),

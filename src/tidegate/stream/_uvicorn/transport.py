@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
 _INTERIM: Final = re.compile(rb"HTTP/1\.1 1\d\d ")
 _UNSUITABLE: Final = frozenset({b"content-encoding", b"content-length"})
+_UNENCODED: Final = b"content-encoding: identity"
 
 
 class HeadWatch:
@@ -51,7 +52,9 @@ class HeadWatch:
             bool(blank)
             and status.startswith(b"HTTP/1.1 200 ")
             and (chunked or not codings)
-            and _UNSUITABLE.isdisjoint(names)
+            and _UNSUITABLE.isdisjoint(
+                name for name, line in zip(names, lines, strict=True) if line.lower() != _UNENCODED
+            )
         )
         self.chunked = chunked and not self._identity
         if chunked and blank and self._identity:
