@@ -5,7 +5,11 @@
 
 from __future__ import annotations
 
+import logging
+from functools import cache
 from typing import TYPE_CHECKING, Any
+
+import django
 
 from tidegate.live.recording import record
 
@@ -67,4 +71,15 @@ def _run_callbacks(connection: Any) -> None:
 
 
 def _is_from_test(block: Any) -> bool:
+    if not hasattr(block, "_from_testcase"):
+        _warn_about_version()
     return getattr(block, "_from_testcase", False)
+
+
+@cache
+def _warn_about_version() -> None:
+    logging.getLogger("tidegate.live").warning(
+        "Django %s no longer marks the transactions of TestCase with _from_testcase, so "
+        "capture_published sees no events there. Use TransactionTestCase, or upgrade Tidegate.",
+        django.__version__,
+    )
