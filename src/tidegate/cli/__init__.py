@@ -6,6 +6,7 @@ import gc
 import sys
 from typing import NoReturn
 
+from tidegate.cli.requirements import add_command_extras
 from tidegate.cli.streams import prepare_standard_streams
 from tidegate.errors import MissingExtra
 
@@ -44,5 +45,6 @@ def _run() -> int:
 
 def _exit_missing_extra(package: str) -> NoReturn:
     extras = "cli,server" if sys.argv[1:2] in (["serve"], ["token"]) else "cli"
-    sys.stderr.write(f"tidegate: {MissingExtra(package, extras)}\n")
+    error = add_command_extras(MissingExtra(package, extras), sys.argv[1:])
+    sys.stderr.write(f"tidegate: {error}\n")
     sys.exit(1)

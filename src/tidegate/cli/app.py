@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from importlib import metadata
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -33,7 +34,8 @@ from tidegate.cli.console import (
     flush_streams,
 )
 from tidegate.cli.pipe import PassthroughCommand
-from tidegate.errors import TidegateError
+from tidegate.cli.requirements import add_command_extras
+from tidegate.errors import MissingExtra, TidegateError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -106,6 +108,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except CommandFailed as error:
         complain(str(error))
         status = error.exit_code
+    except MissingExtra as error:
+        complain(str(add_command_extras(error, sys.argv[1:] if arguments is None else arguments)))
+        status = 1
     except TidegateError as error:
         complain(str(error))
         status = 1

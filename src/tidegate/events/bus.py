@@ -18,6 +18,7 @@ from tidegate.errors import (
     BusNotStarted,
     BusStopped,
     DelayUnsupported,
+    MissingExtra,
     ShutdownTimeout,
     TxBackgroundConflict,
 )
@@ -52,6 +53,7 @@ from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.transports.base import BusContext, PreparesRelay
 from tidegate.events.transports.hooks import find_bind, find_channel_resolver, find_problems
 from tidegate.events.transports.memory import MemoryTransport
+from tidegate.extras import add_extras, list_url_extras
 from tidegate.health import Health
 
 if TYPE_CHECKING:
@@ -188,7 +190,12 @@ class EventBus:
             TransportNotFound: a transport name is unknown.
         """
         config = read_config(source)
-        bus = cls(config=config.events, **options)
+        events = config.events
+        try:
+            bus = cls(config=events, **options)
+        except MissingExtra as error:
+            needed = list_url_extras(events.database.url, events.redis.url, events.nats.url)
+            raise add_extras(error, "events", *needed) from None
         bus._context.config = config
         return bus
 

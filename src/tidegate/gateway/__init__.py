@@ -5,6 +5,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.extras import require_modules
+
 if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant
     from tidegate.gateway.events import GatewayEvent
@@ -42,4 +44,6 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name == "Gateway":
+        require_modules("server", "starlette")
     return getattr(import_module(home), name)

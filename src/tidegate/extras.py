@@ -1,0 +1,65 @@
+"""Reports missing packages with one command that installs all that a feature needs."""
+
+from __future__ import annotations
+
+import re
+import sys
+from importlib.util import find_spec
+from typing import Final
+
+from tidegate.errors import MissingExtra
+
+_SQL: Final = ("sqlalchemy", "greenlet")
+# The modules that show whether an extra is installed.
+_MODULES: Final = {
+    "cli": ("typer", "rich", "httpx"),
+    "server": ("starlette", "uvicorn", "uvloop", "httptools"),
+    "events": ("uuid_utils",),
+    "sql": _SQL,
+    "sqlite": (*_SQL, "aiosqlite"),
+    "postgres": (*_SQL, "asyncpg"),
+    "mysql": (*_SQL, "asyncmy"),
+    "redis": ("redis",),
+    "nats": ("nats",),
+}
+_SCHEMES: Final = {
+    "sqlite": "sqlite",
+    "postgres": "postg[a-z]*|pgsql|psql|timescale[a-z]*",
+    "mysql": "mysql[a-z2]*|mariadb",
+    "redis": "rediss?|valkeys?|unix",
+    "nats": "nats|tls",
+}
+
+
+def require_modules(extra: str, *modules: str) -> None:
+    """Raise `MissingExtra` unless the modules are installed. This does not import them."""
+    if missing := [module for module in modules if not is_installed(module)]:
+        # The Django app needs more than the part that it happens to import first.
+        raise MissingExtra(missing[0], "django" if "tidegate.django" in sys.modules else extra)
+
+
+def is_installed(module: str) -> bool:
+    """Return whether a top-level module can be imported."""
+    try:
+        return sys.modules.get(module) is not None or find_spec(module) is not None
+    except ImportError:  # from an import hook
+        return False
+
+
+def list_url_extras(*urls: str | None) -> list[str]:
+    """Return the extras that database and broker URLs need. Other strings need none."""
+    return [
+        extra
+        for extra, scheme in _SCHEMES.items()
+        if any(re.match(rf"({scheme})(\+\w+)?://", url or "", re.IGNORECASE) for url in urls)
+    ]
+
+
+def add_extras(error: MissingExtra, *extras: str) -> MissingExtra:
+    """Return an error whose command also installs those of the extras that are missing."""
+    missing = [extra for extra in extras if not all(map(is_installed, _MODULES[extra]))]
+    names = dict.fromkeys([*error.extra.split(","), *missing])
+    if names.keys() & {"sqlite", "postgres", "mysql"}:  # these include the two
+        names.pop("sql", None)
+        names.pop("events", None)
+    return MissingExtra(error.package, ",".join(names))

@@ -1,0 +1,55 @@
+"""A missing package is reported once, with a command that installs all that the feature needs."""
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+OPTIONAL = (
+    "aiosqlite anyio asyncmy asyncpg greenlet httptools httpx jwt nats prometheus_client redis "
+    "rich sqlalchemy starlette typer uuid_utils uvicorn uvloop"
+)
+BUS = (
+    "import tidegate; tidegate.EventBus.from_config({'events': "
+    "{'database': {'url': 'mysql:///shop'}, 'redis': {'url': 'redis://127.0.0.1:1'}}})"
+)
+
+
+def run_without(modules, code, *arguments):
+    """Return the last line of stderr."""
+    hide = f"import sys; sys.modules.update(dict.fromkeys({modules.split()}))\n"
+    command = [sys.executable, "-c", hide + code, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    return done.stderr.strip().rpartition("\n")[2]
+
+
+@pytest.mark.parametrize(
+    ("modules", "code", "package", "extras"),
+    [
+        (OPTIONAL, "from tidegate import Gateway", "starlette", "server"),
+        (OPTIONAL, "from tidegate.integrations import ai_sdk", "starlette", "server"),
+        (OPTIONAL, BUS, "uuid-utils", "mysql,redis"),
+    ],
+    ids=lambda value: value[-20:],
+)
+def test_imports_name_the_whole_command(modules, code, package, extras):
+    assert run_without(modules, code).endswith(
+        f"MissingExtra: {package} is not installed; run: pip install 'tidegate[{extras}]'"
+    )
+
+
+@pytest.mark.parametrize(
+    ("modules", "command", "extras"),
+    [
+        (OPTIONAL, "demo", "all"),
+        (OPTIONAL, "serve --broker=redis://127.0.0.1:1", "cli,server,redis"),
+        (OPTIONAL, "db upgrade --url postgres://127.0.0.1:1/shop", "cli,postgres"),
+        ("sqlalchemy aiosqlite", "db upgrade --url sqlite:///shop.db", "sqlite"),
+    ],
+    ids=lambda value: value[-20:],
+)
+def test_commands_name_the_whole_command(modules, command, extras):
+    error = run_without(modules, "from tidegate.cli import main; main()", *command.split())
+    assert error.endswith(f"pip install 'tidegate[{extras}]'")
