@@ -53,8 +53,8 @@ def disable_channel_holds():
 def disable_open_transaction_check():
     import sqlalchemy as sa
 
-    none_open = sa.text("SELECT 0, 1")
-    return patch("tidegate.events.transports.outbox.postgres._TRANSACTION_IDS", none_open)
+    none_is_older = sa.text("SELECT 0")
+    return patch("tidegate.events.transports.outbox.postgres._NEW_TRANSACTION_ID", none_is_older)
 
 
 DEFECTS = {

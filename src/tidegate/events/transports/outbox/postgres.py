@@ -6,14 +6,16 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy.dialects.postgresql import ARRAY, REGCLASS
 
 from tidegate.backends.postgres_pooler import is_pooled, load_array_types
+from tidegate.backends.postgres_schema import quote_name
 from tidegate.backends.sql import TIMEOUT
 from tidegate.backends.sql_pool import get_watch
 from tidegate.events.transports.outbox.journal import JournalWrite
 from tidegate.events.transports.outbox.lease import LeaseLost
 from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
+from tidegate.events.transports.outbox.row import Row
 from tidegate.events.transports.outbox.store import SAMPLE_ROWS, Store
 
 if TYPE_CHECKING:
@@ -26,8 +28,13 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.sender import Effect, Item
 
 
-_TRANSACTION_IDS: Final = sa.text(
-    "SELECT pg_current_xact_id()::text, pg_snapshot_xmin(pg_current_snapshot())::text"
+_NEW_TRANSACTION_ID: Final = sa.text("SELECT pg_current_xact_id()::text::bigint")
+# The floor for this statement's snapshot. A transaction that has ended lowers it in the very read
+# that sees its rows, so they still precede the rows that were published after it.
+_FLOOR: Final = sa.text(
+    "least(CAST(:floor AS bigint), (SELECT min(passed.floor) "
+    "FROM unnest(CAST(:open_ids AS bigint[]), CAST(:open_floors AS bigint[])) passed (id, floor) "
+    "WHERE pg_visible_in_snapshot(passed.id::text::xid8, pg_current_snapshot())))"
 )
 # A queue's statistics are always stale, so leave the planner no choice but the ordered index scan.
 _SETTINGS: Final = (
@@ -53,14 +60,20 @@ class PostgresStore(Store):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        ids, floor = self._outbox.c.id, sa.bindparam("floor", type_=sa.BigInteger)
-        self._last_id = sa.select(ids).where(ids > floor).order_by(ids.desc()).limit(1)
+        self._sample = self._build_sample()
+        self._storage = ""  # changes with a restart, a failover or a restored table
         self._complete: dict[tuple[bool, bool], sa.Select[Any]] = {}
         self._connection: AsyncConnection | None = None
         self._driver: Any = None
         self._watch: Watch
         self._prepared: dict[sa.ClauseElement, Any] | None = None  # None behind a pooler
         self._compiled: dict[sa.ClauseElement, Any] = {}
+
+    def rewind(self) -> None:
+        """Also forget the open transactions."""
+        super().rewind()
+        # The open transactions that `_settled` has passed, each with an id below all of its rows.
+        self._open: dict[int, int] = {}
 
     async def record(
         self,
@@ -114,17 +127,61 @@ class PostgresStore(Store):
             count = sa.case((count == 0, 0), (journal.staged.function.is_not(None), count))
         return sa.select(count).select_from(done).add_cte(*steps)
 
+    def _build_sample(self) -> sa.Select[*tuple[Any, ...]]:
+        """Select the last id, the snapshot and the value of `_storage`."""
+        ids, func = self._outbox.c.id, sa.func
+        table = f"{quote_name(self._outbox.schema)}." if self._outbox.schema else ""
+        table += self._outbox.name
+        # Only the sequence knows the ids of rows that other lanes have already deleted.
+        sequence = func.pg_get_serial_sequence(table, "id")
+        readable = func.has_sequence_privilege(sequence, "SELECT, USAGE")
+        assigned = sa.case((readable, func.pg_sequence_last_value(sa.cast(sequence, REGCLASS))))
+        seen = sa.bindparam("seen", type_=sa.BigInteger)
+        stored = sa.select(ids).where(ids > seen).order_by(ids.desc()).limit(1).scalar_subquery()
+        started = sa.extract("epoch", func.pg_postmaster_start_time())
+        return sa.select(
+            func.coalesce(assigned, stored, seen),
+            sa.cast(func.pg_current_snapshot(), sa.Text),
+            func.concat(started, "/", func.pg_relation_filenode(func.to_regclass(table))),
+        )
+
     async def _settle(self) -> None:
-        """Writers of ids below a seen one are older than a transaction id that we get later."""
-        for (last,) in await self._fetch(self._last_id, floor=self._seen):
-            self._seen = last
-        if self._seen - self._settled <= SAMPLE_ROWS:
+        """Raise `_settled`, also past open transactions.
+
+        Waiting for them would make every read scan all the rows that were deleted since the oldest
+        began, because PostgreSQL keeps those until it ends.
+        """
+        ((last, snapshot, storage),) = await self._fetch(self._sample, seen=self._seen)
+        moved, self._storage = storage != self._storage, storage
+        if self._seen and (moved or last < self._seen):
+            self.rewind()  # ids may have restarted
             return
-        own, oldest = map(int, (await self._fetch(_TRANSACTION_IDS))[0])
-        if self._candidate is not None and oldest > self._candidate[1]:
-            self._settled, self._candidate = self._candidate[0], None
-        if self._candidate is None:
-            self._candidate = self._seen, own
+        self._seen = last
+        running = {int(one) for one in snapshot.split(":")[2].split(",") if one}
+        for ended in self._open.keys() - running:
+            self._floor = min(self._floor, self._open.pop(ended))
+        if self._candidate is not None:
+            # A writer takes its transaction id before its row id. So the writers of ids up to the
+            # candidate are older than our own transaction, and listed because ours has ended.
+            (candidate, own), self._candidate = self._candidate, None
+            self._open = {one: self._settled for one in running if one < own} | self._open
+            self._settled = candidate
+        if last - self._settled > SAMPLE_ROWS:
+            self._candidate = last, (await self._fetch(_NEW_TRANSACTION_ID))[0][0]
+
+    def _sample_interval(self) -> float:
+        return 1.0 if self._open else 5.0
+
+    async def _rescan(self) -> None:
+        """Look below the floor once. After a rewind, several reads would scan that range."""
+        if self._floor:
+            found = await self._fetch(self._pending, limit=1, **self._scope() | {"floor": 0})
+            if found and Row(*found[0]).id <= self._floor:
+                self.rewind()
+
+    def _scope(self) -> dict[str, Any]:
+        passed = {"open_ids": list(self._open), "open_floors": list(self._open.values())}
+        return super()._scope() | passed
 
     async def _fetch(self, statement: sa.ClauseElement, **values: Any) -> Any:
         """Run a statement on a dedicated asyncpg connection, in one round trip where possible."""
@@ -168,10 +225,11 @@ class PostgresStore(Store):
     def _above_floor(self) -> sa.ColumnElement[bool]:
         # "pending" sorts after every other status. With `status = 'pending'` the planner could
         # walk the primary key instead, through all delayed and blocked rows.
-        return sa.tuple_(*self._outbox.c["status", "id"]) > _pending_at("floor")
+        return sa.tuple_(*self._outbox.c["status", "id"]) > _pending_at(_FLOOR)
 
     def _up_to_last(self) -> sa.ColumnElement[bool]:
-        return sa.tuple_(*self._outbox.c["status", "id"]) <= _pending_at("last")
+        last = sa.bindparam("last", type_=sa.BigInteger)
+        return sa.tuple_(*self._outbox.c["status", "id"]) <= _pending_at(last)
 
     def _in_slots(self) -> sa.ColumnElement[bool]:
         slots = sa.bindparam("slots", type_=ARRAY(sa.SmallInteger))
@@ -221,8 +279,8 @@ class Listener:
                 await _discard(connection)
 
 
-def _pending_at(parameter: str) -> sa.Tuple:
-    return sa.tuple_(sa.literal("pending"), sa.bindparam(parameter, type_=sa.BigInteger))
+def _pending_at(row_id: Any) -> sa.Tuple:
+    return sa.tuple_(sa.literal("pending"), row_id)
 
 
 async def _unwrap(connection: AsyncConnection) -> tuple[Any, Watch]:

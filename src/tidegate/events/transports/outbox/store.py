@@ -3,10 +3,12 @@
 Only ``pending`` rows are in the index range that a lane scans. That range also holds the backlog of
 other targets and, on PostgreSQL, deleted rows. So each read starts at a floor. Ids can commit out
 of order, and the floor passes an id only when no open transaction can hold a lower one.
+PostgreSQL's floor also passes open transactions, and drops again when they end.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
@@ -37,6 +39,9 @@ SAMPLE_ROWS: Final = 1000
 """The floor is worth raising once it is this many ids behind."""
 
 _RESCAN_INTERVAL: Final = 30.0
+_RESCAN_SHARE: Final = 0.01
+"""The most of the lane's time that rescans may take."""
+
 _LOOKAHEAD_IDS: Final = 200_000
 _INSERT_SECONDS: Final = 5.0
 """The longest that MySQL is assumed to take from assigning an id to writing the row."""
@@ -88,7 +93,6 @@ class Store:
         )
         self._failed = self._select_aside("failed")
         self._aside = self._select_aside("failed", "blocked")
-        self._sampled_at = 0.0
         self.rewind()
 
     def rewind(self) -> None:
@@ -97,7 +101,8 @@ class Store:
         self._settled = 0  # no open transaction holds an id up to this one
         self._seen = 0
         self._candidate: tuple[int, float] | None = None  # an id, and when it was seen
-        self._rewound_at = time.monotonic()
+        self._sampled_at = -math.inf
+        self._rescan_at = time.monotonic() + _RESCAN_INTERVAL
 
     async def aclose(self) -> None:
         """Release connections that are held between batches."""
@@ -105,12 +110,14 @@ class Store:
     async def read_pending(self, limit: int) -> list[Row]:
         """Return the oldest pending rows, and raise the floor."""
         now = time.monotonic()
-        if now > self._rewound_at + _RESCAN_INTERVAL:
-            self.rewind()  # ids restart after a restore, which a connection pooler can hide
-        if now > self._sampled_at + (0.05 if self._seen - self._settled > SAMPLE_ROWS else 1.0):
+        if now > self._rescan_at:
+            await self._rescan()
+            self._rescan_at = now + max(_RESCAN_INTERVAL, (time.monotonic() - now) / _RESCAN_SHARE)
+        behind = self._seen - self._settled > SAMPLE_ROWS
+        if now > self._sampled_at + (0.05 if behind else self._sample_interval()):
             self._sampled_at = now
             await self._settle()
-        found = await self._fetch(self._pending, limit=limit, slots=self.slots, floor=self._floor)
+        found = await self._fetch(self._pending, limit=limit, **self._scope())
         rows = [Row(*row) for row in found]
         self._floor = min(self._settled, rows[0].id - 1) if rows else self._settled
         if rows:
@@ -124,7 +131,7 @@ class Store:
 
         The search ends `_LOOKAHEAD_IDS` after ``position``.
         """
-        values = {"channels": channels, "slots": self.slots, "floor": self._floor}
+        values = self._scope() | {"channels": channels}
         found = await self._fetch(self._past, limit=limit, last=position + _LOOKAHEAD_IDS, **values)
         rows = [Row(*row) for row in found]
         if not (keys := list({row.event_key for row in rows} - {None})):
@@ -213,6 +220,18 @@ class Store:
             update = outbox.update().where(outbox.c.id == sa.bindparam("row_id"))
             await connection.execute(update, single)
         return done
+
+    def _scope(self) -> dict[str, Any]:
+        """Return the parameters of `_in_slots` and `_above_floor`."""
+        return {"slots": self.slots, "floor": self._floor}
+
+    def _sample_interval(self) -> float:
+        """Return the seconds between calls of `_settle` while the floor is not far behind."""
+        return 1.0
+
+    async def _rescan(self) -> None:
+        """Find rows below the floor: ids restart after a restore, which a pooler can hide."""
+        self.rewind()
 
     @unit_of_work
     async def _settle(self) -> None:
