@@ -69,6 +69,11 @@ class PostgresStore(Store):
         self._prepared: dict[sa.ClauseElement, Any] | None = None  # None behind a pooler
         self._compiled: dict[sa.ClauseElement, Any] = {}
 
+    @property
+    def lagging(self) -> bool:
+        """Also true while an open transaction may commit a row below the floor."""
+        return super().lagging or bool(self._open)
+
     def rewind(self) -> None:
         """Also forget the open transactions."""
         super().rewind()

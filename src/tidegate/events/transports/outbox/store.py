@@ -95,6 +95,16 @@ class Store:
         self._aside = self._select_aside("failed", "blocked")
         self.rewind()
 
+    @property
+    def floor(self) -> int:
+        """Unless the store is `lagging`, every row still to be read has a higher id."""
+        return self._floor
+
+    @property
+    def lagging(self) -> bool:
+        """Whether the floor may move without a new row, so that reads have to continue."""
+        return self._seen - self._settled > SAMPLE_ROWS
+
     def rewind(self) -> None:
         """Start the next read at the beginning of the index."""
         self._floor = 0  # no pending row of ours has an id up to this one
