@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MODULES = """
-    publish asgi runs live_flush live_django live_pages baseline centrifugo scale cluster
+    live_cost publish asgi runs live_flush live_django live_pages baseline centrifugo scale cluster
     nats_broker postgres_broker outbox consumers scenarios.storm scenarios.refused
     scenarios.catch_up
     scenarios.churn scenarios.drain scenarios.proxies scenarios.slow_clients scenarios.dashboard
 """
-DEFAULT = ("publish", "publish_brokers", "asgi", "runs", "live_flush")
+DEFAULT = ("live_cost", "publish", "publish_brokers", "asgi", "runs", "live_flush")
 LATEST = Path(__file__).resolve().parent / "results" / "latest.json"
 
 
