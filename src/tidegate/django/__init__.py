@@ -1,4 +1,8 @@
-"""The Django app: live updates from models to templates. Add it to ``INSTALLED_APPS``."""
+"""The Django app: live updates from models to templates. Add it to ``INSTALLED_APPS``.
+
+Every ``manage.py`` command imports the app, its URLs and its template tag. So they import
+SQLAlchemy, the bus and the gateway only inside the functions that need them.
+"""
 
 from tidegate.errors import MissingExtra
 

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import sys
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final
 
 from django import conf
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import get_commands
 from django.db import connections, router
 from django.urls import NoReverseMatch, reverse
 from django.utils.module_loading import import_string
 
-from tidegate.backends.sql import IN_MEMORY
 from tidegate.django.conf import read_settings
-from tidegate.django.databases import is_test_database, list_aliases, read_name
+from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.hazards import (
     leaves_deletes_to_database,
     list_collisions,
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 
 _DRIVERS: Final = {"postgresql": "asyncpg", "mysql": "asyncmy", "sqlite": "aiosqlite"}
+_CHECKING_COMMANDS: Final = {"check", "runserver", "shell", "test", "tidegate"}
 
 
 def check_project(databases: Sequence[str] | None = None, **_: object) -> list[Any]:
@@ -62,11 +64,11 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
 
 
 def _check_serving(connection: Any) -> Iterator[Any]:
-    if not all(map(find_spec, ["starlette", _DRIVERS[connection.vendor]])):
+    if not all(map(find_spec, ["sqlalchemy", "starlette", _DRIVERS[connection.vendor]])):
         extras = "django,mysql" if connection.vendor == "mysql" else "django"
         hint = f"Run pip install 'tidegate[{extras}]'."
         yield checks.Error("A package that streams need is missing.", hint, id="tidegate.E003")
-    elif (given := read_settings()).broker or given.options:
+    elif ((given := read_settings()).broker or given.options) and not _is_unrelated_command():
         from tidegate.django.service import ProjectService  # noqa: PLC0415 - slow to import
 
         try:
@@ -85,6 +87,11 @@ def _check_serving(connection: Any) -> Iterator[Any]:
             f"Set the NAME of the database {connection.alias!r} to a file.",
             id="tidegate.W003",
         )
+
+
+def _is_unrelated_command() -> bool:
+    """Return whether the checks run for a command that should not wait for the gateway's import."""
+    return len(sys.argv) > 1 and sys.argv[1] in get_commands().keys() - _CHECKING_COMMANDS
 
 
 def _is_session_middleware(path: str) -> bool:

@@ -10,13 +10,9 @@ from urllib.parse import unquote
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 
-from tidegate.backends.sql import IN_MEMORY
 from tidegate.django.conf import read_settings
 
-# isort: split
-# After tidegate.backends.sql, which names the extra to install if SQLAlchemy is missing.
-import sqlalchemy as sa
-
+IN_MEMORY: Final = ":memory:"
 VENDORS: Final = ("postgresql", "mysql", "sqlite")
 
 # The other OPTIONS configure Django or its driver, and would be sent to the server.
@@ -93,6 +89,11 @@ def find_test_name(dialect: str, name: str) -> str | None:
 
 def build_url(connection: Any) -> str:
     """Return the URL of a connection's current database."""
+    import tidegate.backends.sql  # noqa: F401, PLC0415 - names the extra if SQLAlchemy is missing
+
+    # isort: split
+    import sqlalchemy as sa  # noqa: PLC0415
+
     vendor, given, name = connection.vendor, connection.settings_dict, read_name(connection)
     if vendor == "sqlite":
         return sa.URL.create(vendor, database=name).render_as_string()

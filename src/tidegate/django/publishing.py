@@ -10,22 +10,17 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 
-from tidegate.backends.sql import IN_MEMORY, Database
 from tidegate.django.databases import build_url, is_test_database, list_aliases
 from tidegate.django.recording import Recording
 from tidegate.errors import SchemaMismatch
-from tidegate.events.sql.tables import Tables
-from tidegate.events.transports.outbox.writer import Writer
-from tidegate.live.frames import LiveEvent, build_explicit_frame, build_outbox_row
 from tidegate.live.recording import is_capturing
-
-# isort: split
-import sqlalchemy as sa
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tidegate.events.transports.base import Frame
+    from tidegate.events.transports.outbox.writer import Writer
+    from tidegate.live.frames import LiveEvent
 
 
 def publish(channel: str, type: str, data: Any = None, *, using: str | None = None) -> None:  # noqa: A002
@@ -48,6 +43,8 @@ def publish(channel: str, type: str, data: Any = None, *, using: str | None = No
         SchemaMismatch: the migration has not run.
         ImproperlyConfigured: the app is not installed, or the database carries no events.
     """
+    from tidegate.live.frames import LiveEvent, build_explicit_frame  # noqa: PLC0415
+
     event = LiveEvent(channel, type, data)
     write_frames(using or list_aliases()[0], [(event, build_explicit_frame(event))])
 
@@ -69,6 +66,8 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
             f"No relay reads the database {alias!r}, so its events would be lost. "
             'Add it to TIDEGATE["DATABASES"], and let your routers migrate "tidegate" there.'
         )
+    from tidegate.live.frames import build_outbox_row  # noqa: PLC0415
+
     connection = connections[alias]
     # Tests may count their on_commit callbacks, and a relay also polls.
     writer = _get_writer(build_url(connection), notify=not is_test_database(connection))
@@ -86,10 +85,10 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
 
 @lru_cache(maxsize=64)
 def _get_writer(url: str, *, notify: bool) -> Writer:
-    if sa.make_url(url).database == IN_MEMORY:
-        # Database rejects this URL because it could not connect to it. A writer never connects.
-        database = Database("sqlite:///unused")
-        database.name = IN_MEMORY
-    else:
-        database = Database(url)
-    return Writer(database, Tables(sa.MetaData()).outbox, notify=notify)
+    import sqlalchemy as sa  # noqa: PLC0415
+
+    from tidegate.backends.sql import Database  # noqa: PLC0415
+    from tidegate.events.sql.tables import Tables  # noqa: PLC0415
+    from tidegate.events.transports.outbox.writer import Writer  # noqa: PLC0415
+
+    return Writer(Database(url, allow_memory=True), Tables(sa.MetaData()).outbox, notify=notify)

@@ -8,7 +8,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic
 
 from msgspec import Struct, field
 
-from tidegate.errors import InvalidEventType, PayloadTooLarge
+from tidegate.errors import PayloadTooLarge
+from tidegate.event_type import DLQ_PREFIX as DLQ_PREFIX  # noqa: PLC0414
+from tidegate.event_type import MAX_TYPE as MAX_TYPE  # noqa: PLC0414
+from tidegate.event_type import check_type as check_type  # noqa: PLC0414
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,14 +31,10 @@ MAX_HEADERS: Final = 32
 """The limit for user headers. Tidegate's own are not counted."""
 MAX_HEADER_KEY_BYTES: Final = 128
 MAX_HEADER_VALUE_BYTES: Final = 1024
-MAX_TYPE: Final = 115
 MAX_SOURCE: Final = 128
 MAX_CORRELATION_ID: Final = 128
 MAX_GROUP: Final = 128
 MAX_KEY_BYTES: Final = 255
-
-DLQ_PREFIX: Final = "tidegate-dlq."
-"""The type prefix of dead letters. A prefixed type has at most 128 characters."""
 
 OWN_HEADERS: Final = frozenset(
     {
@@ -50,7 +49,6 @@ OWN_HEADERS: Final = frozenset(
 )
 """Headers that Tidegate sets itself."""
 
-_TYPE = re.compile(rf"(?:{re.escape(DLQ_PREFIX)})?[a-zA-Z0-9._-]{{1,{MAX_TYPE}}}")
 _TRACEPARENT = re.compile(
     r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-[0-9a-f]{2}(?:-.*)?"
 )
@@ -111,12 +109,6 @@ class Envelope(
     def _trace(self, part: int) -> str:
         found = _TRACEPARENT.fullmatch(self.headers.get("traceparent", ""))
         return found[part] if found else ""
-
-
-def check_type(event_type: object) -> None:
-    """Raise `InvalidEventType` unless the type is 1 to 115 of ``A-Z a-z 0-9 . _ -``."""
-    if not isinstance(event_type, str) or _TYPE.fullmatch(event_type) is None:
-        raise InvalidEventType(event_type)
 
 
 def check_group(group: str) -> None:

@@ -1,4 +1,8 @@
-"""The events that changes to a watched model's rows cause, in either ORM."""
+"""The events that changes to a watched model's rows cause, in either ORM.
+
+Every ``manage.py`` command imports this module, so `frames`, which loads SQLAlchemy and the bus,
+is imported by the first write.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +15,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from tidegate.errors import ConfigError
-from tidegate.events.envelope import check_type
+from tidegate.event_type import check_type
 from tidegate.live.channels import ChannelTemplate
-from tidegate.live.frames import LiveEvent, build_frame
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
     from tidegate.events.transports.base import Frame
+    from tidegate.live.frames import LiveEvent
 
     _Values = Mapping[str, Any]
 
@@ -94,6 +98,8 @@ class ModelEvents:
 
     def encode(self, event: LiveEvent) -> tuple[LiveEvent, Frame]:
         """Build an event's frame, with the key alone if the row's values do not fit into one."""
+        from tidegate.live.frames import build_frame  # noqa: PLC0415
+
         try:
             return event, build_frame(event)
         except Exception as error:  # noqa: BLE001 - a value may raise anything while it is encoded
@@ -169,6 +175,8 @@ class ChangeSet:
 
     def build_frames(self) -> Iterator[tuple[Any, LiveEvent, Frame]]:
         """Yield each event with its row's tag and its frame. No value of a row makes this fail."""
+        from tidegate.live.frames import LiveEvent  # noqa: PLC0415
+
         prefix, summarized = self._events.name, set()
         for tag, channel, (action, row, names) in self._changes:
             if (count := self._counts[channel]) <= self._limit:

@@ -47,10 +47,7 @@ class Outbox:
         self._engine = engine
         self._url = describe_engine(engine)
         self._in_memory = self._url.database == MEMORY
-        # `Database` refuses an in-memory URL, but the writer never connects through it.
-        self._database = Database("sqlite:///unused" if self._in_memory else url)
-        if self._in_memory:
-            self._database.name = MEMORY
+        self._database = Database(str(self._url) if self._in_memory else url, allow_memory=True)
         self._database.migration_advice = MIGRATION_ADVICE
         self._known: WeakKeyDictionary[sa.Pool, bool] = WeakKeyDictionary()
         self._warned = False
