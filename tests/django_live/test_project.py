@@ -31,6 +31,27 @@ def test_tests_without_migrations_and_in_parallel(create_project):
 
 
 @pytest.mark.parametrize("database", DATABASES)
+def test_migrate_zero_uninstalls(create_project, database):
+    project = create_project(database)
+    project.adopt()
+    project.execute("""
+from django.core.management import call_command
+from django.db import connection
+from tidegate.django import publish
+
+for _ in range(2):
+    call_command("migrate", "tidegate")
+    publish("a", "b")
+    call_command("migrate", "tidegate", "zero")
+    assert connection.introspection.table_names() == ["django_migrations"]
+    if connection.vendor == "postgresql":
+        cursor = connection.cursor()
+        cursor.execute("SELECT proname FROM pg_proc WHERE starts_with(proname, 'tidegate')")
+        assert cursor.fetchall() == []
+""")
+
+
+@pytest.mark.parametrize("database", DATABASES)
 def test_migrate_completes_existing_tables_and_keeps_their_rows(create_project, database):
     project = create_project(database)
     project.adopt()
@@ -62,4 +83,5 @@ print("rows:", cursor.fetchone()[0])
 """)
     assert "Run `manage.py migrate --database default`" in output
     assert "No changes detected" in output
+    assert "Kept Tidegate's tables" in output
     assert f"rows: {2 if database == 'postgres' else 1}" in output

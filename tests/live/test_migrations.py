@@ -1,18 +1,25 @@
-"""Alembic's autogenerate and Tidegate's tables."""
+"""Tidegate's tables under Alembic and under tools that cover a whole database."""
 
 import asyncio
+import hashlib
+import io
+import re
 import subprocess
 import sys
 
+import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata, produce_migrations, render_python_code
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
+from sqlalchemy.orm import Session
 
 import tidegate.live.schema
-from tests.live.helpers import on_postgres
-from tidegate import Live
-from tidegate.events.sql import upgrade
+from tests.live.helpers import item, on_postgres, take_events
+from tidegate import Gateway, Live
+from tidegate.errors import SchemaMismatch
+from tidegate.events.sql import outbox_metadata, upgrade
+from tidegate.events.sql.migrations import build_drop_sql
 
 FUNCTIONS = sa.text("SELECT count(*) FROM pg_proc WHERE starts_with(proname, 'tidegate_')")
 
@@ -32,9 +39,166 @@ def migrate(engine, code):
         )
 
 
-def compare(engine, metadata):
+def compare(engine, metadata, **options):
+    options |= {"compare_type": True, "compare_server_default": True}
     with engine.connect() as connection:
-        return compare_metadata(MigrationContext.configure(connection), metadata)
+        return compare_metadata(MigrationContext.configure(connection, opts=options), metadata)
+
+
+def list_leftovers(engine, schema=None):
+    """Return the tables, and the number of Tidegate's functions."""
+    with engine.connect() as connection:
+        functions = connection.scalar(FUNCTIONS) if engine.dialect.name == "postgresql" else 0
+        return sorted(sa.inspect(connection).get_table_names(schema)), functions
+
+
+def drop_every_table(engine):
+    found = sa.MetaData()
+    found.reflect(engine)
+    found.drop_all(engine)
+
+
+def watch_items(engine, models, **options):
+    """Add Tidegate to an application whose own tables exist."""
+    models.Base.metadata.create_all(engine)
+    Live(engine, **options).watch(models.Item, channel="user:{id}")
+    return models.Base.metadata
+
+
+def assert_publishes(engine, models):
+    with Session(engine) as session, session.begin():
+        session.add(models.Item(id=1))
+    assert take_events(engine) == [item("created", 1)]
+
+
+def test_the_generated_migration_is_one_call_each_way(engine, models):
+    metadata = watch_items(engine, models)
+    up, down = generate(engine, metadata)
+    assert [line.strip() for code in (up, down) for line in code.splitlines()[1:-1]] == [
+        "tidegate.live.schema.upgrade(op, version=1)",
+        "tidegate.live.schema.downgrade(op, version=0)",
+    ]
+    for _ in range(2):
+        migrate(engine, up)
+    assert compare(engine, metadata) == []
+    assert_publishes(engine, models)
+    migrate(engine, down)
+    assert list_leftovers(engine) == (["items", "users"], 0)
+
+
+def test_migrations_that_list_the_tables_keep_working(engine, models):
+    up, down = generate(engine, outbox_metadata(sa.MetaData()))
+    assert "op.create_table('tidegate_outbox'" in up
+    metadata = watch_items(engine, models)
+    migrate(engine, f"{up}\n    tidegate.live.schema.install(op, schema=None)")
+    assert compare(engine, metadata) == []
+    assert_publishes(engine, models)
+    migrate(engine, f"tidegate.live.schema.uninstall(op, schema=None)\n    {down}")
+    assert list_leftovers(engine) == (["items", "users"], 0)
+
+
+def test_completing_the_tables_is_reversed_without_dropping_the_outbox(live, engine, models):
+    models.Base.metadata.tables["tidegate_outbox_job"].drop(engine)
+    up, down = generate(engine, models.Base.metadata)
+    migrate(engine, up)
+    assert compare(engine, models.Base.metadata) == []
+    migrate(engine, down)
+    assert {"tidegate_outbox", "tidegate_outbox_job"} & {*list_leftovers(engine)[0]} == {
+        "tidegate_outbox"
+    }
+
+
+@pytest.mark.parametrize(
+    ("dialect", "digest"),
+    [
+        ("sqlite", "c6c925ed26ae3b3f"),
+        ("postgresql", "522ff6437dd9c416"),
+        ("mysql", "0a08f2dfca7d0fb2"),
+    ],
+)
+def test_the_tables_of_version_1_never_change(dialect, digest):
+    """Applications' migrations depend on them. To change a table, add a version."""
+    output = io.StringIO()
+    options = {"as_sql": True, "output_buffer": output}
+    op = Operations(MigrationContext.configure(dialect_name=dialect, opts=options))
+    tidegate.live.schema.upgrade(op, version=1)
+    lines = re.findall(
+        r"^CREATE (?:TABLE|INDEX).*?(?:;|\\073)", output.getvalue(), re.DOTALL | re.MULTILINE
+    )
+    # Sorted, because SQLAlchemy's releases order a table's options differently.
+    words = sorted(" ".join(lines).split())
+    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:16] == digest
+
+
+def test_an_unknown_version_is_refused():
+    with pytest.raises(SchemaMismatch, match=r"version 2 .* Upgrade Tidegate"):
+        tidegate.live.schema.upgrade(None, version=2)
+
+
+@on_postgres
+def test_a_migration_in_another_schema(engine, models):
+    schema = "Zoë's; :live %"
+    with engine.begin() as connection:
+        connection.execute(sa.schema.CreateSchema(schema))
+    metadata = watch_items(engine, models, schema=schema)
+    up, down = generate(engine, metadata)
+    migrate(engine, up)
+    assert "tidegate_broker_event" in list_leftovers(engine, schema)[0]
+    assert compare(engine, metadata) == compare(engine, metadata, include_schemas=True) == []
+    migrate(engine, down)
+    assert list_leftovers(engine, schema) == ([], 0)
+
+
+def test_check_is_clean_after_db_upgrade(engine, models, database_url):
+    asyncio.run(upgrade(database_url))
+    assert compare(engine, outbox_metadata(sa.MetaData())) == []
+    assert compare(engine, watch_items(engine, models)) == []
+
+
+def test_uninstall_by_hand(live, engine, models):
+    sa.Table("tidegate_notes", sa.MetaData(), sa.Column("id", sa.Integer)).create(engine)
+    for _ in range(2):
+        with engine.begin() as connection:
+            for statement in build_drop_sql(engine.dialect.name).split(";")[:-1]:
+                connection.exec_driver_sql(statement)
+        assert list_leftovers(engine) == (["items", "tidegate_notes", "users"], 0)
+
+
+def test_a_backup_without_the_tables_is_restored(engine, models):
+    watch_items(engine, models).create_all(engine)
+    backup = sa.MetaData()
+    backup.reflect(engine, only=lambda name, _: not name.startswith("tidegate_"))
+    assert sorted(backup.tables) == ["items", "users"]
+    drop_every_table(engine)
+    assert list_leftovers(engine)[0] == []
+    migrate(engine, "tidegate.live.schema.upgrade(op, version=1)")
+    backup.create_all(engine)
+    assert_publishes(engine, models)
+    drop_every_table(engine)
+    migrate(engine, "tidegate.live.schema.downgrade(op, version=0)")
+    assert list_leftovers(engine) == ([], 0)
+
+
+@on_postgres
+async def test_upgrade_replaces_functions_that_depend_on_row_types(engine, database_url):
+    await upgrade(database_url)
+    async with Gateway(database_url, drain_seconds=0) as gateway:
+        await gateway.publish("a", "said", 1)
+        with engine.begin() as connection:
+            for function, table in [
+                ("heads(text[])", "channel"),
+                ("history(text, bytea, bigint, boolean, integer, integer)", "event"),
+                ("page(text, bytea, bigint, boolean, integer, integer)", "event"),
+            ]:
+                connection.exec_driver_sql(
+                    f"DROP FUNCTION tidegate_broker_{function}; "
+                    f"CREATE FUNCTION tidegate_broker_{function} RETURNS SETOF "
+                    f"tidegate_broker_{table} LANGUAGE sql AS 'TABLE tidegate_broker_{table}'"
+                )
+        await upgrade(database_url)
+        assert len((await gateway.history("a")).publications) == 1
+    drop_every_table(engine)
+    assert list_leftovers(engine)[0] == []
 
 
 @on_postgres

@@ -1,5 +1,7 @@
 -- The PostgreSQL broker. Times are Unix seconds by the database's clock. A position is an 8-byte
 -- number and 4 random bytes, or empty before the first event of an epoch.
+--
+-- No function's signature may use a table's row type, or the table could not be dropped.
 
 CREATE TABLE IF NOT EXISTS tidegate_broker_schema (version integer PRIMARY KEY);
 
@@ -128,7 +130,8 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION tidegate_broker_heads(names text[])
-RETURNS SETOF tidegate_broker_channel {settings} AS $$
+RETURNS TABLE (name text, epoch text, head bytea) {settings} AS $$
+#variable_conflict use_column
 DECLARE
     clock float8 := {now};
 BEGIN
@@ -140,7 +143,7 @@ BEGIN
             SELECT name FROM tidegate_broker_channel
             WHERE name = ANY (names) AND used + keep / 2 < clock FOR UPDATE SKIP LOCKED));
     END IF;
-    RETURN QUERY SELECT * FROM tidegate_broker_channel WHERE name = ANY (names);
+    RETURN QUERY SELECT name, epoch, head FROM tidegate_broker_channel WHERE name = ANY (names);
 END $$;
 
 CREATE OR REPLACE FUNCTION tidegate_broker_checkpoint(source text, OUT store bytea, OUT progress bytea)
@@ -264,7 +267,8 @@ DECLARE
     c tidegate_broker_channel;
 BEGIN
     PERFORM tidegate_broker_lock('tidegate_broker_event');
-    SELECT * INTO c FROM tidegate_broker_heads(ARRAY[target]);
+    PERFORM tidegate_broker_heads(ARRAY[target]);
+    SELECT * INTO c FROM tidegate_broker_channel WHERE name = target;
     newest := c.head;
     IF place = '' OR place > c.since AND place <= c.head THEN
         INSERT INTO tidegate_broker_snapshot AS s VALUES (target, c.epoch, place, body)
@@ -279,7 +283,7 @@ END $$;
 -- Returns the head, the events, and a row of nulls if there are more. STABLE makes it one snapshot.
 CREATE OR REPLACE FUNCTION tidegate_broker_page(
     target text, bound bytea, bound_number bigint, backwards boolean, max_rows integer, max_bytes integer
-) RETURNS SETOF tidegate_broker_event STABLE {settings} SET enable_sort = off AS $$
+) RETURNS SETOF record STABLE {settings} SET enable_sort = off AS $$
 DECLARE
     c tidegate_broker_channel;
     e tidegate_broker_event;
@@ -317,10 +321,14 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION tidegate_broker_history(text, bytea, bigint, boolean, integer, integer)
-RETURNS SETOF tidegate_broker_event {settings} AS $$
+RETURNS TABLE (epoch text, pos bytea, prev bytea, attributes bytea, payload bytea) {settings} AS $$
 BEGIN
-    PERFORM tidegate_broker_heads(ARRAY[$1]);
-    RETURN QUERY SELECT * FROM tidegate_broker_page($1, $2, $3, $4, $5, $6);
+    -- The cast reports a dropped table as such. The next call would report a missing type.
+    PERFORM tidegate_broker_heads(ARRAY[$1]), 'tidegate_broker_event'::regclass;
+    RETURN QUERY SELECT e.epoch, e.pos, e.prev, e.attributes, e.payload
+    FROM tidegate_broker_page($1, $2, $3, $4, $5, $6) AS e (
+        number bigint, ordinal bigint, created float8, channel text,
+        epoch text, pos bytea, prev bytea, attributes bytea, payload bytea);
 END $$;
 
 -- The first row has the last number and, as its channel, a value that restarts, failovers and

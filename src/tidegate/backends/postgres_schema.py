@@ -27,11 +27,15 @@ def quote_name(name: str) -> str:
 
 
 def build_broker_schema(schema: str | None) -> str:
-    """Return a PL/pgSQL block that creates what is missing. A repeat blocks no running node."""
-    script = files("tidegate.backends").joinpath("postgres_broker.sql").read_text("utf-8")
-    script = re.sub(r"\{(\w+)\}", lambda found: _MACROS[found[1]], re.sub(r" *--.*", "", script))
-    relations = ",".join(re.findall(r"IF NOT EXISTS (\w+)", script))
-    functions = ",".join(re.findall(r"REPLACE FUNCTION (\w+)", script))
+    """Return a PL/pgSQL block that creates what is missing. A repeat blocks no running node.
+
+    It also replaces an earlier release's functions that return a table's row type. Their callers
+    select columns by name, so they keep working.
+    """
+    script = _read_script()
+    start = script.index("CREATE OR REPLACE FUNCTION")  # after the tables
+    relations = ",".join(re.findall(r"IF NOT EXISTS (\w+)", script[:start]))
+    functions = ",".join(list_broker_functions())
     path = (
         "coalesce((SELECT relnamespace::regnamespace::text FROM pg_class "
         "WHERE oid = to_regclass('tidegate_broker_schema')), quote_ident(current_schema()))"
@@ -41,12 +45,38 @@ def build_broker_schema(schema: str | None) -> str:
     return f"""
 DECLARE
     original_path text := current_setting('search_path');
+    outdated regprocedure;
+    created boolean := false;
 BEGIN
 PERFORM set_config('search_path', {path} || ', pg_temp', true);
-IF EXISTS (SELECT FROM unnest('{{{relations}}}'::text[]) n WHERE to_regclass(n) IS NULL)
-OR EXISTS (SELECT FROM unnest('{{{functions}}}'::text[]) n WHERE to_regproc(n) IS NULL) THEN
-{script.strip()}
+FOR outdated IN
+    SELECT oid FROM pg_proc WHERE proname = ANY ('{{{functions}}}')
+    AND prorettype IN (to_regtype('tidegate_broker_channel'), to_regtype('tidegate_broker_event'))
+    AND pg_has_role(proowner, 'USAGE')
+LOOP EXECUTE 'DROP FUNCTION ' || outdated; END LOOP;
+IF EXISTS (SELECT FROM unnest('{{{relations}}}'::text[]) n WHERE to_regclass(n) IS NULL) THEN
+{script[:start].strip()}
 INSERT INTO tidegate_broker_schema VALUES ({BROKER_VERSION}) ON CONFLICT DO NOTHING;
+created := true;
+END IF;
+IF created
+OR EXISTS (SELECT FROM unnest('{{{functions}}}'::text[]) n WHERE to_regproc(n) IS NULL) THEN
+{script[start:].strip()}
 END IF;
 PERFORM set_config('search_path', original_path, true);
 END"""  # noqa: S608 - the only input is quoted
+
+
+def list_broker_tables() -> list[str]:
+    """Return the names of the broker's tables."""
+    return re.findall(r"TABLE IF NOT EXISTS (\w+)", _read_script())
+
+
+def list_broker_functions() -> list[str]:
+    """Return the names of the broker's functions."""
+    return re.findall(r"REPLACE FUNCTION (\w+)", _read_script())
+
+
+def _read_script() -> str:
+    script = files("tidegate.backends").joinpath("postgres_broker.sql").read_text("utf-8")
+    return re.sub(r"\{(\w+)\}", lambda found: _MACROS[found[1]], re.sub(r" *--.*", "", script))

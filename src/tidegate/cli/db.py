@@ -35,8 +35,16 @@ def sql(
     upgrade: Annotated[
         bool, typer.Option("--upgrade", help="Only the tables that an earlier release lacks.")
     ] = False,
+    drop: Annotated[
+        bool, typer.Option("--drop", help="The SQL that drops all tables and functions instead.")
+    ] = False,
 ) -> None:
     """Print the SQL that creates the tables, for your own migration tool."""
-    from tidegate.events.sql import schema_sql  # noqa: PLC0415 - needs an extra
+    from tidegate.events.sql import migrations  # noqa: PLC0415 - needs an extra
 
-    write_line(schema_sql(dialect, schema=schema, upgrade=upgrade))
+    if drop and upgrade:
+        raise typer.BadParameter("Use either --drop or --upgrade.")
+    if drop:
+        write_line(migrations.build_drop_sql(dialect, schema=schema))
+    else:
+        write_line(migrations.schema_sql(dialect, schema=schema, upgrade=upgrade))

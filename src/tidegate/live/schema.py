@@ -1,7 +1,8 @@
 """Puts Tidegate's tables and SQL functions into an application's own schema management.
 
 The PostgreSQL broker's tables and all functions are SQL scripts, which metadata cannot describe.
-Generated migrations call `install` and `uninstall`, so their names and arguments must not change.
+Generated migrations call `upgrade`, `downgrade`, `install` and `uninstall`, so their names,
+arguments and results must not change.
 """
 
 from __future__ import annotations
@@ -12,10 +13,15 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
-from tidegate.backends.postgres_schema import quote_name
-from tidegate.events.sql.migrations import build_postgres_scripts
+from tidegate.errors import SchemaMismatch
+from tidegate.events.sql.migrations import (
+    build_drop_statements,
+    build_postgres_drop,
+    build_postgres_scripts,
+    create_missing_tables,
+)
 from tidegate.events.sql.tables import Tables
-from tidegate.live.alembic_plugin import OUTBOX_TABLE, register
+from tidegate.live.alembic_plugin import MIGRATION_VERSION, OUTBOX_TABLE, register
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,39 +30,37 @@ if TYPE_CHECKING:
 
 
 _LOCK: Final = sa.text("SELECT pg_advisory_xact_lock(hashtext('tidegate_schema'))")
-_DROP: Final = """
-DO $drop$ DECLARE
-    home oid := {home};
-    statement text;
-BEGIN
-    FOR statement IN
-        SELECT 'DROP FUNCTION ' || oid::regprocedure FROM pg_proc WHERE pronamespace = home
-        AND (proname IN ('tidegate_publish', 'tidegate_channel')
-            OR starts_with(proname, 'tidegate_broker_'))
-        UNION ALL
-        SELECT 'DROP TABLE ' || oid::regclass FROM pg_class WHERE relnamespace = home
-        AND relkind = 'r' AND starts_with(relname, 'tidegate_broker_')
-    LOOP EXECUTE statement; END LOOP;
-END $drop$"""
-# All locks or none, for about 10 s. Taking them one by one would deadlock with a running relay.
-_LOCK_TABLES: Final = """
-DO $lock$ DECLARE
-    tables text := (
-        SELECT string_agg(oid::regclass::text, ', ') FROM pg_class
-        WHERE relnamespace = {home} AND relkind = 'r' AND starts_with(relname, 'tidegate_'));
-BEGIN
-    FOR attempt IN 1 .. 1000 LOOP
-        EXIT WHEN tables IS NULL;
-        BEGIN
-            EXECUTE 'LOCK TABLE ' || tables || ' NOWAIT';
-            EXIT;
-        EXCEPTION WHEN lock_not_available THEN PERFORM pg_sleep(0.01);
-        END;
-    END LOOP;
-END $lock$"""
-_HOME: Final = "(SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{}'))"
 
 _without_metadata: Final[WeakKeyDictionary[Outbox, str | None]] = WeakKeyDictionary()
+
+
+def upgrade(op: Any, *, version: int, schema: str | None = None) -> None:
+    """In an Alembic migration, create the tables and functions of a version. Safe to repeat.
+
+    Raises:
+        SchemaMismatch: this release does not know the version.
+    """
+    _check_version(version, MIGRATION_VERSION)
+    tables = Tables(sa.MetaData(schema=schema))
+    if op.get_context().as_sql:  # `alembic upgrade --sql` has no database to inspect
+        for table in tables.metadata.sorted_tables:
+            op.execute(sa.schema.CreateTable(table))
+            for index in sorted(table.indexes, key=lambda one: str(one.name)):
+                op.execute(sa.schema.CreateIndex(index))
+    else:
+        create_missing_tables(op.get_bind(), tables)
+    install(op, schema)
+
+
+def downgrade(op: Any, *, version: int, schema: str | None = None) -> None:
+    """In an Alembic migration, return to a version. Version 0 has no tables and no functions.
+
+    Raises:
+        SchemaMismatch: this release does not know the version.
+    """
+    _check_version(version, 0)
+    for statement in build_drop_statements(op.get_context().dialect.name, schema):
+        op.execute(statement)
 
 
 def install(op: Any, schema: str | None = None) -> None:
@@ -69,7 +73,7 @@ def install(op: Any, schema: str | None = None) -> None:
 def uninstall(op: Any, schema: str | None = None) -> None:
     """In an Alembic migration, drop what `install` created."""
     if op.get_context().dialect.name == "postgresql":
-        op.execute(_build_script(_DROP, schema))
+        op.execute(build_postgres_drop(schema))
 
 
 def add_tables(metadata: sa.MetaData, outbox: Outbox, schema: str | None) -> None:
@@ -129,10 +133,12 @@ def _before_drop(
         and connection.dialect.name == "postgresql"
         and table in tables
     ):
-        for script in _LOCK_TABLES, _DROP:
-            connection.execute(_build_script(script, connection.schema_for_object(table)))
+        connection.execute(build_postgres_drop(connection.schema_for_object(table)))
 
 
-def _build_script(template: str, schema: str | None) -> sa.TextClause:
-    prefix = "" if schema is None else quote_name(schema).replace("'", "''") + "."
-    return sa.text(template.format(home=_HOME.format(f"{prefix}tidegate_broker_schema")))
+def _check_version(version: int, supported: int) -> None:
+    if version != supported:
+        raise SchemaMismatch(
+            f"The migration asks for version {version!r} of Tidegate's tables, but this release "
+            f"migrates only from 0 to {MIGRATION_VERSION} and back. Upgrade Tidegate."
+        )

@@ -1,4 +1,4 @@
-"""Creates the tables and checks their schema version."""
+"""Creates and drops the tables, and checks their schema version."""
 
 from __future__ import annotations
 
@@ -7,14 +7,20 @@ from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
-from tidegate.backends.postgres_schema import BROKER_VERSION, build_broker_schema
+from tidegate.backends.postgres_schema import (
+    BROKER_VERSION,
+    build_broker_schema,
+    list_broker_functions,
+    list_broker_tables,
+    quote_name,
+)
 from tidegate.backends.sql import DIALECTS, Database
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.publish_function import build_publish_function
 from tidegate.events.sql.tables import RELAY_VERSION, SCHEMA_VERSION, Tables
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 
 # Serializes concurrent upgrades. SQLite's write transaction does that by itself.
@@ -22,6 +28,34 @@ _LOCKS: Final = {
     "postgresql": "SELECT pg_advisory_xact_lock(hashtext('tidegate_schema'))",
     "mysql": "SELECT GET_LOCK('tidegate_schema', 3600)",  # released on disconnect
 }
+# A function locates the schema if another tool has dropped the tables. The block takes all locks or
+# none, for about 10 s, because taking them one by one would deadlock with a running relay.
+_DROP: Final = """
+DECLARE
+    home oid := coalesce(
+        (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{prefix}tidegate_outbox')),
+        (SELECT pronamespace FROM pg_proc WHERE oid = to_regproc('{prefix}tidegate_broker_last')));
+    tables text := (
+        SELECT string_agg(oid::regclass::text, ', ') FROM pg_class
+        WHERE relnamespace = home AND relkind = 'r' AND relname = ANY ('{{{locked}}}'));
+    statement text;
+BEGIN
+    FOR attempt IN 1 .. 1000 LOOP
+        EXIT WHEN tables IS NULL;
+        BEGIN
+            EXECUTE 'LOCK TABLE ' || tables || ' NOWAIT';
+            EXIT;
+        EXCEPTION WHEN lock_not_available THEN PERFORM pg_sleep(0.01);
+        END;
+    END LOOP;
+    FOR statement IN
+        SELECT 'DROP FUNCTION ' || oid::regprocedure FROM pg_proc
+        WHERE pronamespace = home AND proname = ANY ('{{{functions}}}')
+        UNION ALL
+        SELECT 'DROP TABLE ' || oid::regclass FROM pg_class
+        WHERE relnamespace = home AND relkind = 'r' AND relname = ANY ('{{{dropped}}}')
+    LOOP EXECUTE statement; END LOOP;
+END"""
 
 
 async def upgrade(url: str, *, schema: str | None = None) -> None:
@@ -69,13 +103,43 @@ def schema_sql(dialect: str, *, schema: str | None = None, upgrade: bool = False
 
     With ``upgrade``, it creates only the tables that a database of an earlier release lacks.
     """
-    target = sa.make_url(f"{DIALECTS[dialect]}://").get_dialect()()
     tables = Tables(sa.MetaData(schema=schema))
-    compiled = (
-        statement.compile(dialect=target, compile_kwargs={"literal_binds": True})
-        for statement in _statements(tables, target.name, upgrade=upgrade)
+    return _render(_statements(tables, DIALECTS[dialect], upgrade=upgrade), dialect)
+
+
+def build_drop_sql(dialect: str, *, schema: str | None = None) -> str:
+    """Return the SQL of `build_drop_statements`."""
+    return _render(build_drop_statements(DIALECTS[dialect], schema), dialect)
+
+
+def build_drop_statements(dialect: str, schema: str | None) -> list[sa.ExecutableDDLElement]:
+    """Return the statements that drop those of Tidegate's tables and functions that exist."""
+    if dialect == "postgresql":
+        return [build_postgres_drop(schema, with_outbox=True)]
+    tables = Tables(sa.MetaData(schema=schema)).metadata.sorted_tables
+    return [sa.schema.DropTable(table, if_exists=True) for table in tables]
+
+
+def build_postgres_drop(schema: str | None, *, with_outbox: bool = False) -> sa.DDL:
+    """Return the reverse of `build_postgres_scripts`. ``with_outbox`` adds all of `Tables`."""
+    broker = list_broker_tables()
+    tables = [*Tables(sa.MetaData()).metadata.tables, *broker]
+    block = _DROP.format(
+        prefix="" if schema is None else quote_name(schema).replace("'", "''") + ".",
+        locked=",".join(tables),
+        dropped=",".join(tables if with_outbox else broker),
+        functions=",".join(["tidegate_publish", "tidegate_channel", *list_broker_functions()]),
     )
-    return "\n\n".join(f"{str(statement).strip()};" for statement in compiled)
+    return _do(block)
+
+
+def create_missing_tables(connection: sa.Connection, tables: Tables) -> None:
+    """Create those of `Tables` and their indexes that do not exist."""
+    for table in tables.metadata.sorted_tables:
+        table.create(connection, checkfirst=True)
+        # MySQL commits each DDL statement, so an interrupted run can leave indexes missing.
+        for index in table.indexes:
+            index.create(connection, checkfirst=True)
 
 
 def build_postgres_scripts(schema: str | None) -> list[sa.DDL]:
@@ -96,6 +160,15 @@ def _statements(tables: Tables, dialect: str, *, upgrade: bool) -> Iterator[sa.C
         yield tables.version.insert().values(version=SCHEMA_VERSION)
 
 
+def _render(statements: Iterable[sa.ClauseElement], dialect: str) -> str:
+    target = sa.make_url(f"{DIALECTS[dialect]}://").get_dialect()()
+    compiled = (
+        statement.compile(dialect=target, compile_kwargs={"literal_binds": True})
+        for statement in statements
+    )
+    return "\n\n".join(f"{str(statement).strip()};" for statement in compiled)
+
+
 def _do(block: str) -> sa.DDL:
     """Quote a PL/pgSQL block so that it survives tools that split scripts at semicolons."""
     escapes = str.maketrans({"\\": r"\\", "'": "''", ";": r"\073", "%": r"\045"})
@@ -112,11 +185,7 @@ def _upgrade(connection: sa.Connection, database: Database) -> None:
         table.create(connection, checkfirst=True)
         if _read_version(connection, database, table, version) is None:
             connection.execute(table.insert().values(version=version))
-    for table in tables.metadata.sorted_tables:
-        table.create(connection, checkfirst=True)
-        # MySQL commits each DDL statement, so an interrupted run can leave indexes missing.
-        for index in table.indexes:
-            index.create(connection, checkfirst=True)
+    create_missing_tables(connection, tables)
     if database.dialect == "postgresql":
         connection.execute(_do(build_broker_schema(database.schema)))
         broker = sa.Table("tidegate_broker_schema", tables.metadata, sa.Column("version"))

@@ -1,4 +1,8 @@
-"""Table definitions. Only standard SQLAlchemy types, so that Alembic can render them."""
+"""Table definitions. Only standard SQLAlchemy types, so that Alembic can render them.
+
+Applications' migrations create these tables with ``tidegate.live.schema.upgrade(op, version=1)``.
+So never edit a definition: add a version that alters the tables.
+"""
 
 from __future__ import annotations
 
