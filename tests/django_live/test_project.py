@@ -30,6 +30,16 @@ def test_tests_without_migrations_and_in_parallel(create_project):
     assert "Ran 10 tests" in project.run("manage.py", "test", "--parallel=2", "catalog")
 
 
+def test_commands_do_not_import_what_only_writes_and_streams_need(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    project.configure('TIDEGATE = {"BROKER": "memory:"}')
+    output = project.run("-X", "importtime", "manage.py", "showmigrations")
+    imported = {line.rpartition("| ")[2].strip() for line in output.splitlines()}
+    assert "tidegate.django.views" in imported
+    assert not imported & {"sqlalchemy", "starlette", "tidegate.events", "tidegate.config"}
+
+
 @pytest.mark.parametrize("database", DATABASES)
 def test_migrate_zero_uninstalls(create_project, database):
     project = create_project(database)

@@ -12,9 +12,8 @@ from django.http import HttpResponse, JsonResponse
 from django.utils.cache import get_conditional_response, set_response_etag
 from django.views.decorators.http import require_GET, require_safe
 
-from tidegate.backends.sql import IN_MEMORY
 from tidegate.django.conf import read_settings
-from tidegate.django.databases import list_aliases, read_name
+from tidegate.django.databases import IN_MEMORY, list_aliases, read_name
 from tidegate.django.signing import read_lifetime, verify_channels
 
 _View = TypeVar("_View")
