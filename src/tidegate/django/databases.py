@@ -10,6 +10,7 @@ from urllib.parse import unquote
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 
+from tidegate.backends import libpq
 from tidegate.django.conf import read_settings
 
 IN_MEMORY: Final = ":memory:"
@@ -17,11 +18,7 @@ VENDORS: Final = ("postgresql", "mysql", "sqlite")
 
 # The other OPTIONS configure Django or its driver, and would be sent to the server.
 _PASSED: Final = {
-    "postgresql": (
-        *("host", "port", "user", "password", "service", "passfile", "options"),
-        *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl"),
-        *("application_name", "target_session_attrs", "assume_role"),
-    ),
+    "postgresql": (*libpq.FOLLOWED, "assume_role"),
     "mysql": (
         *("unix_socket", "read_default_file", "read_default_group"),
         *("ssl_mode", "ssl_ca", "ssl_capath", "ssl_cert", "ssl_key", "ssl_cipher"),
