@@ -42,7 +42,7 @@ groups:
         annotations: {summary: "{{ $labels.target }} lost events that the outbox no longer has: raise completed_ttl."}
       - alert: TidegateTargetReset
         expr: increase(tidegate_outbox_target_resets_total[15m]) > 0
-        annotations: {summary: "{{ $labels.target }} was emptied or restored: workers may need tidegate outbox replay."}
+        annotations: {summary: "{{ $labels.target }} was emptied or restored: clients resync; for workers, run the replay command in the relay's log."}
       - alert: TidegateDatabaseRewound
         expr: increase(tidegate_outbox_database_rewinds_total[15m]) > 0
         annotations: {summary: "The database lost commits whose events had reached {{ $labels.target }}."}

@@ -171,7 +171,11 @@ def replay(
     url: UrlOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Send delivered events again, for example after a broker lost its data."""
+    """Send delivered events again, after a handlers' transport lost its data.
+
+    Select it with --transport. Clients of live need no replay: they resync, and replayed events
+    would follow newer ones.
+    """
     try:
         start = datetime.fromisoformat(since)
     except ValueError:

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 
 _TIMEOUT: Final = 3.0
 _STALLED_SECONDS: Final = 60.0
+_START_RELAY: Final = (
+    "Run `tidegate relay` with this server's --config; a route to live also needs "
+    "events.transports.live.url. Or set events.transports.outbox.relay = true."
+)
 
 
 def list_faults(gateway: Gateway, nodes: Sequence[NodeStats] = ()) -> list[dict[str, str]]:
@@ -59,7 +63,7 @@ async def _check_outbox(admin: OutboxAdmin) -> list[dict[str, Any]]:
             status = await admin.status()
             if status.backlog and not status.relays:
                 reason = f"No relay is running. Waiting events: {status.backlog}."
-                faults.append({"part": "outbox", "reason": reason, "fix": "Run `tidegate relay`."})
+                faults.append({"part": "outbox", "reason": reason, "fix": _START_RELAY})
             elif status.oldest_seconds > _STALLED_SECONDS:
                 reason = f"An event has been waiting for {status.oldest_seconds:.0f} s."
                 fix = "Run `tidegate outbox status` and `tidegate outbox list` to see why."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence  # noqa: TC003 - msgspec reads it
 from datetime import datetime  # noqa: TC003 - msgspec reads it
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -19,10 +20,14 @@ from tidegate.events.transports.outbox.handlers.admin import (
 )
 from tidegate.events.transports.outbox.handlers.registry import addressees
 from tidegate.events.transports.outbox.lease import has_claims
+from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
+from tidegate.events.transports.outbox.replay import Replay
+from tidegate.events.transports.outbox.row import accepted_targets
 from tidegate.events.transports.outbox.store import CHUNK
+from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
@@ -88,11 +93,15 @@ class OutboxAdmin:
     """Available as ``OutboxTransport.admin``. Bulk changes run in chunks of 1,000 rows.
 
     An empty ``ids`` selects no rows.
+
+    Attributes:
+        on_queued: wakes this process's relay after rows have become sendable. Any thread calls it.
     """
 
     def __init__(
         self, database: BackgroundDatabase, tables: Tables, writer: Writer, registry: Registry
     ) -> None:
+        self.on_queued: Callable[[], None] = lambda: None
         self._registry = registry
         self._upgraded = False
         self._database = database
@@ -204,16 +213,20 @@ class OutboxAdmin:
         """
         outbox, conditions = self._filter(status, ids, event_type)
 
-        def statements(chunk: Sequence[int]) -> list[sa.Executable]:
-            chosen = outbox.c.id.in_(chunk)
+        async def change(connection: AsyncConnection, chunk: Sequence[int]) -> None:
             if status == "failed":
-                return [outbox.update().where(chosen).values(due_at=self._database.now())]
-            copy = self._writer.copy(outbox, chunk, delivered=outbox.c.delivered)
-            return [copy, self._writer.delete(outbox, chunk)]
+                update = outbox.update().where(outbox.c.id.in_(chunk))
+                await connection.execute(update.values(due_at=self._database.now()))
+                return
+            await self._archive_accepted(connection, chunk)
+            await connection.execute(self._writer.copy(outbox, chunk, delivered=outbox.c.delivered))
+            await connection.execute(self._writer.delete(outbox, chunk))
 
-        count = await self._in_chunks(outbox, conditions, statements)
+        count = await self._in_chunks(outbox, conditions, change)
         if status == "failed" and ids is None and await self.is_upgraded():
             count += await self._registry.retry_now(*self._filter("queued", None, event_type)[1])
+        if count:
+            await self._notify()
         return count
 
     async def forget(self, handler_id: str) -> bool:
@@ -245,31 +258,49 @@ class OutboxAdmin:
         if status == "unclaimed":
             return await self._registry.purge(*conditions) if await self.is_upgraded() else 0
         return await self._in_chunks(
-            table, conditions, lambda chunk: [self._writer.delete(table, chunk)]
+            table, conditions, lambda tx, chunk: tx.execute(self._writer.delete(table, chunk))
         )
 
+    @unit_of_work
     async def replay(
         self, since: datetime, *, event_type: str | None = None, transport: str | None = None
     ) -> int:
         """Queue the events delivered since a time again, and return their number.
 
-        With ``transport``, only the events that went to it are queued, and only for it. Those
-        that were published since then and are dead for another transport are queued first.
+        Each transport that accepted an event, or only ``transport``, gets it once, in the order of
+        its key and channels. That includes rows which another transport has not accepted.
         """
-        history, conditions = self._filter("completed", None, event_type)
-        conditions.append(history.c.completed_at >= as_utc(since))
-        values, count = {}, 0
-        if transport is not None:
-            conditions.append(_lists(history.c.targets, transport))
-            values["targets"] = sa.literal(transport)
-            outbox, dead = self._filter("dead", None, event_type)
-            dead += [outbox.c.created_at >= as_utc(since), _lists(outbox.c.delivered, transport)]
-            count = await self._in_chunks(
-                outbox, dead, lambda chunk: [self._writer.copy(outbox, chunk, **values)]
-            )
-        return count + await self._in_chunks(
-            history, conditions, lambda chunk: [self._writer.copy(history, chunk, **values)]
-        )
+        replay = Replay(self._database, self._tables, journaled=await self.is_upgraded())
+        await replay.select(as_utc(since), event_type, transport)
+        total = 0
+        async for rows, count in replay.read_rows():
+            async with self._database.begin() as connection:
+                await connection.execute(self._writer.insert, rows)
+            await self._notify()
+            total += count
+        return total
+
+    @unit_of_work
+    async def _notify(self) -> None:
+        """Wake the relays. Unlike the writer's notification, this one is never throttled."""
+        self.on_queued()
+        if self._writer.notifier is not None:
+            async with self._database.begin() as connection:
+                await connection.execute(sa.select(sa.func.pg_notify(NOTIFY_CHANNEL, "")))
+
+    async def _archive_accepted(self, connection: AsyncConnection, ids: Sequence[int]) -> None:
+        """Keep the place of dead rows for a replay to the targets that have accepted them."""
+        outbox, groups = self._tables.outbox, defaultdict(list)
+        query = sa.select(*outbox.c["id", "targets", "delivered"]).where(outbox.c.id.in_(ids))
+        for row in await connection.execute(query):
+            if accepted := accepted_targets(row.targets, row.delivered):
+                groups[" ".join(accepted)].append(row.id)
+        names = [name for name in (*EVENT_COLUMNS, "created_at") if name != "targets"]
+        for targets, own in groups.items():
+            rows = sa.select(*outbox.c[tuple(names)], sa.literal(targets), self._database.now())
+            rows = rows.where(outbox.c.id.in_(own)).order_by(outbox.c.id)
+            insert = self._tables.history.insert()
+            await connection.execute(insert.from_select([*names, "targets", "completed_at"], rows))
 
     async def _list_relays(self, connection: AsyncConnection) -> list[RelayInfo]:
         relay, slot, claim = self._tables.relay, self._tables.slot, self._tables.claim
@@ -312,9 +343,9 @@ class OutboxAdmin:
         self,
         table: sa.Table,
         conditions: list[Any],
-        statements: Callable[[Sequence[int]], list[sa.Executable]],
+        change: Callable[[AsyncConnection, Sequence[int]], Awaitable[object]],
     ) -> int:
-        # Rows that come to match meanwhile are left out, or a replay would feed itself.
+        # Later rows are left out, or those that die again would be requeued forever.
         # "+ 0" makes the database use the conditions' index instead of walking the primary key.
         bounds = sa.select(sa.func.min(table.c.id + 0), sa.func.max(table.c.id + 0))
         async with self._database.connect() as connection:
@@ -327,15 +358,10 @@ class OutboxAdmin:
                 chunk = (await connection.scalars(rest)).all()
                 if not chunk:
                     break
-                for statement in statements(chunk):
-                    await connection.execute(statement)
+                await change(connection, chunk)
             first = chunk[-1] + 1
             total += len(chunk)
         return total
-
-
-def _lists(column: sa.Column[str], word: str) -> sa.ColumnElement[bool]:
-    return (" " + column + " ").contains(f" {word} ", autoescape=True)
 
 
 def _count(column: sa.Column[Any]) -> sa.Select[*tuple[Any, ...]]:

@@ -260,12 +260,20 @@ class Appender(Sender):
         return behind
 
     async def _report_empty(self, journal: Journal, base: int) -> None:
-        first = await journal.read(base + 1, 1)
         self._counts["outbox_target_resets", self._target] += 1
+        if self.has_channels:
+            # A replay would follow newer events, and take clients back to older states.
+            _LOG.error(
+                "The broker behind %s, or one of its shards, is new or was emptied. Its clients "
+                "resync, so no events have to be sent again.",
+                self._target,
+            )
+            return
+        first = await journal.read(base + 1, 1)
         _LOG.error(
-            "The broker behind %s, or one of its shards, is new or was emptied. Its events are not "
-            "sent again automatically. To resend those that the outbox still has, run this with "
-            "your --config: "
+            "The broker behind %s is new or was emptied. Its events are not sent again "
+            "automatically. To resend those that the outbox still has, run this with your "
+            "--config: "
             "tidegate outbox replay --since %s --transport %s",
             self._target,
             f"{first[0][1]:%Y-%m-%dT%H:%M:%SZ}" if first else "1970-01-01",

@@ -100,6 +100,12 @@ class Row(msgspec.Struct, gc=False):
         }
 
 
+def accepted_targets(targets: str, delivered: str | None) -> list[str]:
+    """Return the targets that have accepted an unfinished row, given those two columns."""
+    words = (delivered or "").split()
+    return [name for name in targets.split() if name in words]
+
+
 def mixed_key(row_id: int) -> bytes:
     """Return the ``blocked_key`` that lists rows with differing targets in id order."""
     return MIXED + row_id.to_bytes(8)

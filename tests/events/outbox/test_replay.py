@@ -1,0 +1,117 @@
+"""`outbox replay`: which events it selects, and their order."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+
+import psycopg
+
+from tests.events.outbox.support import (
+    Sink,
+    item,
+    make_bus,
+    postgres_only,
+    sql,
+    sqlite_only,
+    until_status,
+)
+from tests.servers import eventually
+from tidegate.events import Permanent, TransportUnavailable
+from tidegate.events.transports import RedisStreamTransport
+from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
+from tidegate.events.transports.outbox.replay import Replay
+
+LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
+
+
+async def replay(bus, sink, since=LONG_AGO, **options):
+    """Return what a sink receives from a replay."""
+    before = len(sink.data)
+    count = await bus.admin.replay(since, **options)
+    await eventually(lambda: len(sink.data) >= before + count)
+    return sink.data[before:]
+
+
+async def test_replay_keeps_the_order_of_unfinished_dead_and_requeued_rows(url):
+    errors = {1: TransportUnavailable("down"), 3: Permanent("no")}
+    one, two = Sink("one"), Sink("two", errors.get)
+    async with make_bus(url, one, two) as bus:
+        await bus.publish_batch(map(item, range(5)))
+        await until_status(bus, backlog=1, dead=1)
+        await eventually(lambda: len(one.data) == 5)
+        assert await replay(bus, one, transport="one") == [0, 1, 2, 3, 4]
+        errors.clear()
+        await bus.admin.requeue(status="failed")
+        await until_status(bus, backlog=0)
+        await bus.admin.requeue()
+        await until_status(bus, backlog=0, dead=0)
+        assert await replay(bus, one, transport="one") == [0, 1, 2, 3, 4]
+        assert await replay(bus, two) == [0, 1, 2, 4, 3]  # a requeued event joins the end
+        await until_status(bus, backlog=0)
+    assert (one.data, len(two.data)) == ([0, 1, 2, 3, 4] * 4, 10)
+
+
+@sqlite_only
+async def test_copies_from_an_earlier_replay_keep_the_place_of_their_originals(url):
+    sink = Sink()
+    async with make_bus(url, sink) as bus:
+        await bus.publish_batch(map(item, range(2)), key="k")
+        await until_status(bus, backlog=0)
+        await asyncio.sleep(0.01)  # SQLite's clock has milliseconds
+        since = datetime.now(UTC) - timedelta(milliseconds=2)
+        await bus.publish(item(2), key="k")
+        await until_status(bus, backlog=0)
+        await replay(bus, sink)
+        await until_status(bus, backlog=0)
+        assert await replay(bus, sink, since) == [0, 1, 2]
+
+
+@sqlite_only
+async def test_replay_keeps_reused_ids_and_the_order_of_delayed_rows(url):
+    sink, due = Sink(), datetime.now(UTC) + timedelta(hours=1)
+    async with make_bus(url, sink) as bus:
+        for number in 2, 1:
+            await bus.publish(item(number), id="x", deliver_at=due + timedelta(seconds=number))
+        await sql(url, "UPDATE tidegate_outbox SET due_at = datetime(due_at, '-2 hours')")
+        await until_status(bus, backlog=0, delayed=0)
+        assert await replay(bus, sink) == sink.data[:2] == [1, 2]
+
+
+@sqlite_only
+async def test_a_row_that_completes_during_a_replay_keeps_its_place(url, monkeypatch):
+    errors = {0: TransportUnavailable("down")}
+    one, select = Sink("one"), Replay.select
+
+    async def select_and_wait(self, *arguments):
+        await select(self, *arguments)
+        errors.clear()
+        await until_status(bus, backlog=0)
+
+    monkeypatch.setattr(Replay, "select", select_and_wait)
+    async with make_bus(url, one, Sink("two", errors.get)) as bus:
+        await bus.publish_batch(map(item, range(2)))
+        await until_status(bus, backlog=1)
+        assert await replay(bus, one, transport="one") == [0, 1]
+
+
+@sqlite_only
+async def test_since_selects_an_older_row_by_the_time_it_was_sent(url, redis_url):
+    refusing = Sink(reject=lambda _: Permanent("no"))
+    async with make_bus(url, RedisStreamTransport(redis_url), refusing) as bus:
+        await bus.publish(item(0))
+        await until_status(bus, backlog=0, dead=1)
+        await sql(url, "UPDATE tidegate_outbox SET created_at = '2000-01-01 00:00:00.000000'")
+        assert await bus.admin.replay(datetime.now(UTC) + timedelta(hours=1)) == 0
+        assert await bus.admin.replay(LONG_AGO, event_type="item") == 1
+
+
+@postgres_only
+async def test_replay_and_requeue_notify_relays(url):
+    async with make_bus(url, Sink(reject={1: Permanent("no")}.get)) as bus:
+        await bus.publish_batch(map(item, range(2)))
+        await until_status(bus, backlog=0, dead=1)
+    async with make_bus(url, relay=False) as bus:
+        with psycopg.connect(url, autocommit=True) as listener:
+            listener.execute(f"LISTEN {NOTIFY_CHANNEL}")
+            for command in bus.admin.requeue, lambda: bus.admin.replay(LONG_AGO):
+                assert await command() == 1
+                assert list(listener.notifies(timeout=20, stop_after=1))
