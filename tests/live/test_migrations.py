@@ -21,7 +21,9 @@ from tidegate.errors import SchemaMismatch
 from tidegate.events.sql import outbox_metadata, upgrade
 from tidegate.events.sql.migrations import build_drop_sql
 
-FUNCTIONS = sa.text("SELECT count(*) FROM pg_proc WHERE starts_with(proname, 'tidegate_')")
+FUNCTIONS = sa.text("""
+SELECT (SELECT count(*) FROM pg_proc WHERE starts_with(proname, 'tidegate_'))
+    + (SELECT count(*) FROM pg_class WHERE starts_with(relname, 'tidegate_') AND relkind = 'c')""")
 
 
 def generate(engine, metadata):
@@ -46,7 +48,7 @@ def compare(engine, metadata, **options):
 
 
 def list_leftovers(engine, schema=None):
-    """Return the tables, and the number of Tidegate's functions."""
+    """Return the tables, and the number of Tidegate's functions and types."""
     with engine.connect() as connection:
         functions = connection.scalar(FUNCTIONS) if engine.dialect.name == "postgresql" else 0
         return sorted(sa.inspect(connection).get_table_names(schema)), functions
@@ -195,7 +197,14 @@ async def test_upgrade_replaces_functions_that_depend_on_row_types(engine, datab
                     f"CREATE FUNCTION tidegate_broker_{function} RETURNS SETOF "
                     f"tidegate_broker_{table} LANGUAGE sql AS 'TABLE tidegate_broker_{table}'"
                 )
-        await upgrade(database_url)
+            connection.exec_driver_sql("DROP TYPE tidegate_broker_head")
+        # Running nodes have prepared such a statement.
+        heads = "PREPARE heads AS SELECT name, epoch, head FROM tidegate_broker_heads('{a}')"
+        with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as node:
+            node.exec_driver_sql(heads)
+            before = node.exec_driver_sql("EXECUTE heads").all()
+            await upgrade(database_url)
+            assert node.exec_driver_sql("EXECUTE heads").all() == before
         assert len((await gateway.history("a")).publications) == 1
     drop_every_table(engine)
     assert list_leftovers(engine)[0] == []

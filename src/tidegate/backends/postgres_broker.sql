@@ -129,9 +129,14 @@ BEGIN
     ORDER BY 1 ON CONFLICT (name) DO NOTHING;
 END $$;
 
+-- RETURNS TABLE cannot declare a collation. With another one than the table's, an upgrade would
+-- invalidate the prepared statements of running nodes.
+IF to_regtype('tidegate_broker_head') IS NULL THEN
+    CREATE TYPE tidegate_broker_head AS (name text COLLATE "C", epoch text, head bytea);
+END IF;
+
 CREATE OR REPLACE FUNCTION tidegate_broker_heads(names text[])
-RETURNS TABLE (name text, epoch text, head bytea) {settings} AS $$
-#variable_conflict use_column
+RETURNS SETOF tidegate_broker_head {settings} AS $$
 DECLARE
     clock float8 := {now};
 BEGIN

@@ -55,6 +55,9 @@ BEGIN
         SELECT 'DROP TABLE ' || oid::regclass FROM pg_class
         WHERE relnamespace = home AND relkind = 'r' AND relname = ANY ('{{{dropped}}}')
     LOOP EXECUTE statement; END LOOP;
+    IF home IS NOT NULL THEN
+        EXECUTE 'DROP TYPE IF EXISTS ' || home::regnamespace || '.tidegate_broker_head';
+    END IF;
 END"""
 
 
