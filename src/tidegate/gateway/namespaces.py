@@ -32,6 +32,7 @@ class Namespaces:
             if namespace.name in self._configured:
                 raise ValueError(f"the namespace {namespace.name} is configured twice")
             self._configured[namespace.name] = namespace
+        self._public = list(self._configured.values())  # without those of `reserve`
         self.any_presence = any(one.presence or one.join_leave for one in self._configured.values())
         self._fallback = Namespace() if open_to_all or not self._configured else None
         self._policies = {name: one.policy for name, one in self._configured.items()}
@@ -42,9 +43,15 @@ class Namespaces:
         self._configured[prefix] = options
         self._policies[prefix] = options.policy
 
+    def extend_default_keys(self, seconds: float) -> None:
+        """Keep the idempotency keys of namespaces that are not configured for at least so long."""
+        if self._fallback is not None and self._fallback_policy.idempotency_ttl < seconds:
+            self._fallback = Namespace(idempotency_ttl=seconds)
+            self._fallback_policy = self._fallback.policy
+
     def __iter__(self) -> Iterator[Namespace]:
-        """Yield the configured namespaces, then the fallback if there is one."""
-        yield from self._configured.values()
+        """Yield the configured namespaces, then the fallback if there is one, but none reserved."""
+        yield from self._public
         if self._fallback is not None:
             yield self._fallback
 

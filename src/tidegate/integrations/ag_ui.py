@@ -111,9 +111,12 @@ async def resume(
 
 @handle_unavailable
 async def stop(runs: Runs, thread_id: str, run_id: str, *, user: User) -> Response:
-    """Stop a run, if it exists, and return 204."""
-    if (run := await runs.get(_key(thread_id, run_id), user=user)) is not None:
-        await run.stop()
+    """Stop a run, also one that has yet to start, and return 204."""
+    key = _key(thread_id, run_id)
+    if (run := await runs.get(key, user=user)) is not None:
+        await run.stop()  # An earlier release may have started it, without request ids.
+    else:
+        await runs.stop(key, user=user, request_id=run_id)
     return Response(status_code=204)
 
 
@@ -139,6 +142,7 @@ async def _start(
                 replace=False,
                 metadata=request_id,
                 merge=_merge,
+                request_ids=[run_id],
                 on_end=build_on_end(on_end, partial(_build_messages, given["messages"])),
             )
     await close_source(to_async(source))

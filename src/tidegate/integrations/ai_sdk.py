@@ -29,7 +29,7 @@ from tidegate.runs import RunProtocol
 from tidegate.runs.reader import INTERRUPTED
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Mapping
+    from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 
     from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
     from tidegate.runs import Run, Runs, Source, User
@@ -70,6 +70,7 @@ async def start(
     body: Any = None,
     message_id: str | None = None,
     on_end: Save | None = None,
+    request_ids: Iterable[str] = (),
 ) -> Run:
     """Start an answer without a request, stopping the chat's previous one if it is still running.
 
@@ -82,18 +83,21 @@ async def start(
             assistant message in it, and keeps that message's id.
         message_id: the id of a new answer. Random by default.
         on_end: awaited once with the run's status and the whole ``UIMessage`` as a dict.
+        request_ids: more ids that `stop` accepts as its ``message_id``.
     """
     earlier = _find_continued(body)
     message_id = earlier["id"] if earlier else message_id or secrets.token_hex(12)
     message: Chunk = {"id": message_id, "role": "assistant", "parts": []}
     # For `resume`. Clients do not receive it.
     meta = {"continues": earlier, "saves": on_end is not None}
+    question = [one["id"] for one in _list_messages(body)[-1:] if "id" in one]
     return await runs.start(
         chat_id,
         Chunks(partial(_convert, message_id, meta), source),
         user=user,
         metadata=message_id,
         merge=_merge,
+        request_ids=[message_id, *question, *request_ids],
         on_end=build_on_end(on_end, lambda chunks: build_message(earlier or message, chunks)),
     )
 
@@ -117,8 +121,20 @@ async def stream(
     """
     if body is None:
         body = await _read_body(request)
+    previous = None
+    # Django's requests lack the method. The start reports a broker error, and closes the source.
+    with suppress(AttributeError, RuntimeError, BrokerUnavailable):
+        if await request.is_disconnected():
+            previous = await runs.get(chat_id, user=user)
     run = await start(
-        runs, chat_id, source, user=user, body=body, message_id=message_id, on_end=on_end
+        runs,
+        chat_id,
+        source,
+        user=user,
+        body=body,
+        message_id=message_id,
+        on_end=on_end,
+        request_ids=[] if previous is None else [_name_successor(previous)],
     )
     return run.stream(request, protocol=choose_protocol(body), **options)
 
@@ -157,11 +173,24 @@ async def resume(
 
 @handle_unavailable
 async def stop(runs: Runs, chat_id: str, *, user: User, message_id: str | None = None) -> Response:
-    """Stop the chat's answer and return 204. A `message_id` of another answer stops nothing."""
+    """Stop the chat's answer, also one that has yet to start, and return 204.
+
+    `message_id` is the id of the answer or of its question. That of another answer stops nothing.
+    """
     run = await runs.get(chat_id, user=user)
-    if run is not None and (message_id is None or message_id == run.metadata):
+    if run is not None and run.status != "running":
+        # The stop is either late for this answer or early for the next. In the second case the
+        # client has also closed the next answer's request, which `stream` notices.
+        await runs.stop(chat_id, user=user, request_id=_name_successor(run))
+    elif run is not None and message_id in (None, run.metadata):
         await run.stop()
+        return Response(status_code=204)
+    await runs.stop(chat_id, user=user, request_id=message_id)
     return Response(status_code=204)
+
+
+def _name_successor(run: Run) -> str:
+    return f"after:{run.id}"
 
 
 async def _read_body(request: AnyRequest) -> Any:
@@ -174,15 +203,23 @@ async def _read_body(request: AnyRequest) -> Any:
     return None
 
 
+def _list_messages(body: Any) -> list[Chunk]:
+    if hasattr(body, "model_dump"):
+        body = to_chunk(body)
+    if not isinstance(body, dict):
+        return []
+    # Applications that save the history often post only the last message.
+    posted = body.get("messages") or [body.get("message")]
+    return [one for one in posted if isinstance(one, dict)] if isinstance(posted, list) else []
+
+
 def _find_continued(body: Any) -> Chunk | None:
     """Return a copy of the assistant message to which the client will append the answer."""
     if hasattr(body, "model_dump"):
         body = to_chunk(body)
     if not isinstance(body, dict) or body.get("trigger") == "regenerate-message":
         return None
-    # Applications that save the history often post only the last message.
-    posted = body.get("messages") or [body.get("message")]
-    messages = [one for one in posted if isinstance(one, dict)] if isinstance(posted, list) else []
+    messages = _list_messages(body)
     named = [one for one in messages if "id" in one and one["id"] == body.get("messageId")]
     match (named or messages)[-1:]:
         case [{"role": "assistant", "id": str()} as message]:

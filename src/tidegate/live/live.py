@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from tidegate.events import EventBus
     from tidegate.gateway import Gateway
     from tidegate.gateway.brokers.base import Broker
+    from tidegate.runs import Runs
 
 
 _Function = TypeVar("_Function", bound="Callable[..., Any]")
@@ -100,6 +101,11 @@ class Live:
     def bus(self) -> EventBus:
         """The bus, which runs with the gateway. It routes every event through the outbox to it."""
         return self._get_service().bus
+
+    @property
+    def runs(self) -> Runs:
+        """The runs, which start and stop with the gateway. ``runs={...}`` sets their options."""
+        return self._get_service().runs
 
     def watch(
         self,

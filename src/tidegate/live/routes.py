@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -16,11 +15,14 @@ from starlette.responses import Response
 from starlette.routing import Router
 
 from tidegate.errors import ConfigError
+from tidegate.gateway import Grant
+from tidegate.live.grants import to_grant
 from tidegate.live.service import serve_client
+from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.responses import deny, refuse
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 
     from tidegate.live.service import LiveService
 
@@ -56,19 +58,19 @@ def add_routes(
             return chosen
         return await get_service().stream(request, chosen)
 
+    script = f"{path.rstrip('/')}/client.js"
     if hasattr(router, "add_api_route"):
         _add_fastapi_route(router, path, choose, respond)
+        _add_fastapi_script(router, script)
     else:
 
         async def stream(request: Request) -> Response:
             chosen = await run_in_threadpool(choose, request)
             chosen = await chosen if inspect.isawaitable(chosen) else chosen
-            return await respond(request, _list_channels(chosen))
+            return await respond(request, await _read_choice(chosen))
 
         router.add_route(path, stream, methods=["GET"])
-    # A plain route, so that the router's login dependencies do not apply.
-    script = f"{getattr(router, 'prefix', '')}{path.rstrip('/')}/client.js"
-    router.add_route(script, serve_client, methods=["GET"], include_in_schema=False)
+        router.add_route(script, serve_client, methods=["GET"], include_in_schema=False)
     own_lifespan = router.lifespan_context
 
     @asynccontextmanager
@@ -86,12 +88,8 @@ def _add_fastapi_route(
     from fastapi import Depends  # noqa: PLC0415 - not a dependency of Tidegate
 
     async def stream(request: Request, response: Response, chosen: Any = Depends(choose)) -> Any:  # noqa: B008
-        if not isinstance(chosen, list | tuple):  # a lazy result may query the database
-            chosen = await run_in_threadpool(_list_channels, chosen)
-        # FastAPI would exit these dependencies only after the response has ended.
-        for name in "fastapi_function_astack", "fastapi_inner_astack":
-            if (dependencies := request.scope.get(name)) is not None:
-                await dependencies.aclose()
+        chosen = await _read_choice(chosen)
+        await release_dependencies(request.scope)
         result = await respond(request, chosen)
         result.raw_headers += response.headers.raw  # such as a renewed session cookie
         return result
@@ -112,6 +110,31 @@ def _add_fastapi_route(
     )
 
 
+def _add_fastapi_script(router: Any, path: str) -> None:
+    """Add the client without the router's login dependencies.
+
+    A plain route has none either, but older versions of FastAPI drop a prefix from its path when
+    routers are nested.
+    """
+    from fastapi.routing import APIRoute  # noqa: PLC0415 - not a dependency of Tidegate
+
+    async def serve(request: Request) -> Response:
+        return await run_in_threadpool(serve_client, request)
+
+    class ScriptRoute(APIRoute):
+        def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
+            return serve
+
+    router.add_api_route(
+        path,
+        lambda: None,
+        methods=["GET", "HEAD"],
+        name=serve_client.__name__,
+        include_in_schema=False,
+        route_class_override=ScriptRoute,
+    )
+
+
 async def _limit_logins(
     handle: Callable[[Request], Awaitable[Response]], request: Request
 ) -> Response:
@@ -128,12 +151,9 @@ async def _limit_logins(
         logins.release()
 
 
-def _list_channels(chosen: object) -> object:
+async def _read_choice(chosen: object) -> Grant | Response | None:
     if chosen is None or isinstance(chosen, Response):
         return chosen
-    if not isinstance(chosen, Iterable):
-        raise TypeError(
-            f"The function of live.channels returned {chosen!r:.80}. Return a list of channel "
-            "names, or None to deny access."
-        )
-    return [chosen] if isinstance(chosen, str) else list(chosen)
+    if isinstance(chosen.subscribe if isinstance(chosen, Grant) else chosen, list | tuple):
+        return to_grant(chosen)
+    return await run_in_threadpool(to_grant, chosen)  # a lazy result may query the database

@@ -5,24 +5,41 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextvars
+import difflib
 import hashlib
+import inspect
 import logging
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.backends.missing_tables import TablesMissing
 from tidegate.backends.sql import DIALECTS, Database
 from tidegate.backends.sql_drivers import parse_url
-from tidegate.errors import BusNotStarted, MissingExtra, TidegateError
+from tidegate.config import load_config
+from tidegate.config.events import OutboxTransportConfig
+from tidegate.errors import (
+    BrokerUnavailable,
+    BusNotStarted,
+    ConfigError,
+    MissingExtra,
+    TidegateError,
+)
 from tidegate.events.bus import EventBus
 from tidegate.events.envelope import MAX_BODY_BYTES
 from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.gateway import Gateway, Grant
+from tidegate.gateway.cursor import MAX_SLOTS
+from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.limits import StreamLimits
 from tidegate.live.channels import encode_channel
 from tidegate.live.outbox import MIGRATION_ADVICE
+from tidegate.live.shares import ShareSlot, StreamShares
+from tidegate.namespace import Namespace
 from tidegate.stream import EventStream, refuse
+from tidegate.stream.opening import OpeningDenied
+from tidegate.stream.responses import deny
 from tidegate.web import build_client_routes
 
 if TYPE_CHECKING:
@@ -35,14 +52,21 @@ if TYPE_CHECKING:
     from tidegate.events.router import Route
     from tidegate.events.transports.base import Transport
     from tidegate.gateway.brokers.base import Broker
+    from tidegate.runs import Runs
 
 
 MAX_AGE: Final = 300.0
 """The default seconds until a stream reconnects, and so is authorized again."""
 
+NO_CACHE_HEADERS: Final = {"Vary": "*", "CDN-Cache-Control": "no-store", "X-Accel-Expires": "0"}
+"""These keep a user's events out of shared caches, even if middleware replaces ``Cache-Control``.
+The last two are for CDNs that ignore ``Vary``, and for nginx once middleware has extended it."""
+
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 2.0
-_IDLE_CHANNEL: Final = "tidegate-idle"
+_IDLE_NAMESPACE: Final = "tidegate-idle"
+_IDLE_CHANNELS: Final = (f"{_IDLE_NAMESPACE}:0",)
+_OUTBOX_SETTINGS: Final = frozenset(OutboxTransportConfig.__struct_fields__) - {"enabled", "sink"}
 _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
 _STREAM_OPTIONS: Final = ("heartbeat", "retry_ms", "write_timeout", "max_age", "refusal")
 
@@ -60,8 +84,12 @@ class LiveService:
         max_age: seconds until a stream reconnects.
         routes: bus routes. Events that match none go through the outbox to the gateway.
         transports: the additional transports that ``routes`` name.
-        options: passed to `Gateway`. Without ``authorize`` or ``access``, the gateway's own routes
-            deny every request.
+        runs: the options of `runs`.
+        options: the outbox's settings, such as ``completed_ttl``, and arguments of `Gateway`.
+            Without ``authorize`` or ``access``, the gateway's own routes deny every request.
+
+    Raises:
+        ConfigError: an option is unknown, or a setting of the outbox or the runs is invalid.
     """
 
     migration_advice = MIGRATION_ADVICE
@@ -75,31 +103,49 @@ class LiveService:
         max_age: float = MAX_AGE,
         routes: Iterable[Route | Mapping[str, Any]] = (),
         transports: Iterable[Transport] = (),
+        runs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
+        self.outbox_settings = _take_outbox_settings(options)
         defaults: dict[str, Any] = {
             "max_age": max_age,
             "retry_ms": 1000,
             "drain_seconds": 0.0,
             "limits": StreamLimits(per_address=None),  # behind a proxy, all clients share one
             "max_event_bytes": MAX_BODY_BYTES + 1024,  # whatever the outbox accepts
+            "open_to_all": True,  # the application names the channels, and clients cannot
             "authorize": None if "access" in options else _deny,
         }
         options = defaults | options
-        self.gateway = Gateway(broker or _choose_broker(url, schema), **options)
+        broker = broker or _choose_broker(url, schema)
+        self.gateway = HostedGateway(broker, start_host=self.start, **options)
+        self.gateway.namespaces.reserve(_IDLE_NAMESPACE, Namespace())
+        self._shares = StreamShares()
         self._stream_options = {name: options[name] for name in _STREAM_OPTIONS if name in options}
         self._url, self._schema = url, schema
         self._routes, self._transports = [*routes, _ROUTE], [*transports]
         self._task: asyncio.Task[None] | None = None
         self._problem = ""
+        self._in_lifespan = False
+        if runs:
+            self.runs = self._create_runs(runs)  # now, to report a wrong option at import
         self.check_database: Callable[[Connection], None] | None = None
         """Runs at each start, and may log what it finds in the schema."""
 
     @cached_property
     def bus(self) -> EventBus:
         """The bus. Raises `InvalidConfig` for an in-memory database, which no relay can read."""
-        own = OutboxTransport(self._url, schema=self._schema), LiveTransport(self.gateway)
-        return EventBus(routes=self._routes, transports=[*own, *self._transports])
+        outbox = OutboxTransport(self._url, schema=self._schema, **self.outbox_settings)
+        own = outbox, LiveTransport(self.gateway)
+        bus = EventBus(routes=self._routes, transports=[*own, *self._transports])
+        # Keys must outlast the retries, and no option sets them for the default namespaces.
+        self.gateway.namespaces.extend_default_keys(outbox.retry_window + 60)
+        return bus
+
+    @cached_property
+    def runs(self) -> Runs:
+        """The gateway's runs. They start on first use, and `stop` waits for them."""
+        return self._create_runs({})
 
     async def start(self) -> None:
         """Start the gateway and the relay in this event loop, unless they are running.
@@ -126,7 +172,7 @@ class LiveService:
             task.result()
 
     async def stop(self) -> None:
-        """Close all streams and stop, if running in this event loop."""
+        """Wait for the runs, close all streams and stop, if running in this event loop."""
         if (task := self._find_task()) and task.get_loop() is asyncio.get_running_loop():
             self._stopping.set()
             if not self._started.done():
@@ -140,10 +186,11 @@ class LiveService:
         Raises:
             MissingExtra: a driver is not installed.
         """
-        if self._find_task() is not None:
+        task = self._find_task()
+        if self._in_lifespan or (task and task.get_loop() is not asyncio.get_running_loop()):
             yield
             return
-        retrying = None
+        self._in_lifespan, retrying = True, None
         try:
             try:
                 await self.start()
@@ -153,6 +200,7 @@ class LiveService:
                 retrying = asyncio.create_task(self._retry(), name="tidegate live start")
             yield
         finally:
+            self._in_lifespan = False
             if retrying is not None:
                 retrying.cancel()
                 await asyncio.wait([retrying])
@@ -161,7 +209,7 @@ class LiveService:
     async def stream(
         self,
         request: Request,
-        channels: Iterable[str],
+        channels: Iterable[str] | Grant,
         *,
         user: str | None = None,
         **options: Any,
@@ -170,27 +218,69 @@ class LiveService:
 
         Args:
             request: supplies the cursor. Channels in its query are ignored.
-            channels: names before `encode_channel`. With none, the stream is open but idle.
+            channels: names before `encode_channel`, or a result of `to_grant`, which replaces
+                ``user``. With none, the stream is open but idle.
             user: identifies the stream for the gateway's limits, listings and ``disconnect``.
             options: passed to `EventStream`, such as ``headers`` and ``expires``.
 
         Raises:
             InvalidChannelName: a name is invalid.
-            ValueError: there are more than 200 channels.
         """
-        names = tuple(dict.fromkeys(map(encode_channel, channels))) or (_IDLE_CHANNEL,)
+        grant = (
+            channels if isinstance(channels, Grant) else Grant(user=user, subscribe=(*channels,))
+        )
+        try:
+            names = self.encode_channels(grant.subscribe)
+        except OpeningDenied as denied:
+            return deny(request.scope, denied.status, denied.code, denied.error)
         try:
             await self.start()
         except TidegateError:
             problem = "live updates could not start; see the server's log"
             return refuse(request.scope, "broker_unavailable", problem)
+        try:
+            await self.gateway.node.wake()  # reloads the revocations
+        except BrokerUnavailable:
+            return refuse(request.scope, "broker_unavailable", "the broker is unavailable")
         if (standby := self.gateway.node.standby) is not None:
             return refuse(request.scope, "broker_unavailable", standby)
-        place = self.gateway.place_of(request, Grant(user=user), names)
-        source = self.gateway.subscribe(*names)
-        headers = {"Tidegate-Login": _hash_login(request, user), **(options.get("headers") or {})}
-        options = self._stream_options | options | {"headers": headers}
-        return EventStream(source, request, place=place, **options)
+        place = self.gateway.place_of(request, grant, () if names == _IDLE_CHANNELS else names)
+        holder = hash(frozenset(names)) if grant.user is None else grant.user
+        source = self.gateway.subscribe(*names, tags=grant.tags)
+        source.place = place
+        headers = {
+            **NO_CACHE_HEADERS,
+            "Content-Encoding": "identity",  # compression middleware would hold events back
+            "Tidegate-Login": _hash_login(request, grant.user),
+            **(options.get("headers") or {}),
+        }
+        options = self._stream_options | {"expires": grant.expires} | options | {"headers": headers}
+        return EventStream(source, request, place=ShareSlot(self._shares, holder, place), **options)
+
+    def encode_channels(self, channels: Iterable[str]) -> tuple[str, ...]:
+        """Return the gateway's names for a stream's channels. For none, return one without events.
+
+        Raises:
+            InvalidChannelName: a name is invalid.
+            OpeningDenied: there are more than a cursor can hold.
+        """
+        names = tuple(dict.fromkeys(map(encode_channel, channels)))
+        if len(names) > MAX_SLOTS:
+            problem = (
+                f"The stream has {len(names)} channels, and the limit is {MAX_SLOTS}. Publish to "
+                "fewer, wider channels, such as one per user or team."
+            )
+            _LOG.warning("%s", problem)
+            raise OpeningDenied(400, "bad_request", problem)
+        return names or _IDLE_CHANNELS
+
+    def _create_runs(self, options: Mapping[str, Any]) -> Runs:
+        from tidegate.runs import Runs  # noqa: PLC0415 - most applications have none
+
+        try:
+            return Runs(self.gateway, **options)
+        except (TypeError, ValueError) as error:
+            raise ConfigError(f"The options of the runs are invalid: {error}.") from None
 
     def _find_task(self) -> asyncio.Task[None] | None:
         task = self._task
@@ -201,8 +291,13 @@ class LiveService:
         async with self.gateway, bus:
             self._problem = ""
             await self._check()
+            self.gateway.run_closers = set()
             self._started.set_result(None)
-            await self._stopping.wait()
+            try:
+                await self._stopping.wait()
+            finally:
+                # While the relay still runs, because saving an answer may publish events.
+                await self.gateway.close_runs()
 
     async def _check(self) -> None:
         if self.check_database is not None:
@@ -225,9 +320,26 @@ class LiveService:
         if not task.cancelled() and (error := task.exception()) and str(error) != self._problem:
             self._problem = str(error)
             trace = None if isinstance(error, TidegateError) else error
-            cause, missing, _ = self._problem.partition(" Create them with ")
-            advice = f" {self.migration_advice}" if missing else ""
-            _LOG.error("Live updates are not running: %s%s", cause, advice, exc_info=trace)
+            problem = self._problem
+            if isinstance(error, TablesMissing):
+                problem = f"{error.problem} {self.migration_advice}"
+            _LOG.error("Live updates are not running: %s", problem, exc_info=trace)
+
+
+def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
+    """Remove the outbox's settings from ``options``, and check them and the remaining names."""
+    known = {*_OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters, "runs"}
+    for name in sorted(options.keys() - known):
+        similar = difflib.get_close_matches(str(name).lower(), known, 1)
+        advice = f"Did you mean {similar[0]}? " if similar else ""
+        raise ConfigError(
+            f"The option {name!r:.80} is unknown. {advice}Use an argument of Gateway, or one of "
+            f"the outbox's settings: {', '.join(sorted(_OUTBOX_SETTINGS))}."
+        )
+    settings = {name: options.pop(name) for name in _OUTBOX_SETTINGS & options.keys()}
+    if settings:
+        load_config(environ={}, overrides={"events": {"transports": {"outbox": settings}}})
+    return settings
 
 
 def _hash_login(request: Request, user: str | None) -> str:

@@ -7,7 +7,8 @@ Records have consecutive versions from 0, and the final one has `END`. Brokers s
 that is not newer. Retries therefore store no duplicates, a run has exactly one outcome, and any
 node can fence off the producer by writing the final record.
 
-If the run has an ``on_end``, a mark without a version follows once that call has returned.
+If the run has an ``on_end``, a mark without a version follows once that call has returned. A
+discarded run has only a final record, which says so.
 """
 
 from __future__ import annotations
@@ -41,11 +42,21 @@ _ANY_NAMESPACE: Final = Namespaces()
 
 
 class Pointer(msgspec.Struct, frozen=True):
-    """Identifies a key's latest run, and whether it has an ``on_end``."""
+    """Identifies a key's latest run. Starts and early stops both swap it, which orders them.
 
-    id: str
+    Attributes:
+        id: empty if the key has no run.
+        saves: the run has an ``on_end``.
+        request_ids: those of `Runs.start`, hashed.
+        early_stops: the request id and expiry, in Unix milliseconds, of each stop that found no
+            run. One without a request id applies to any run.
+    """
+
+    id: str = ""
     metadata: Any = None
     saves: bool = False
+    request_ids: tuple[str, ...] = ()
+    early_stops: tuple[tuple[str | None, int], ...] = ()
 
 
 class RunState(msgspec.Struct, frozen=True):
@@ -61,6 +72,7 @@ class RunState(msgspec.Struct, frozen=True):
     version: int
     code: str | None = None
     saved: bool = False
+    discarded: bool = False
 
 
 class RunLog:
@@ -96,6 +108,14 @@ class RunLog:
         """End a run from any node. Return false if it had already ended."""
         return await self.append(self.encode(channel, END, *final_event(failure)))
 
+    async def discard(self, channel: str) -> None:
+        """End a run from any node, and delete its events."""
+        event_type, data = final_event(stop_failure())
+        final = self.encode(channel, END, event_type, data | {"discarded": True})
+        await self.append(final)
+        await self.gateway.node.broker.remove_history(channel)
+        await self.append(final)  # Keeps a producer that has not noticed yet fenced off.
+
     async def mark_saved(self, channel: str, *, saved: bool) -> None:
         """Record that ``on_end`` has returned, and whether it succeeded."""
         await self.append(self.encode(channel, None, HEARTBEAT, saved))
@@ -123,7 +143,7 @@ class RunLog:
             return None  # The caller was told to retry.
         if status == "finished" and verify and not await self.is_complete(channel, outcome["last"]):
             status, code = "failed", "history_lost"
-        return RunState(status, version, code, saved)
+        return RunState(status, version, code, saved, outcome.get("discarded", False))
 
     async def is_complete(self, channel: str, last: int) -> bool:
         """Return whether all records up to a version are stored."""
@@ -168,13 +188,13 @@ class RunLog:
         has_channel = getattr(self.gateway.node.broker, "has_channel", None)
         return has_channel is None or bool(await has_channel(channel))
 
-    async def read_pointer(self, channel: str) -> tuple[Pointer | None, str]:
-        """Return the pointer, if any, and its revision."""
+    async def read_pointer(self, channel: str) -> tuple[Pointer, str]:
+        """Return the pointer and its revision."""
         page = await self.gateway.node.broker.history(channel, limit=1, newest_first=True)
         pointer = (
             msgspec.convert(decode_data(page.publications[0]), Pointer)
             if page.publications
-            else None
+            else Pointer()
         )
         return pointer, f"{page.epoch}:{page.head.position}"
 
@@ -189,6 +209,16 @@ class RunLog:
 def pointer_channel(user: str | None, key: str) -> str:
     """Return the channel of a user's key. Equal keys of different users are unrelated."""
     return f"{_PREFIX}:1:{blake2b(json.dumps([user, key]).encode(), digest_size=20).hexdigest()}"
+
+
+def hash_request_id(request_id: object) -> str:
+    """Shorten an id that a client chose, so that the pointer stays small."""
+    return blake2b(ascii(str(request_id)).encode(), digest_size=12).hexdigest()
+
+
+def stop_failure() -> RunFailed:
+    """Build the outcome of a run that was stopped."""
+    return RunFailed("stopped", "the run was stopped")
 
 
 def final_event(failure: RunFailed | None) -> tuple[str, dict[str, Any]]:

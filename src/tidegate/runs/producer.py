@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidegate.channel.event import encode_json
 from tidegate.errors import BrokerUnavailable, InvalidEvent, RunFailed
 from tidegate.gateway.brokers.base import PublishError
-from tidegate.runs.log import END, FINAL_TYPES, HEARTBEAT, broker_timeout, final_event
+from tidegate.runs.log import END, FINAL_TYPES, HEARTBEAT, broker_timeout, final_event, stop_failure
 from tidegate.runs.reader import INTERRUPTED, history_lost, producer_lost
 from tidegate.runs.sources import CLEANUP_SECONDS, close_source, leave_request
 from tidegate.sessions.run import event_of
@@ -143,6 +143,11 @@ class Producer:
             )
             self._cancel_generator()
 
+    def discard(self) -> None:
+        """Stop the run, and do not call ``on_end`` unless that call has begun."""
+        self._on_end, self.unsaved = None, False
+        self.end(stop_failure())
+
     def abandon(self) -> None:
         """Stop waiting for the broker. ``on_end`` is still called."""
         if self._writing:
@@ -185,6 +190,7 @@ class Producer:
                 await self._recover_outcome()
             if self._on_end is not None:
                 await asyncio.wait([generator], timeout=_GRACE_SECONDS)
+            if self._on_end is not None:  # It may have been discarded meanwhile.
                 await self._save(self._on_end)
             await asyncio.wait([generator], timeout=deadline.when() - self._loop.time())
 
@@ -202,6 +208,8 @@ class Producer:
     async def _read_outcome(self) -> None:
         if (state := await self._log.read_state(self._channel)) is None:
             return
+        if state.discarded:
+            self.discard()
         if state.status != "running":
             self.status = state.status
         if state.code != "history_lost":

@@ -46,6 +46,7 @@ class Reader:
     If the run `saves`, its end is held back until ``on_end`` has returned, or until a probe.
 
     Attributes:
+        channel: holds the run's records.
         on_ready: see `ReadFeed.on_ready`.
         ended: `take` has returned every event that it will return.
         failure: why it ended, unless the run finished.
@@ -60,7 +61,7 @@ class Reader:
         self._saves = saves
         self._final_taken = False
         self._log = log
-        self._channel = channel
+        self.channel = channel
         self._readers = readers
         self.on_ready: Callable[[], None] | None = None
         self.ended = False
@@ -120,7 +121,7 @@ class Reader:
             self.failure = history_lost()
         self._final_taken = True
         self._checked_version, self._progress_at = self._version, asyncio.get_running_loop().time()
-        if not self._saves or data.get("code") == "producer_lost":
+        if not self._saves or data.get("code") == "producer_lost" or data.get("discarded"):
             self.end(self.failure)
 
     def end(self, failure: RunFailed | None) -> None:
@@ -148,10 +149,10 @@ class Reader:
         version = self._checked_version
         try:
             async with broker_timeout(_PROBE_SECONDS):
-                state = await self._log.read_state(self._channel, verify=False)
+                state = await self._log.read_state(self.channel, verify=False)
                 if state is None or (state.status == "running" and state.version < version):
                     self.end(history_lost())
                 elif state.status == "running" and state.version == version:
-                    await self._log.end(self._channel, producer_lost())
+                    await self._log.end(self.channel, producer_lost())
         except BrokerUnavailable:
             self.end(interruption())

@@ -3,37 +3,41 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
 import secrets
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, ExitStack, aclosing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from uuid import UUID
 
+from msgspec.structs import replace as replace_fields
 from starlette.requests import Request
 from starlette.responses import Response
 
 from tidegate.channel.options import checked_integer
-from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused
+from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused, TidegateError
 from tidegate.gateway.events import GatewayEvent
+from tidegate.gateway.hosted import HostedGateway
 from tidegate.runs.log import (
     HEARTBEAT,
     Pointer,
     RunLog,
     broker_timeout,
+    hash_request_id,
     pointer_channel,
+    stop_failure,
 )
 from tidegate.runs.producer import MergeTimer, Producer
 from tidegate.runs.reader import INTERRUPTED, Reader, interruption
 from tidegate.runs.sources import CLEANUP_SECONDS, close_source, to_async
-from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource
-from tidegate.sessions.periodic import PeriodicTask
+from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource, RunStream
 from tidegate.stream import Drain, EventStream
 from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.signals import chain_of_loop
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Iterable
 
     from starlette.types import Scope
 
@@ -48,6 +52,9 @@ User = str | int | UUID | None
 """The owner of a run. All callers that pass ``None`` share one set of keys."""
 
 _FLUSH_SECONDS: Final = 1.0
+_MAX_EARLY_STOPS: Final = 8
+_UNNAMED_STOP_SECONDS: Final = 10.0
+"""How long a stop without a request id waits for its run. It could hit an unrelated one."""
 
 
 class _HasScope(Protocol):
@@ -58,7 +65,8 @@ class _HasScope(Protocol):
 class Runs:
     """Runs generators in the background and stores their events in a gateway's broker.
 
-    Enter it after the gateway: ``async with gateway, runs``. Use the same options on all nodes.
+    Enter it after the gateway: ``async with gateway, runs``. On the gateway of `Live` that is
+    optional, and the order does not matter. Use the same options on all nodes.
 
     Args:
         max_bytes: a run fails above this size. An event counts as its JSON plus 200 bytes.
@@ -98,37 +106,64 @@ class Runs:
         self._max_bytes = checked_integer("max_bytes", max_bytes, 1)
         self._max_runs = checked_integer("max_runs", max_runs, 1)
         self._timeout = timeout
+        self._retention = retention
         self._on_end_timeout = on_end_timeout
         self._producer_timeout = producer_timeout
         self._shutdown_timeout = shutdown_timeout
         self._log = RunLog(gateway, retention=retention, timeout=timeout)
         self._producers: dict[str, Producer] = {}
         self._readers: set[Reader] = set()
-        self._stack: AsyncExitStack | None = None
-        self._draining = False
+        self._host = gateway if isinstance(gateway, HostedGateway) else None
+        self._is_open = self._draining = False
+        self._next_tick: asyncio.TimerHandle | None = None  # Set while there is work to watch.
 
     async def __aenter__(self) -> Self:
-        if self._stack is not None:
-            raise RuntimeError("these Runs are already running; exit them before entering again")
-        self._draining = False
-        # Not the gateway's drain, which would close the streams before their runs finish.
-        self._streams = Drain()
-        self._timer = MergeTimer()
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(PeriodicTask(self._tick, self._producer_timeout / 20))
-            signals = self._signals = chain_of_loop()
-            signals.add(self)
-            stack.callback(signals.remove, self)
-            stack.push_async_callback(self.drain)
-            self._stack = stack.pop_all()
+        if self._host is None:  # Otherwise `_prepare` opens it, once the gateway runs.
+            if self._is_open:
+                raise RuntimeError(
+                    "these Runs are already running; exit them before entering again"
+                )
+            self._open()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        assert self._stack is not None  # noqa: S101 - entered
+        await self._close()
+
+    def _open(self) -> None:
+        self._is_open, self._draining = True, False
+        # Not the gateway's drain, which would close the streams before their runs finish.
+        self._streams = Drain()
+        self._timer = MergeTimer()
+        self._signals = chain_of_loop()
+        self._signals.add(self)
+
+    async def _close(self) -> None:
+        if not self._is_open:
+            return
         try:
-            await self._stack.aclose()
+            await self.drain()
         finally:
-            self._stack = None
+            self._is_open = False
+            self._signals.remove(self)
+            if self._next_tick is not None:
+                self._next_tick.cancel()
+                self._next_tick = None
+
+    async def _prepare(self) -> None:
+        """Make sure that the gateway is running and awake, or raise `BrokerUnavailable`."""
+        if (host := self._host) is not None and not self._is_open:
+            try:
+                await host.start_host()
+            except TidegateError as error:
+                raise BrokerUnavailable(f"live updates are not running: {error}") from error
+            if host.run_closers is None:
+                raise BrokerUnavailable("the server is shutting down; retry later")
+            host.run_closers.add(self._close)
+            if not self._is_open:
+                self._open()
+        if not self._is_open:
+            raise RuntimeError("enter the Runs first: async with gateway, runs, in the lifespan")
+        await self._log.gateway.node.wake()
 
     async def start(
         self,
@@ -140,6 +175,7 @@ class Runs:
         metadata: Any = None,
         on_end: OnEnd | None = None,
         merge: Merge | None = None,
+        request_ids: Iterable[str] = (),
     ) -> Run:
         """Start a run. Every node can find it once this returns.
 
@@ -157,17 +193,29 @@ class Runs:
             merge: ``merge(previous, item)`` returns a new item that replaces both, or ``None``.
                 It must not modify its arguments, and its result may be discarded. An item that
                 does not merge is sent at once. Others wait up to 0.1 s, depending on load.
+            request_ids: ids that the client knows in advance, such as that of its question. `stop`
+                accepts any of them, also before this call.
 
         Raises:
             RunRefused: the node is shutting down or has reached ``max_runs``.
             BrokerUnavailable: the broker is unreachable.
         """
         items = to_async(source)
+        ids = (request_ids,) if isinstance(request_ids, str) else request_ids
         async with AsyncExitStack() as unused:
             unused.push_async_callback(close_source, items)
+            channel = _locate(key, user)
             async with broker_timeout():
-                pointer = Pointer(secrets.token_hex(12), metadata, saves=on_end is not None)
-                run = await self._claim(self._locate(key, user), pointer, replace=replace)
+                await self._prepare()
+                unused.enter_context(awake := ExitStack())
+                awake.enter_context(self._log.gateway.node.keep_awake())
+                pointer = Pointer(
+                    secrets.token_hex(12),
+                    metadata,
+                    on_end is not None,
+                    (*map(hash_request_id, ids),),
+                )
+                run, stopped = await self._claim(channel, pointer, replace=replace)
                 if run.id != pointer.id:
                     return run
                 try:
@@ -189,53 +237,113 @@ class Runs:
         )
         self._producers[run._channel] = producer
         producer.task.add_done_callback(lambda _: self._producers.pop(run._channel))
-        self._signals.guard()
+        producer.task.add_done_callback(lambda _: awake.close())
+        if stopped:
+            producer.end(stop_failure())
+        self._watch()
         return run
 
     async def get(self, key: str, *, user: User) -> Run | None:
         """Return the user's latest run of a key, if it is retained. Raises `BrokerUnavailable`."""
-        channel = self._locate(key, user)
+        channel = _locate(key, user)
         async with broker_timeout():
+            await self._prepare()
             if not await self._log.may_exist(channel):
                 return None
-            run, _ = await self._read_latest(channel, verify=True)
+            pointer, _ = await self._log.read_pointer(channel)
+            return await self._find(channel, pointer, verify=True)
+
+    async def stop(self, key: str, *, user: User, request_id: str | None = None) -> bool:
+        """Stop a key's run, even if it has not started yet. Return whether a running one ended.
+
+        A run that starts later then ends at once as ``stopped``, and its source is not read.
+
+        Args:
+            key: the run's key.
+            user: the authenticated owner.
+            request_id: stop only the run that has it in its ``request_ids``, and wait for that run
+                for ``retention``. Without it, stop the latest run, and only if the key has none,
+                one that starts within 10 s.
+
+        Raises:
+            BrokerUnavailable: the run may or may not have been stopped.
+        """
+        channel = _locate(key, user)
+        wanted = None if request_id is None else hash_request_id(request_id)
+        seconds = _UNNAMED_STOP_SECONDS if wanted is None else self._retention
+        async with broker_timeout():
+            await self._prepare()
+            while True:
+                pointer, revision = await self._log.read_pointer(channel)
+                is_meant = wanted is None or wanted in pointer.request_ids
+                if is_meant and (run := await self._find(channel, pointer, verify=False)):
+                    return await run.stop()
+                stop = wanted, self._log.gateway.node.now_ms() + int(1000 * seconds)
+                stops = (*pointer.early_stops, stop)[-_MAX_EARLY_STOPS:]
+                pointer = replace_fields(pointer, early_stops=stops)
+                if await self._log.swap_pointer(channel, revision, pointer):
+                    return False
+
+    async def discard(self, key: str, *, user: User) -> None:
+        """Stop a key's latest run and delete its events, as when its chat is deleted.
+
+        `get` then returns ``None``. ``on_end`` is not called, unless the run was already ending.
+
+        Raises:
+            BrokerUnavailable: the run may still exist; call again.
+        """
+        channel = _locate(key, user)
+        async with broker_timeout():
+            await self._prepare()
+            if not await self._log.may_exist(channel):
+                return
+            pointer, revision = await self._log.read_pointer(channel)
+            if not pointer.id:
+                return
+            records = Run(self, channel, pointer)._channel
+            if (producer := self._producers.get(records)) is not None:
+                producer.discard()
+                # Its last events should be written before they are deleted.
+                await asyncio.wait([producer.task], timeout=_FLUSH_SECONDS)
+            for reader in [one for one in self._readers if one.channel == records]:
+                reader.end(stop_failure())
+                reader()
+            await self._log.discard(records)
+            # This drops the metadata. If a new run was first, that has replaced it.
+            await self._log.swap_pointer(
+                channel, revision, Pointer(early_stops=pointer.early_stops)
+            )
+
+    async def _find(self, channel: str, pointer: Pointer, *, verify: bool) -> Run | None:
+        run = Run(self, channel, pointer)
+        if not pointer.id or not await self._log.may_exist(run._channel):
+            return None
+        state = await self._log.read_state(run._channel, verify=verify)
+        if state is None or state.discarded:
+            return None
+        run.status, run.unsaved = state.status, pointer.saves and not state.saved
         return run
 
-    def _locate(self, key: str, user: User) -> str:
-        if self._stack is None:
-            raise RuntimeError("enter the Runs first: async with gateway, runs, in the lifespan")
-        if not isinstance(user, str | int | UUID | None):
-            # The str() of a user object is often a display name, which is not unique.
-            raise TypeError(f"user must be an id (str, int or UUID), not {type(user).__name__}")
-        return pointer_channel(None if user is None else str(user), str(key))
-
-    async def _read_latest(self, channel: str, *, verify: bool) -> tuple[Run | None, str]:
-        pointer, revision = await self._log.read_pointer(channel)
-        if pointer is None:
-            return None, revision
-        run = Run(self, channel, pointer)
-        if not await self._log.may_exist(run._channel):
-            return None, revision
-        state = await self._log.read_state(run._channel, verify=verify)
-        if state is None:
-            return None, revision
-        run.status, run.unsaved = state.status, pointer.saves and not state.saved
-        return run, revision
-
-    async def _claim(self, channel: str, pointer: Pointer, *, replace: bool) -> Run:
+    async def _claim(self, channel: str, pointer: Pointer, *, replace: bool) -> tuple[Run, bool]:
+        """Return the key's run, and whether a stop was waiting for it."""
         run = Run(self, channel, pointer)
         while True:
-            previous, revision = await self._read_latest(channel, verify=not replace)
+            latest, revision = await self._log.read_pointer(channel)
+            previous = await self._find(channel, latest, verify=not replace)
             if previous is not None and not replace:
-                return previous
+                return previous, False
             self._check_capacity()
+            now = self._log.gateway.node.now_ms()
+            stops = [(name, expiry) for name, expiry in latest.early_stops if expiry > now]
+            others = tuple(stop for stop in stops if stop[0] not in (None, *pointer.request_ids))
+            pointer = replace_fields(pointer, early_stops=others)
             if previous is not None and previous.status == "running":
                 await previous.stop()
             # Write record 0 first, so that the pointer never leads to an empty channel.
             await self._log.append(self._log.encode(run._channel, 0, HEARTBEAT))
             try:
                 if await self._log.swap_pointer(channel, revision, pointer):
-                    return run
+                    return run, len(others) < len(stops)
             except (asyncio.CancelledError, BrokerUnavailable):
                 # The swap may still happen, and a retry must not attach to a run with no producer.
                 self._log.gateway.node.start_task(partial(self._withdraw, run), "run withdrawal")
@@ -252,11 +360,23 @@ class Runs:
         if len(self._producers) >= self._max_runs:
             raise RunRefused(f"the server has reached max_runs ({self._max_runs}); retry later")
 
-    def _open_reader(self, run: Run, cursor: str | None) -> Reader:
-        self._signals.guard()
+    async def _open_reader(self, run: Run, cursor: str | None) -> Reader:
+        await self._log.gateway.node.wake()
+        self._watch()
         return Reader(self._log, run._channel, cursor, self._readers, saves=run.unsaved)
 
+    def _watch(self) -> None:
+        """Check the deadlines periodically, until no producer or reader is left."""
+        self._signals.guard()
+        if self._next_tick is None:
+            self._next_tick = asyncio.get_running_loop().call_later(
+                self._producer_timeout / 20, self._tick, context=contextvars.Context()
+            )
+
     def _tick(self) -> None:
+        self._next_tick = None
+        if self._producers or self._readers:
+            self._watch()
         now = asyncio.get_running_loop().time()
         for producer in self._producers.values():
             producer.tick(now, timeout=self._timeout, producer_timeout=self._producer_timeout)
@@ -305,6 +425,13 @@ class Runs:
             producer.end(
                 RunFailed("shutdown", "the server shut down during the run; start a new run")
             )
+
+
+def _locate(key: str, user: User) -> str:
+    if not isinstance(user, str | int | UUID | None):
+        # The str() of a user object is often a display name, which is not unique.
+        raise TypeError(f"user must be an id (str, int or UUID), not {type(user).__name__}")
+    return pointer_channel(None if user is None else str(user), str(key))
 
 
 class Run:
@@ -356,20 +483,27 @@ class Run:
         Raises:
             BrokerUnavailable: the run may or may not have been stopped.
         """
-        failure = RunFailed("stopped", "the run was stopped")
+        failure = stop_failure()
         async with broker_timeout():
+            await self._runs._log.gateway.node.wake()
             stopped = await self._runs._log.end(self._channel, failure)
         if (producer := self._runs._producers.get(self._channel)) is not None:
             producer.end(failure)
         return stopped
 
     def stream(
-        self, request: _HasScope, *, protocol: RunProtocol | None = None, **options: Any
+        self,
+        request: _HasScope,
+        *,
+        protocol: RunProtocol | None = None,
+        keep_dependencies: bool = False,
+        **options: Any,
     ) -> Response:
         """Stream the run from the request's cursor, or from its start, to its end.
 
         With a `protocol`, it always starts at the first event. `options` go to `EventStream`.
-        `request` is Starlette's or Django's.
+        `request` is Starlette's or Django's. FastAPI's dependencies are released first, so that the
+        stream holds no database connection, unless `keep_dependencies` is set.
         """
         if not isinstance(request, Request):
             request = Request(request.scope)
@@ -378,9 +512,8 @@ class Run:
         elif raw_cursor_of(request) == END_CURSOR:
             return Response(status_code=204)
         open_reader = partial(self._runs._open_reader, self)
-        return EventStream(
-            RunSource(open_reader, protocol, self._runs._streams), request, **options
-        )
+        respond = EventStream if keep_dependencies else RunStream
+        return respond(RunSource(open_reader, protocol, self._runs._streams), request, **options)
 
     async def events(self, cursor: str | None = None) -> AsyncGenerator[GatewayEvent, None]:
         """Yield the run's events, from its start or after an event's ``cursor``.
@@ -388,7 +521,10 @@ class Run:
         Raises:
             RunFailed: the run did not finish, or cannot be read to its end.
         """
-        reader = self._runs._open_reader(self, cursor)
+        try:
+            reader = await self._runs._open_reader(self, cursor)
+        except BrokerUnavailable as error:
+            raise interruption() from error
         ready = asyncio.Event()
         reader.on_ready = ready.set
         try:

@@ -6,12 +6,17 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from tidegate.channel.event import encode_json
+from tidegate.errors import BrokerUnavailable
 from tidegate.runs.log import final_event
 from tidegate.runs.reader import INTERRUPTED, interruption
-from tidegate.stream.opening import Opened
+from tidegate.stream import EventStream
+from tidegate.stream.dependencies import release_dependencies
+from tidegate.stream.opening import Opened, OpeningRefused
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+    from starlette.types import Receive, Scope, Send
 
     from tidegate.channel.frames import EvictionReason
     from tidegate.errors import RunFailed
@@ -37,19 +42,35 @@ class RunProtocol:
     headers: Mapping[str, str] = field(default_factory=dict)
 
 
+class RunStream(EventStream):
+    """A stream that holds none of FastAPI's dependencies.
+
+    It ends only after ``on_end``, which would otherwise wait for the connection that it holds.
+    """
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send the response."""
+        await release_dependencies(scope)
+        await super().__call__(scope, receive, send)
+
+
 @dataclass(frozen=True, slots=True)
 class RunSource:
     """A run as a `WireSource`."""
 
-    open_reader: Callable[[str | None], Reader]
+    open_reader: Callable[[str | None], Awaitable[Reader]]
     protocol: RunProtocol | None
     drain: Drain
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:  # noqa: ARG002
-        """See `WireSource.open_wire`. Broker errors are reported in the stream."""
+        """See `WireSource.open_wire`. Later broker errors are reported in the stream."""
+        try:
+            reader = await self.open_reader(cursor if self.protocol is None else None)
+        except BrokerUnavailable as error:
+            raise OpeningRefused("broker_unavailable", str(error)) from error
+        feed = _RunFeed(reader, self.protocol)
         if self.protocol is None:
-            return Opened(feed=_RunFeed(self.open_reader(cursor), None))
-        feed = _RunFeed(self.open_reader(None), self.protocol)
+            return Opened(feed=feed)
         return Opened(feed=feed, headers=self.protocol.headers, retry=False)
 
 

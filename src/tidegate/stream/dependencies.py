@@ -1,0 +1,44 @@
+"""Releases a FastAPI request's dependencies before its response is streamed."""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from functools import cache
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from starlette.types import Scope
+
+
+_log = logging.getLogger("tidegate.stream")
+
+_REQUEST_STACK: Final = "fastapi_inner_astack"
+_FUNCTION_STACK: Final = "fastapi_function_astack"
+_HOLDS_SINCE: Final = (0, 118)
+"""Earlier versions of FastAPI exit the dependencies before they send the response."""
+
+
+async def release_dependencies(scope: Scope) -> None:
+    """Exit the dependencies with ``yield``, which FastAPI would hold until the response ends.
+
+    FastAPI has no public way to do that. Under other frameworks this does nothing.
+    """
+    for name in _FUNCTION_STACK, _REQUEST_STACK:
+        if (dependencies := scope.get(name)) is not None:
+            await dependencies.aclose()
+    if _REQUEST_STACK not in scope and hasattr(scope.get("route"), "dependant"):
+        _warn_if_held(getattr(sys.modules.get("fastapi"), "__version__", ""))
+
+
+@cache  # once per process
+def _warn_if_held(version: str) -> None:
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) >= _HOLDS_SINCE:
+        _log.warning(
+            "FastAPI %s does not provide the scope key %r, so each open stream holds its "
+            "dependencies, such as a database connection. Upgrade Tidegate, or declare them with "
+            'Depends(..., scope="function").',
+            version,
+            _REQUEST_STACK,
+        )
