@@ -5,8 +5,8 @@ from collections import Counter
 from contextlib import contextmanager
 from itertools import product
 
-from tests.chaos.deployment import DIRECT, RELAYED, SUBSCRIPTIONS
-from tests.chaos.oracle import Oracle, Violation
+from tests.chaos.deployment import ALL_CLIENTS, DIRECT, RELAYED, SUBSCRIPTIONS
+from tests.chaos.oracle import Loss, Oracle, Violation
 from tests.chaos.processes import start
 from tests.chaos.programs.writer import APIS, SHAPES
 
@@ -37,16 +37,17 @@ class Checker:
         deployment = self.deployment
         first = self.rng.randrange(0, len(SUBSCRIPTIONS), 3)
         offline = range(first, first + 3)
-        (worker,) = deployment.groups["audit"]
+        workers = deployment.groups.get("audit", [])
         nodes = {node: node.popen for node in deployment.nodes}
         if relay := deployment.find_active_relay():
             self.active_relays[relay.name.rpartition("-")[0]] += 1
         deployment.set_offline(offline)
         deployment.set_load(busy=True, touch=True)
-        worker.stop()
+        for worker in workers:
+            worker.stop()
         yield
         deployment.set_offline([])
-        start(worker)
+        start(*workers)
         stopped = [node.name for node, popen in nodes.items() if node.popen is not popen]
         self.oracle.start_round(loss, offline, stopped)
         # Recovery must not need a later event.
@@ -54,16 +55,29 @@ class Checker:
         # One more event per channel keeps late resyncs and duplicates out of the next round.
         self._settle(final=True)
 
+    @contextmanager
+    def quiet_round(self, loss, nodes=None):
+        """Run the block after some load. Clients then resume on ``nodes``; by default on any."""
+        deployment = self.deployment
+        deployment.set_offline(range(0, len(SUBSCRIPTIONS), 2))
+        deployment.set_load(busy=True, touch=True)
+        time.sleep(self.rng.uniform(0, 0.5))
+        deployment.set_offline(ALL_CLIENTS)
+        deployment.set_load(busy=False)
+        self.oracle.start_round(Loss.NONE, (), ())
+        self._read_truth()
+        self._check_records()
+        yield
+        deployment.set_offline([], nodes)
+        self.oracle.start_round(loss, ALL_CLIENTS, ())
+        self._settle(final=False)
+        deployment.set_offline([])
+        self._settle(final=True)
+
     def _settle(self, *, final):
         deployment, oracle = self.deployment, self.oracle
         deployment.set_load(busy=False, touch=final)
-        for channel in RELAYED:
-            known = len(oracle.numbers[channel])
-            changes = deployment.query(NEW_CHANGES, channel=channel, known=known)
-            for event_id, api, rejected in changes:
-                oracle.expect(channel, event_id, handled=api == "bus.publish", rejected=rejected)
-        for acknowledgement in deployment.publisher.read_records():
-            oracle.expect(*acknowledgement)
+        self._read_truth()
         progress = deadline = None
         while True:
             self._check_records()
@@ -77,6 +91,16 @@ class Checker:
             if time.monotonic() > deadline:
                 raise Violation("\n".join(outstanding))
             time.sleep(0.1)
+
+    def _read_truth(self):
+        deployment, oracle = self.deployment, self.oracle
+        for channel in RELAYED:
+            known = len(oracle.numbers[channel])
+            changes = deployment.query(NEW_CHANGES, channel=channel, known=known)
+            for event_id, api, rejected in changes:
+                oracle.expect(channel, event_id, handled=api == "bus.publish", rejected=rejected)
+        for acknowledgement in deployment.publisher.read_records():
+            oracle.expect(*acknowledgement)
 
     def _check_records(self):
         for process in self.deployment.processes:

@@ -27,6 +27,7 @@ SUBSCRIPTIONS = [
     *(RELAYED[:3] + DIRECT[:1], RELAYED[3:] + DIRECT[1:2], DIRECT[2:]),
     *(RELAYED[:1] + DIRECT[1:], RELAYED[4:], RELAYED[1:4] + DIRECT[:1]),
 ]
+ALL_CLIENTS = range(len(SUBSCRIPTIONS))
 # The only tuned timers. Their defaults would add up to 90 s to a fault.
 TIMERS = {
     "server.drain_seconds": 0.5,
@@ -57,7 +58,7 @@ class Deployment:
         self.program = ["tests.chaos.programs.service" if source == SOURCE else "tidegate"]
         self.without = without or ""
         self.processes = []
-        shared = not broker.url.startswith("sqlite")
+        shared = not broker.url.startswith(("sqlite", "memory"))
         if broker.url.startswith("postgres"):
             self.transport, self.database, url = "memory", broker.server, broker.url
             if broker.separate:
@@ -74,14 +75,8 @@ class Deployment:
         stack.callback(self.engine.dispose)
         self.network = stack.enter_context(Network())
 
-        self.urls = {f"node-{n}": f"http://{HOST}:{free_port()}" for n in range(1 + shared)}
-        self.nodes = [self._add_node(name, relay=not live) for name in self.urls]
-        kinds = [live, live] if live else ["http", "broker"] if shared else ["http"]
-        self.relays = [self._add_relay(n, kind) for n, kind in enumerate(kinds)]
-        self.groups = {
-            group: [self._add_worker(group, n) for n in range(size)]
-            for group, size in {"billing": 2, "audit": 1}.items()
-        }
+        self.direct = DIRECT
+        self._add_services(live)
         self.workers = [worker for group in self.groups.values() for worker in group]
         self.services = [*self.nodes, *self.relays, *self.workers]
         self.writers = [self._add_program(f"writer-{n}", self.url) for n in range(2)]
@@ -90,6 +85,17 @@ class Deployment:
         urls = json.dumps(self.urls)
         self.publisher = self._add_program("publisher", urls)
         self.clients = self._add_program("clients", urls, json.dumps(SUBSCRIPTIONS))
+
+    def _add_services(self, live):
+        shared = self.engine.name != "sqlite"
+        self.urls = {f"node-{n}": f"http://{HOST}:{free_port()}" for n in range(1 + shared)}
+        self.nodes = [self._add_node(name, relay=not live) for name in self.urls]
+        kinds = [live, live] if live else ["http", "broker"] if shared else ["http"]
+        self.relays = [self._add_relay(n, kind) for n, kind in enumerate(kinds)]
+        self.groups = {
+            group: [self._add_worker(group, n) for n in range(size)]
+            for group, size in {"billing": 2, "audit": 1}.items()
+        }
 
     def _add(self, name, arguments, **options):
         process = Process(self.folder / name, self.source, arguments, **options)
@@ -140,11 +146,11 @@ class Deployment:
         }
         if live_url:
             settings["events.transports.live.url"] = route("broker", live_url)
-        if self.transport != "memory":
+        if self.transport not in {"memory", None}:
             settings[f"events.transports.{self.transport}.enabled"] = True
             settings[f"events.{'nats' if self.transport == 'jetstream' else 'redis'}.url"] = broker
         lines = [f"{key} = {json.dumps(value)}" for key, value in settings.items()]
-        targets = ["outbox", "live", self.transport]
+        targets = ["outbox", "live", *filter(None, [self.transport])]
         lines.append(f"events.routing = [{{ pattern = 'shop.*', transports = {targets} }}]")
         process.config.write_text("\n".join(lines))
 
@@ -176,7 +182,7 @@ class Deployment:
 
     def set_load(self, *, busy, touch=False):
         """Run or pause the load. ``touch`` first sends to every channel, quiet ones included."""
-        senders = {self.publisher: DIRECT} | dict.fromkeys(self.writers, RELAYED)
+        senders = {self.publisher: self.direct} | dict.fromkeys(self.writers, RELAYED)
         for sender, channels in senders.items():
             once = touch and sender is not self.writers[1]
             sender.send(once=channels if once else [], busy=channels[:-1] if busy else [])
@@ -188,6 +194,7 @@ class Deployment:
         self.writers[writer].send(once=[channel], **options)
         self.writers[writer].wait_until_ready()
 
-    def set_offline(self, clients):
-        self.clients.send(offline=list(clients))
+    def set_offline(self, clients, nodes=None):
+        """Disconnect some clients. The others connect to ``nodes``; by default to any."""
+        self.clients.send(offline=list(clients), nodes=[node.name for node in nodes or ()])
         self.clients.wait_until_ready()

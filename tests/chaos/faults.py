@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import psycopg
 import redis
 
-from tests.chaos.deployment import DIRECT, RELAYED
+from tests.chaos.deployment import DIRECT, RELAYED, Deployment
 from tests.chaos.oracle import Loss
 from tests.chaos.processes import TIMEOUT, start
 from tests.nats_servers import nats_cluster
@@ -36,20 +36,27 @@ def fault(weight, loss=Loss.NONE):
     return mark
 
 
-class Faults:
-    """Faults of every deployment. A subclass adds `run_broker`, `_back_up` and `_restore`."""
+class BaseFaults:
+    """A leg of the checker. A subclass adds `run_broker` and its faults."""
 
+    deployment_class = Deployment
     quiet = False
     """Whether the load stops before writes are lost, so that no later event reveals the loss."""
 
     def __init__(self, deployment, rng):
         self.deployment, self.broker, self.rng = deployment, deployment.broker, rng
 
+    def run_round(self, checker, names):
+        with checker.round(self._find_loss(names)):
+            for name in names:
+                time.sleep(self.rng.uniform(0, 0.4))
+                getattr(self, name)()
+
+    def _find_loss(self, names):
+        return max(getattr(self, name).loss for name in names)
+
     def _pause(self, longest=0, chance=0.0):
         time.sleep(longest if self.rng.random() < chance else self.rng.uniform(0.1, 0.8))
-
-    def _find_relay(self):
-        return self.deployment.find_active_relay() or self.deployment.relays[0]
 
     def _shuffle_running(self, processes):
         return [each for each in self.rng.sample(processes, len(processes)) if each.popen]
@@ -60,6 +67,20 @@ class Faults:
         ((last,),) = query("SELECT coalesce(max(id), 0) FROM tidegate_outbox")
         backlog = "SELECT 1 FROM tidegate_outbox WHERE status <> 'dead' AND id <= :last"
         wait_until(lambda: not query(backlog, last=last), TIMEOUT)
+
+    @contextmanager
+    def _killed(self, *processes):
+        for process in processes:
+            process.kill()
+        yield
+        start(*processes)
+
+
+class Faults(BaseFaults):
+    """Faults under load. A subclass adds `_back_up` and `_restore`."""
+
+    def _find_relay(self):
+        return self.deployment.find_active_relay() or self.deployment.relays[0]
 
     def _write_tail(self):
         """Send the events that the fault is about to lose, on every channel."""
@@ -75,13 +96,6 @@ class Faults:
         time.sleep(0.02 if direct else self.rng.uniform(0.05, 0.25))
         yield
         sender.wait_until_ready()
-
-    @contextmanager
-    def _killed(self, *processes):
-        for process in processes:
-            process.kill()
-        yield
-        start(*processes)
 
     def _fail_send(self, failure):
         """Return once the send has begun to fail, with another event behind it. See `service`."""
@@ -504,14 +518,3 @@ class SeparatePostgresFaults(PostgresFaults):
 
     def _back_up(self, copy=None):
         (copy or self.broker.dump)()
-
-
-LEGS = {
-    "postgres": PostgresFaults,
-    "postgres-separate": SeparatePostgresFaults,
-    "redis": RedisFaults,
-    "sentinel": SentinelFaults,
-    "cluster": ClusterFaults,
-    "nats": NatsFaults,
-    "sqlite": SqliteFaults,
-}

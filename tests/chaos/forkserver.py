@@ -22,9 +22,9 @@ from contextlib import suppress
 from pathlib import Path
 
 PRELOADED = """
-    asyncpg httpx jwt msgspec nats prometheus_client psycopg redis.asyncio starlette.applications
+    asyncpg fastapi httpx jwt msgspec nats prometheus_client psycopg redis.asyncio
     sqlalchemy.dialects.mysql sqlalchemy.dialects.postgresql sqlalchemy.dialects.sqlite
-    sqlalchemy.ext.asyncio sqlalchemy.orm typer uvicorn
+    sqlalchemy.ext.asyncio sqlalchemy.orm starlette.applications typer uvicorn
 """.split()  # noqa: SIM905
 
 

@@ -22,12 +22,39 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.chaos.checker import Checker
-from tests.chaos.deployment import Deployment
-from tests.chaos.faults import LEGS
+from tests.chaos.faults import (
+    ClusterFaults,
+    NatsFaults,
+    PostgresFaults,
+    RedisFaults,
+    SentinelFaults,
+    SeparatePostgresFaults,
+    SqliteFaults,
+)
 from tests.chaos.oracle import Loss
 from tests.chaos.programs.defects import DEFECTS
+from tests.chaos.sleep_faults import PostgresSleepFaults, SqliteSleepFaults
 
-FULL_SIZE = {"sentinel": 100, "cluster": 100, "nats": 100, "postgres": 100, "sqlite": 30}
+LEGS = {
+    "postgres": PostgresFaults,
+    "postgres-separate": SeparatePostgresFaults,
+    "redis": RedisFaults,
+    "sentinel": SentinelFaults,
+    "cluster": ClusterFaults,
+    "nats": NatsFaults,
+    "sqlite": SqliteFaults,
+    "sleep-postgres": PostgresSleepFaults,
+    "sleep-sqlite": SqliteSleepFaults,
+}
+FULL_SIZE = {
+    "sentinel": 85,
+    "cluster": 85,
+    "nats": 85,
+    "postgres": 100,
+    "sleep-postgres": 24,
+    "sqlite": 30,
+    "sleep-sqlite": 10,
+}
 
 
 class Round(NamedTuple):
@@ -67,16 +94,13 @@ def run_rounds(leg, rounds, folder, *, seed=0, without=None):
     """Return the checker with its totals, or raise `Violation`."""
     rng = random.Random(seed)
     with LEGS[leg].run_broker() as broker, ExitStack() as stack:
-        deployment = Deployment(stack, folder, broker, without=without)
+        deployment = LEGS[leg].deployment_class(stack, folder, broker, without=without)
         faults = LEGS[leg](deployment, rng)
         checker = Checker(deployment, rng)
         for number, (names, faults.quiet) in enumerate(rounds, 1):
             title = f"{leg} {number}/{len(rounds)}: {', '.join(names)}{' (quiet)' * faults.quiet}"
             print(time.strftime("%X"), title, flush=True)
-            with checker.round(max(getattr(faults, name).loss for name in names)):
-                for name in names:
-                    time.sleep(rng.uniform(0, 0.4))
-                    getattr(faults, name)()
+            faults.run_round(checker, names)
         return checker
 
 
@@ -107,7 +131,7 @@ def run_leg(leg, options):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--faults", type=int, help="per leg; by default 100, and 30 on SQLite")
+    parser.add_argument("--faults", type=int, help="per leg; by default up to 100")
     parser.add_argument("--only", choices=LEGS, action="append", help="run these legs")
     parser.add_argument("--fault", action="append", help="inject only these faults")
     parser.add_argument("--without", choices=DEFECTS, help="disable a feature; the run must fail")

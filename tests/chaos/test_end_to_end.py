@@ -2,9 +2,8 @@
 
 import pytest
 
-from tests.chaos.faults import LEGS
 from tests.chaos.oracle import Violation
-from tests.chaos.run import FULL_SIZE, Round, plan_rounds, run_rounds
+from tests.chaos.run import FULL_SIZE, LEGS, Round, plan_rounds, run_rounds
 
 pytestmark = [pytest.mark.backends, pytest.mark.timeout(900)]
 

@@ -1,51 +1,56 @@
-"""A rolling upgrade under load, from the last commit before relay checkpoints."""
+"""Rolling upgrades under load, from earlier commits."""
 
 import random
 import subprocess
+import time
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
 from tests.chaos.checker import Checker
 from tests.chaos.deployment import SOURCE, Deployment
 from tests.chaos.faults import RedisFaults
+from tests.chaos.live_deployment import LiveDeployment
 from tests.chaos.oracle import Loss
 from tests.chaos.processes import ROOT, start
+from tests.chaos.programs.application import SLEEP_AFTER
+from tests.chaos.sleep_faults import PostgresSleepFaults
 from tests.redis_servers import redis_server
 from tests.servers import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-RELEASE = "b845c70"
+BEFORE_CHECKPOINTS = "b845c70"
+BEFORE_SLEEP = "6d90cc0"
 
 
-@pytest.fixture(scope="module")
-def released_source(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("release")
-    archive = subprocess.check_output(["git", "archive", RELEASE, "src"], cwd=ROOT)
+def check_out(commit, folder):
+    archive = subprocess.check_output(["git", "archive", commit, "src"], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
     return folder / "src"
 
 
+def restart_from(source, checker, *processes):
+    with checker.round(Loss.NONE):
+        for process in processes:
+            process.source = source
+            if process.popen:
+                process.stop()
+                start(process)
+                checker.deployment.set_load(busy=True, touch=True)
+
+
 @pytest.mark.parametrize("last", ["relays", "nodes"])
 @pytest.mark.parametrize("live", ["broker", "http"])
-def test_a_rolling_upgrade_loses_nothing(live, last, released_source, tmp_path):
-    rng = random.Random(0)
+def test_a_rolling_upgrade_loses_nothing(live, last, tmp_path):
+    rng, released = random.Random(0), check_out(BEFORE_CHECKPOINTS, tmp_path)
     with redis_server() as broker, ExitStack() as stack:
-        deployment = Deployment(stack, tmp_path, broker, source=released_source, live=live)
+        deployment = Deployment(stack, tmp_path, broker, source=released, live=live)
         for writer in deployment.writers:
             writer.env["CHAOS_LEGACY"] = "1"  # The release has no Live, gaps or order per channel.
         checker = Checker(deployment, rng)
-
-        def upgrade(*processes):
-            with checker.round(Loss.NONE):
-                for process in processes:
-                    process.source = SOURCE
-                    if process.popen:
-                        process.stop()
-                        start(process)
-                        deployment.set_load(busy=True, touch=True)
-
+        upgrade = partial(restart_from, SOURCE, checker)
         nodes, relays = deployment.nodes, deployment.relays
         early, late = (nodes, relays) if last == "relays" else (relays, nodes)
         upgrade(early[0], deployment.writers[0], deployment.workers[0])
@@ -64,3 +69,40 @@ def test_a_rolling_upgrade_loses_nothing(live, last, released_source, tmp_path):
         upgrade(*deployment.writers)
         with checker.round(Loss.TAIL):
             RedisFaults(deployment, rng).restore_backup()
+
+
+def test_live_applications_that_sleep_work_beside_those_that_do_not(tmp_path):
+    rng, released = random.Random(0), check_out(BEFORE_SLEEP, tmp_path)
+    with PostgresSleepFaults.run_broker() as broker, ExitStack() as stack:
+        deployment = LiveDeployment(stack, tmp_path, broker, source=released)
+        faults, checker = PostgresSleepFaults(deployment, rng), Checker(deployment, rng)
+        upgrade = partial(restart_from, SOURCE, checker)
+        nodes = deployment.nodes
+
+        def leave_and_resume_on(node, *, killed=()):
+            """The new nodes fall asleep, while the old ones keep the database busy."""
+            with checker.quiet_round(Loss.NONE, [node]):
+                time.sleep(SLEEP_AFTER + 3)
+                for one in killed:
+                    one.kill()
+                faults.write_elsewhere()
+                if killed:
+                    faults.resume_on(node)
+                    start(*killed)
+
+        upgrade(nodes[0])
+        leave_and_resume_on(nodes[0])
+        with checker.round(Loss.NONE):
+            deployment.source = SOURCE
+            deployment.run_command("db", "upgrade")
+        upgrade(nodes[1], deployment.writers[0])
+        leave_and_resume_on(nodes[2])
+        leave_and_resume_on(nodes[1], killed=[nodes[2]])
+        upgrade(nodes[2])
+
+        # One writer is still old.
+        faults.run_round(checker, ["write_elsewhere", "kill_backends", "commit_after_sleep"])
+        restart_from(released, checker, nodes[0])  # a rollback
+        leave_and_resume_on(nodes[0])
+        upgrade(nodes[0], deployment.writers[1])
+        faults.run_round(checker, ["restore_backup"])

@@ -10,6 +10,7 @@ from tests.chaos.programs.control import record
 from tidegate import EventBus, event
 
 MAX_EVENT_BYTES = 4096
+SLEEP_AFTER = 1.0
 
 
 class Base(DeclarativeBase):

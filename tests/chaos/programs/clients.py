@@ -1,4 +1,4 @@
-"""SSE clients that record what they receive. A command names those that are offline."""
+"""SSE clients that record what they receive. A command names the offline ones, and the nodes."""
 
 import asyncio
 import json
@@ -41,19 +41,21 @@ class Client(Follower):
 
 async def main(nodes, subscriptions):
     clients = [Client(*each) for each in enumerate(subscriptions)]
-    online, offline = {}, []
+    online, offline, urls, moved = {}, [], list(nodes.values()), False
     async with http_client() as http, asyncio.TaskGroup() as tasks:
         while True:
             for index, client in enumerate(clients):
-                if index in offline:
+                if index in online and (index in offline or moved):
                     task = online.pop(index)
                     while task.cancel():  # httpx can swallow a cancellation while it connects.
                         await asyncio.wait([task], timeout=0.1)
-                elif index not in online:
-                    online[index] = tasks.create_task(client.follow(http, list(nodes.values())))
+                if index not in online and index not in offline:
+                    online[index] = tasks.create_task(client.follow(http, urls))
             await eventually(lambda: all(client.held for client in clients), 90)
             confirm()
-            offline = json.loads(await asyncio.to_thread(input))["offline"]
+            command = json.loads(await asyncio.to_thread(input))
+            chosen = [nodes[name] for name in command["nodes"] or nodes]
+            offline, urls, moved = command["offline"], chosen, chosen != urls
 
 
 if __name__ == "__main__":

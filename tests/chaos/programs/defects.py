@@ -1,5 +1,7 @@
 """Defects that the checker must find. Each function returns a patch."""
 
+import os
+from contextlib import nullcontext
 from unittest.mock import patch
 
 
@@ -65,3 +67,8 @@ DEFECTS = {
     "channel-holds": disable_channel_holds,
     "open-transaction-check": disable_open_transaction_check,
 }
+
+
+def apply_defect():
+    """Return the patch that this process was started with, if any."""
+    return DEFECTS.get(os.environ["CHAOS_WITHOUT"], nullcontext)()

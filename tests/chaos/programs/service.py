@@ -8,11 +8,11 @@ import asyncio
 import os
 import re
 import runpy
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
 
-from tests.chaos.programs.defects import DEFECTS
+from tests.chaos.programs.defects import apply_defect
 from tidegate.events.transports import LiveTransport
 
 FAILURE = re.compile(rb'"((?:request|response|error)-[0-9a-f]+)"')
@@ -41,6 +41,5 @@ async def append_or_fail(transport, source, appends):
 
 
 if __name__ == "__main__":
-    defect = DEFECTS.get(os.environ["CHAOS_WITHOUT"], nullcontext)
-    with patch.object(LiveTransport, "append", append_or_fail), defect():
+    with patch.object(LiveTransport, "append", append_or_fail), apply_defect():
         runpy.run_module("tidegate", run_name="__main__")

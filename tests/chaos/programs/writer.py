@@ -4,6 +4,7 @@ A transaction locks its channels' counters before it publishes, so ``changes.num
 that clients must see. Transactions on other channels overlap, and commit out of id order.
 """
 
+import json
 import os
 import random
 import secrets
@@ -19,11 +20,14 @@ from tests.chaos.programs.application import MAX_EVENT_BYTES, Change, Changed
 from tests.chaos.programs.control import confirm, generate_load
 
 APIS = ["bus.publish", "live.publish", "live.watch"]
+SQL_APIS = ["tidegate_publish", "trigger"]
+"""On PostgreSQL, and only on request. They send no notification."""
 SHAPES = {"single": 12, "batch": 4, "savepoints": 3, "rejected": 1}
 """The kinds of transaction, with their relative frequencies."""
 
 LOCK = text("UPDATE counters SET number = number WHERE channel = :channel")
 COUNT = text("UPDATE counters SET number = number + 1 WHERE channel = :channel RETURNING number")
+PUBLISH = text("SELECT tidegate_publish(:channel, 'changed', CAST(:data AS json))")
 # Raw SQL, because the watch would add its own event to the one that is published by hand.
 INSERT = text(
     "INSERT INTO changes (channel, number, id, padding, api, shape) "
@@ -34,11 +38,11 @@ INSERT = text(
 class Writer:
     """A ``legacy`` writer relies only on what the first release guarantees."""
 
-    def __init__(self, url, config, *, legacy):
+    def __init__(self, url, config, *, legacy=False, **options):
         self.engine, self.legacy = create_engine(url), legacy
         self.bus = tidegate.EventBus.from_config(config)
         if not legacy:
-            self.live = tidegate.Live(self.engine)
+            self.live = tidegate.Live(self.engine, **options)
             self.live.watch(Change, "{channel}", fields=["id", "padding"])
 
     def commit(self, channels, *, api=None, shape=None, event_id=None, hold=False):
@@ -46,7 +50,7 @@ class Writer:
 
         Args:
             channels: one or two.
-            api: one of `APIS`; random by default.
+            api: one of `APIS` or `SQL_APIS`; by default a random one of the first.
             shape: one of `SHAPES`; random by default.
             event_id: the id of a ``single`` event.
             hold: confirm the command before the commit, and wait for the next one.
@@ -73,6 +77,8 @@ class Writer:
                     tx.execute(INSERT, row)
             if api == "live.publish":
                 self.live.publish(tx, channels[0], "changed", data)
+            elif api == "tidegate_publish":
+                tx.execute(PUBLISH, {"channel": channels[0], "data": json.dumps(data)})
             elif api == "bus.publish":
                 changed = Changed(first=channels[0], second=channels[-1], **data)
                 self.bus.publish_sync(changed, tx=tx, key=random.choice(keys))

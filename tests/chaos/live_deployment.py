@@ -1,0 +1,86 @@
+"""Workers of an application with `Live`, which sleep when nobody uses them."""
+
+import sqlite3
+import time
+from contextlib import closing, contextmanager
+
+import httpx
+
+from tests.chaos.deployment import ALL_CLIENTS, Deployment
+from tests.chaos.oracle import Violation
+from tests.chaos.processes import TIMEOUT
+from tests.chaos.programs.writer import APIS, SQL_APIS
+from tests.redis_servers import HOST, free_port
+
+SILENCE = 2.5
+"""A process that is awake uses its database more often than every so many seconds."""
+SLEEP_TIMEOUT = 60
+
+LAST_STATEMENT = """
+SELECT max(state_change) FROM pg_stat_activity
+WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
+"""
+TRIGGER = """
+CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    PERFORM tidegate_publish(
+        NEW.channel, 'changed', json_build_object('id', NEW.id, 'padding', NEW.padding));
+    RETURN NULL;
+END $$;
+CREATE TRIGGER announce AFTER INSERT ON changes
+FOR EACH ROW WHEN (NEW.api = 'trigger') EXECUTE FUNCTION announce()
+"""
+
+
+class LiveDeployment(Deployment):
+    """Three workers on PostgreSQL. On SQLite one serves from memory, and a second stands by.
+
+    Attributes:
+        apis: the ways in which a writer can publish on this database.
+    """
+
+    def _add_services(self, live):
+        self.on_postgres = self.engine.name == "postgresql"
+        self.transport, self.apis = None, APIS + SQL_APIS * self.on_postgres
+        if not self.on_postgres:
+            self.direct = []  # The standby would keep them in its own memory.
+        ports = {f"site-{n}": free_port() for n in range(2 + self.on_postgres)}
+        self.urls = {name: f"http://{HOST}:{port}" for name, port in ports.items()}
+        self.nodes, self.relays, self.groups = [], [], {}
+        for name, port in ports.items():
+            arguments = ["tests.chaos.programs.site", self.url, str(port)]
+            self.nodes.append(self._add(name, arguments, banner="INFO:     Uvicorn running"))
+            self._configure(self.nodes[-1], relay=False)  # only for its writer's bus
+
+    def start(self):
+        super().start()
+        if self.on_postgres:
+            self.query(TRIGGER)
+
+    def commit_in(self, node, channel, api):
+        """Run one transaction in a process that serves."""
+        url, params = f"{self.urls[node.name]}/commit", {"channel": channel, "api": api}
+        with httpx.Client(timeout=TIMEOUT, trust_env=False) as http:
+            while not http.post(url, params=params).raise_for_status().json():
+                time.sleep(0.1)
+
+    def fall_asleep(self):
+        """Disconnect every client, and wait until statements, or on SQLite writes, have stopped."""
+        self.set_offline(ALL_CLIENTS)
+        started = changed = time.monotonic()
+        with self._watch_database() as read_last_use:
+            last = read_last_use()
+            while (now := time.monotonic()) < changed + SILENCE:
+                if now > started + SLEEP_TIMEOUT:
+                    raise Violation(f"awake while unused: the last use of the database is {last}")
+                time.sleep(0.1)
+                if (use := read_last_use()) and (not last or use > last):
+                    last, changed = use, time.monotonic()
+
+    @contextmanager
+    def _watch_database(self):
+        """Yield a function whose result grows when another process uses the database."""
+        if self.on_postgres:
+            yield lambda: self.query(LAST_STATEMENT)[0][0]
+        else:
+            with closing(sqlite3.connect(self.engine.url.database, TIMEOUT)) as database:
+                yield lambda: database.execute("PRAGMA data_version").fetchone()[0]

@@ -1,0 +1,46 @@
+"""A FastAPI application with `Live`, under stock uvicorn, with the routes that the checker uses."""
+
+import os
+import sys
+from contextlib import suppress
+from typing import Annotated
+
+import uvicorn
+from fastapi import Body, FastAPI, HTTPException, Request
+
+from tests.chaos.programs.application import MAX_EVENT_BYTES, SLEEP_AFTER
+from tests.chaos.programs.defects import apply_defect
+from tests.chaos.programs.writer import Writer
+from tidegate.errors import BrokerUnavailable
+
+
+def create_app(url):
+    app = FastAPI()
+    writer = Writer(url, os.environ["CHAOS_CONFIG"], max_event_bytes=MAX_EVENT_BYTES)
+
+    @writer.live.channels(app, "/v1/stream")
+    async def channels(request: Request):
+        return request.query_params.getlist("channel")
+
+    @app.post("/v1/publish")
+    async def publish(event: Annotated[dict, Body()]):
+        try:
+            await writer.live.gateway.publish(event["channel"], event["type"], event["data"])
+        except BrokerUnavailable:
+            raise HTTPException(503) from None
+
+    @app.post("/commit")
+    def commit(channel: str, api: str):
+        return writer.commit([channel], api=api)
+
+    return app
+
+
+if __name__ == "__main__":
+    with suppress(ModuleNotFoundError):  # An earlier release does not sleep.
+        import tidegate.activity
+
+        tidegate.activity.SLEEP_AFTER = SLEEP_AFTER
+    with apply_defect():
+        options = {"access_log": False, "timeout_graceful_shutdown": 1}
+        uvicorn.run(create_app(sys.argv[1]), port=int(sys.argv[2]), **options)
