@@ -40,6 +40,19 @@ def test_commands_do_not_import_what_only_writes_and_streams_need(create_project
     assert not imported & {"sqlalchemy", "starlette", "tidegate.events", "tidegate.config"}
 
 
+def test_the_first_request_imports_the_writer_before_its_view(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    project.execute("""
+import sys
+from django.core.signals import request_started
+
+assert "sqlalchemy" not in sys.modules
+request_started.send(None)
+assert "tidegate.events.transports.outbox.writer" in sys.modules
+""")
+
+
 @pytest.mark.parametrize("database", DATABASES)
 def test_migrate_zero_uninstalls(create_project, database):
     project = create_project(database)

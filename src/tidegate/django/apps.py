@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import Final
 
 from django import conf
 from django.apps import AppConfig
 from django.core import checks
+from django.core.signals import request_started
 from django.db.models.signals import pre_migrate
 
 from tidegate.django.checks import check_project
@@ -29,8 +31,19 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
         index_tables()  # raises if a channel's path is invalid
         checks.register(check_project, "tidegate")
         pre_migrate.connect(keep_tables_current, sender=self)
+        request_started.connect(_import_writer)
         for engine in conf.settings.TEMPLATES:
             if engine.get("BACKEND") == "django.template.backends.django.DjangoTemplates":
                 options = engine.setdefault("OPTIONS", {})
                 # First, so that a project's own tag of this name wins.
                 options["builtins"] = list(dict.fromkeys([_TAGS, *options.get("builtins", ())]))
+
+
+def _import_writer(**_: object) -> None:
+    """Load SQLAlchemy and the bus before a server's first request can hold database locks.
+
+    Threads wait for each other at this one module. If a write and a stream entered those packages
+    through different modules at once, Python could fail one import with a deadlock error.
+    """
+    import_module("tidegate.live.frames")
+    request_started.disconnect(_import_writer)
