@@ -33,14 +33,19 @@ class FreezingProxy:
 
     async def __aexit__(self, *_):
         self._server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.wait(self._tasks)
+        while tasks := [task for task in self._tasks if task.cancel()]:
+            await asyncio.wait(tasks)
 
-    async def _accept(self, reader, writer):
+    def _accept(self, reader, writer):
+        self._tasks.append(asyncio.create_task(self._connect(reader, writer)))
+        self._tasks[-1].add_done_callback(lambda _: writer.close())  # even if it never starts
+
+    async def _connect(self, reader, writer):
         responses, requests = await asyncio.open_connection("127.0.0.1", self._target.port)
-        for ends in ((reader, requests), (responses, writer)):
-            self._tasks.append(asyncio.create_task(self._forward(*ends)))
+        with closing(requests):
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._forward(reader, requests))
+                tasks.create_task(self._forward(responses, writer))
 
     async def _forward(self, reader, writer):
         with closing(writer), suppress(OSError):
