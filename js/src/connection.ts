@@ -15,6 +15,10 @@ const RENEWAL_MS = 60_000;
 const MAX_RENEWAL_DELAY_MS = 3000;
 /** Runs and sessions do not always mark the end of a replay, so a poll reads for this long. */
 const CATCH_UP_MS = 3000;
+/** The pause between the polls of a stream that has no slot. */
+const REST_MS = 1000;
+/** A cookie can change with every response, so polls report a new login at most this often. */
+const LOGIN_CHANGE_MS = 60_000;
 /** Runs use the raw format, and are recognized by their ids: a record number and a cursor. */
 const RUN_ID = /^\d+_1.{5}\..{24}$/;
 const RUN_END = "end";
@@ -41,12 +45,18 @@ export class Connection {
   #login: string | undefined;
   /** The login and channels of the latest request that opened. A refusal clears it. */
   #identity: string | undefined;
+  /** The channels of that request. */
+  #names = "";
   /** Whether the current request has delivered what it missed, so that a poll could end. */
   #caughtUp = false;
   /** Aborted to release the slot. */
   #slot: AbortController | undefined;
   /** Set between two polls. The status stays "open". */
   #resting = false;
+  /** Whether the server ends the latest request by itself, as under WSGI. */
+  #polled = false;
+  /** When a poll last reported a new login. */
+  #loginChangedAt = -Infinity;
   /** Set while the page is frozen, as in the back/forward cache. */
   #frozen = false;
   /** Aborted on close, to remove the page's listeners. */
@@ -96,7 +106,9 @@ export class Connection {
         continue;
       }
       if (this.#frozen || this.#resting) {
-        await sleep(this.#frozen ? MAX_RETRY_MS : choosePollDelay(), signal);
+        const restMs = this.#polled ? Math.min(this.#retryMs, MAX_RETRY_MS) : REST_MS;
+        const delay = choosePollDelay(restMs, this.#options.keepOpen);
+        await sleep(this.#frozen ? MAX_RETRY_MS : delay, signal);
         this.#resting = false;
         continue;
       }
@@ -113,7 +125,7 @@ export class Connection {
         if (error.status !== 401 && error.status !== 403) this.#rejected = undefined;
         this.#options.onError?.(error);
       }
-      if (signal.aborted) continue;
+      if (signal.aborted || this.#resting) continue;
       this.#setStatus("reconnecting");
       const delay = Math.min(this.#retryOnceMs ?? this.#retryMs, MAX_RETRY_MS);
       this.#retryOnceMs = undefined;
@@ -166,7 +178,7 @@ export class Connection {
       this.#slot?.abort();
     };
     const finishCatchUp = () => {
-      if (this.#caughtUp || request.signal.aborted) return;
+      if (this.#caughtUp || this.#polled || request.signal.aborted) return;
       this.#caughtUp = true;
       this.#holdOrRest();
     };
@@ -177,6 +189,7 @@ export class Connection {
     const replays = this.cursor || tail || from;
     /** How many channels have yet to send replay_complete. Unknown before stream_open. */
     let replaying = Number.NaN;
+    this.#polled = false;
     try {
       const response = await watch(this.#request(request.signal));
       if (response.status === 204 || !response.body) return this.close();
@@ -188,7 +201,10 @@ export class Connection {
       const decoder = new Decoder(this.cursor);
       for (;;) {
         const { done, value } = await watch(reader.read());
-        if (done) return;
+        if (done) {
+          if (this.#polled && !signal.aborted) this.#resting = true;
+          return;
+        }
         const messages = decoder.feed(value);
         this.#retryMs = decoder.retry ?? this.#retryMs;
         for (const message of messages) {
@@ -211,6 +227,7 @@ export class Connection {
           if (frame.id === RUN_END) this.outcome = { status: type.slice("run_".length), ...data };
           const isControl = frame.id === undefined;
           const starts = isControl && type === "stream_open" ? data.channels : undefined;
+          if (starts) this.#polled = data.poll === true;
           this.#opened(starts);
           yield frame;
           this.cursor = frame.cursor;
@@ -298,8 +315,16 @@ export class Connection {
       const names = Object.keys(starts ?? {}).sort();
       const identity = this.#login && names.length ? `${this.#login} ${names}` : undefined;
       const recovered = names.every((name) => starts?.[name]?.recovered);
-      if (!identity || identity !== this.#identity || !recovered) this.#options.onRestart?.();
-      this.#identity = identity;
+      const changed = !identity || identity !== this.#identity;
+      // Consecutive polls are like one stream, which notices a new login only when it reconnects.
+      const continues = this.#polled && recovered && this.status === "open";
+      const recent = Date.now() - this.#loginChangedAt < LOGIN_CHANGE_MS;
+      if (!(continues && recent && `${names}` === this.#names)) {
+        if (changed || !recovered) this.#options.onRestart?.();
+        if (changed && continues) this.#loginChangedAt = Date.now();
+        this.#identity = identity;
+      }
+      this.#names = `${names}`;
     }
     this.#started = true;
     this.proxyRetries = MAX_PROXY_RETRIES;

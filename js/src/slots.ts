@@ -26,9 +26,10 @@ export async function claimSlot(
   }
 }
 
-/** Returns the milliseconds until a stream without a slot connects again. */
-export function choosePollDelay(): number {
-  return (document.hidden ? 10_000 : 1000) * (0.8 + 0.4 * Math.random());
+/** Returns the milliseconds between two polls: about `ms`, or more in a hidden tab. */
+export function choosePollDelay(ms: number, keepOpen: boolean | undefined): number {
+  const saves = globalThis.document?.hidden && !keepOpen && ms > 0;
+  return Math.max(ms, saves ? 10_000 : 0) * (0.8 + 0.4 * Math.random());
 }
 
 function tryLock(name: string, signal: AbortSignal): Promise<boolean> {

@@ -31,6 +31,7 @@ export function simulate(t) {
   });
   let body;
   let position = 0;
+  const missed = [];
   const write = (frame) =>
     body.enqueue(Buffer.from(`id: c${position}\ndata: ${JSON.stringify({ v: 1, ...frame })}\n\n`));
   const server = {
@@ -38,9 +39,15 @@ export function simulate(t) {
     recovered: true,
     headers: {},
     status: 0,
+    /** Whether each response holds what its cursor missed and ends, as under WSGI. */
+    polls: false,
     /** The time and the signal of each request. */
     requests: [],
-    publish: () => write({ id: `${++position}`, type: "tick", channel: "a" }),
+    publish() {
+      const frame = { id: `${++position}`, type: "tick", channel: "a" };
+      if (server.polls) missed.push(frame);
+      else write(frame);
+    },
     end: () => body.close(),
   };
   t.mock.method(globalThis, "fetch", async (_, { headers, signal }) => {
@@ -50,9 +57,14 @@ export function simulate(t) {
     const resumes = headers.has("Last-Event-ID");
     const start = { position: "", recovered: resumes && server.recovered };
     const channels = Object.fromEntries(server.channels.map((name) => [name, start]));
-    write({ type: "stream_open", data: { channels, denied: {} } });
+    write({ type: "stream_open", data: { channels, denied: {}, poll: server.polls } });
+    missed.splice(0).forEach(write);
     for (const channel of resumes ? server.channels : []) {
       write({ type: "replay_complete", data: { channel } });
+    }
+    if (server.polls) {
+      body.enqueue(Buffer.from("retry: 2000\n\n"));
+      body.close();
     }
     const type = { "Content-Type": "text/event-stream" };
     return new Response(stream, { headers: { ...type, ...server.headers } });

@@ -1,0 +1,55 @@
+// A server that ends each response at once, on a simulated clock.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { follow } from "./client.js";
+import { listGaps, simulate } from "./simulation.js";
+
+async function start(t) {
+  const { server, wait } = simulate(t);
+  Object.assign(server, { polls: true, headers: { "Tidegate-Login": "ada" } });
+  const page = { loads: 0, statuses: [] };
+  const follower = follow("http://127.0.0.1/live", {
+    load: () => page.loads++,
+    onStatus: (status) => page.statuses.push(status),
+    onError() {},
+  });
+  t.after(follower.close);
+  await wait(20_000);
+  assert.equal(page.loads, 1);
+  return { server, wait, page };
+}
+
+test("polls stay open, follow the server's delay and load only after a change", async (t) => {
+  const { server, wait, page } = await start(t);
+  const gaps = listGaps(server.requests.map(({ at }) => at));
+  assert.ok(gaps.length >= 8 && gaps.every((gap) => gap >= 1600 && gap <= 2450), `${gaps}`);
+  server.publish();
+  await wait(10_000);
+  assert.equal(page.loads, 2);
+  assert.deepEqual(page.statuses, ["open"]);
+});
+
+test("a failed poll reconnects without a load", async (t) => {
+  const { server, wait, page } = await start(t);
+  server.status = 503;
+  await wait(3000);
+  server.status = 0;
+  await wait(10_000);
+  assert.deepEqual(page.statuses, ["open", "reconnecting", "open"]);
+  assert.equal(page.loads, 1);
+});
+
+test("a new login loads at once, and a cookie that keeps changing once a minute", async (t) => {
+  const { server, wait, page } = await start(t);
+  for (let n = 0; n < 10; n++) {
+    server.headers["Tidegate-Login"] = `cookie ${n}`;
+    await wait(3000);
+    assert.equal(page.loads, 2);
+  }
+  server.channels = ["b"];
+  await wait(3000);
+  assert.equal(page.loads, 3);
+  server.headers["Tidegate-Login"] = "bob";
+  await wait(65_000);
+  assert.equal(page.loads, 4);
+});

@@ -1,0 +1,144 @@
+"""Polls: streams that return what a cursor has missed, and end.
+
+A poll runs the consumers of an ordinary stream, so it sends the same frames under the same
+continuity rule. Its channels are private copies that start at the broker's heads. They have no
+broker subscription, and the node's hub and stream registry never see them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from tidegate.errors import StreamDenied
+from tidegate.gateway.consumer import ChannelConsumer, StartMode
+from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
+from tidegate.gateway.frames import ControlFrame
+from tidegate.gateway.local import UNKNOWN_EPOCH, LocalChannel
+from tidegate.gateway.subscription import Subscription
+
+if TYPE_CHECKING:
+    from tidegate.gateway.brokers.base import Head, HistoryPage
+    from tidegate.gateway.node import Node
+    from tidegate.gateway.subscription import StreamRequest
+
+
+_MAX_BYTES: Final = 1024 * 1024
+"""A poll ends with the frame that brings it to this size."""
+
+
+class Polled(NamedTuple):
+    """The result of a poll.
+
+    Attributes:
+        frames: SSE frames, starting with ``stream_open``.
+        start: the cursor before the first event.
+        complete: the frames reach the heads of all channels.
+    """
+
+    frames: bytes
+    start: str
+    complete: bool
+
+
+class _PolledChannel(LocalChannel):
+    __slots__ = ()
+
+    @property
+    def unconfirmed(self) -> bool:
+        """False, because the ring holds nothing from before the poll."""
+        return False
+
+    def leave(self, consumer: ChannelConsumer) -> None:
+        """Cancel the reads of the only consumer."""
+        self.stop_waiting(consumer)
+        self._remove(consumer)
+        self.abandon()
+
+    async def _history(self, **bounds: Any) -> HistoryPage:
+        page = await super()._history(**bounds)
+        # Nobody else could share the next read, so only a failure delays it.
+        self._last_read = float("-inf")
+        return page
+
+
+class _Poll(Subscription):
+    __slots__ = ()
+
+    def _open(self) -> ControlFrame:
+        frame = super()._open()
+        data = frame.data | {"poll": True}  # tells clients that the end is no failure
+        return ControlFrame(frame.type, data, self.now_ms(), moves_cursor=True)
+
+
+async def poll_channels(node: Node, request: StreamRequest, *, deadline: float) -> Polled:
+    """Read what a request's cursor has missed. A channel that it lacks starts at its head.
+
+    Args:
+        node: a running node.
+        request: valid and distinct channels, the cursor as the client sent it, and any tags.
+        deadline: in the event loop's time. A poll that has made progress by then is incomplete.
+
+    Raises:
+        BrokerUnavailable: the broker is unreachable.
+        StreamDenied: no channel has a configured namespace.
+        TimeoutError: there was no progress by the deadline.
+    """
+    denied = dict.fromkeys(node.namespaces.unknown(request.channels), "unknown_namespace")
+    allowed = [name for name in request.channels if name not in denied]
+    if not allowed:
+        raise StreamDenied(denied)
+    async with asyncio.timeout_at(deadline):
+        heads = await node.broker.heads(allowed)
+    poll = _start_poll(node, request, {name: heads[name] for name in allowed}, denied)
+    ready = asyncio.Event()
+    poll.on_ready = ready.set
+    frames: list[bytes] = []
+    room, start = _MAX_BYTES, ""
+    try:
+        while room > 0 and not (poll.idle or poll.ended):
+            if poll.arm():
+                ready.clear()
+                async with asyncio.timeout_at(deadline):
+                    await ready.wait()
+            start = start or poll.start_cursor
+            batch = poll.take_frames(None, room)
+            node.counts.written(batch, 1)
+            frames += [frame for frame, _ in batch]
+            room -= sum(len(frame) for frame, _ in batch)
+        return Polled(b"".join(frames), start, poll.idle)
+    except TimeoutError:
+        if not frames or poll.cursor == start:
+            raise
+        return Polled(b"".join(frames), start, complete=False)
+    finally:
+        poll.abort()
+
+
+def _start_poll(
+    node: Node, request: StreamRequest, heads: dict[str, Head], denied: dict[str, str]
+) -> _Poll:
+    poll = _Poll(node, request, node.new_stream_id())
+    poll.denied = denied
+    parsed = None if request.cursor is None else parse_cursor(request.cursor)
+    invalid = request.cursor is not None and parsed is None
+
+    def find(name: str) -> list[tuple[str, str]]:
+        return parsed.find(name) if parsed else [(UNKNOWN_EPOCH, "")] if invalid else []
+
+    # As in a stream, the cursor keeps a denied channel's position, unless its hash is ambiguous.
+    taken = set(map(name_hash, heads)) if denied else set()
+    carried = {hashed: find(name) for name in denied if (hashed := name_hash(name)) not in taken}
+    poll.carried = [make_slot(hashed, *place) for hashed in carried for place in carried[hashed]]
+    consumers = []
+    for index, (name, head) in enumerate(heads.items()):
+        channel = _PolledChannel(name, node.namespaces.of(name), node, time.monotonic)
+        channel.ready(head)
+        places = find(name)
+        mode = StartMode.INVALID if invalid else StartMode.RESUME if places else StartMode.LIVE
+        consumers.append(ChannelConsumer(poll, channel, index, mode, candidates=places))
+    poll.begin(consumers, honoured=False)
+    for consumer in consumers:
+        consumer.channel.join(consumer)
+    return poll

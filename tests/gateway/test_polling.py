@@ -1,0 +1,121 @@
+"""A poll returns the frames of a stream, without a subscription."""
+
+import asyncio
+import json
+import random
+
+import pytest
+
+from tests.gateway.support import Namespace, hub, simulated, unavailable
+from tidegate.errors import StreamDenied
+from tidegate.gateway.gaps import encode_gap
+from tidegate.gateway.polling import poll_channels
+from tidegate.gateway.subscription import StreamRequest
+
+pytestmark = simulated
+
+
+def decode(frames):
+    """Return the envelopes and the last cursor."""
+    lines = frames.decode().splitlines()
+    cursor = [line[4:] for line in lines if line.startswith("id: ")][-1]
+    return [json.loads(line[6:]) for line in lines if line.startswith("data: ")], cursor
+
+
+async def poll(h, *channels, **options):
+    deadline = asyncio.get_running_loop().time() + 2
+    request = StreamRequest(channels=channels, **options)
+    return await poll_channels(h.node, request, deadline=deadline)
+
+
+def group_by_channel(envelopes):
+    opening, *others = envelopes
+    found = {name: [start] for name, start in opening["data"]["channels"].items()}
+    for one in others:
+        found[one.get("channel") or one["data"]["channel"]].append((one["type"], one["data"]))
+    return found, opening["data"]["denied"]
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_polls_equal_resumed_streams(seed):
+    rng = random.Random(seed)
+    namespaces = (
+        Namespace(name="short", history_size=3),
+        Namespace(name="latest", recovery="latest"),
+        Namespace(name="state", history_size=3, snapshot=lambda channel: {"of": channel}),
+    )
+    names, cursor = ["short:1", "latest:1", "state:1", "unknown:1"], None
+    async with hub(*namespaces) as h:
+        for step in range(10):
+            for name in names[:3]:
+                await h.publish(name, *range(rng.choice([0, 0, 1, 2, 5])), tags={"k": "v"})
+                if (luck := rng.random()) < 0.1:
+                    await h.broker.remove_history(name)
+                elif luck < 0.2:
+                    await h.broker.publish([encode_gap(name, "", h.node.namespaces, 1)])
+            options = {
+                "cursor": "damaged" if step == 7 else cursor,
+                "tags": rng.choice([None, None, {"k": "v"}, {"k": "other"}]),
+            }
+            started = asyncio.get_running_loop().time()
+            polled = await poll(h, *names, **options)
+            assert asyncio.get_running_loop().time() - started < 0.01  # simulated time
+            stream, streamed = await h.joined(*names, **options), b""
+            while not stream.idle:
+                streamed += stream.take_bytes()
+                await asyncio.sleep(0.1)
+            stream.abort()
+            await asyncio.sleep(5)  # the node drops its cache, which outlasts a short history
+            (own, cursor), (expected, expected_cursor) = decode(polled.frames), decode(streamed)
+            assert group_by_channel(own) == group_by_channel(expected)
+            assert (cursor, polled.complete) == (expected_cursor, True)
+
+
+async def test_a_quiet_poll_reads_only_the_heads():
+    async with hub() as h:
+        await h.publish("a", 1)
+        first = await poll(h, "a", "b")
+        second = await poll(h, "a", "b", cursor=first.start)
+        (opening, *others), cursor = decode(second.frames)
+        assert opening["data"]["poll"] is True
+        assert [one["type"] for one in others] == ["replay_complete"] * 2
+        assert cursor == first.start
+        assert [name for name, _ in h.broker.calls] == ["heads", "heads"]
+        assert (h.node.statistics().streams, h.node.statistics().channels) == (0, 0)
+
+
+async def test_a_long_replay_continues_in_the_next_poll():
+    async with hub() as h:
+        polled, received = await poll(h, "a"), []
+        sent = [f"{n}" * 300_000 for n in range(6)]
+        await h.publish("a", *sent)
+        for complete in False, True:
+            polled = await poll(h, "a", cursor=decode(polled.frames)[1])
+            received += [one["data"] for one in decode(polled.frames)[0] if "id" in one]
+            assert polled.complete is complete
+        assert received == sent
+
+
+@pytest.mark.parametrize("fault", ["heads hang", "history hangs", "history fails"])
+async def test_a_stuck_broker_times_out_and_leaves_no_task(fault):
+    async with hub() as h:
+        cursor = (await poll(h, "a")).start
+        await h.publish("a", 1)
+        tasks = asyncio.all_tasks()
+        if fault.endswith("fails"):
+            h.broker.failures["history"] = unavailable()
+        else:
+            h.broker.gates[fault.split()[0]] = asyncio.Event()
+        with pytest.raises(TimeoutError):
+            await poll(h, "a", cursor=cursor)
+        await asyncio.sleep(0.01)
+        assert not [one for one in asyncio.all_tasks() - tasks if "reader" in one.get_name()]
+
+
+async def test_a_slow_snapshot_does_not_hold_back_the_resync():
+    async with hub(Namespace(name="state", snapshot=lambda _: asyncio.sleep(5))) as h:
+        polled = await poll(h, "state:1", cursor="damaged")
+        assert decode(polled.frames)[0][-1]["type"] == "state_resync_required"
+        assert not polled.complete
+        with pytest.raises(StreamDenied):
+            await poll(h, "unknown:1")
