@@ -17,10 +17,12 @@ from sphinx.application import Sphinx
 DOCS = Path(__file__).parent
 NAVIGATION = {
     "Get started": """
-        "Overview </README>" start/install start/demo start/fastapi start/django start/quickstart
+        "Overview </README>" start/install start/demo start/fastapi start/django start/flask
+        start/quickstart
     """,
     "Guides": """
         guides/outbox guides/events guides/consumers guides/access guides/browser-client
+        guides/wsgi
         guides/presence guides/runs guides/ai-sdk guides/adapters guides/raw-streams guides/htmx
         guides/datastar guides/flask-celery guides/testing guides/sse-starlette guides/vef
         guides/watching guides/live-pages

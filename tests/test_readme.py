@@ -88,7 +88,7 @@ def environment(**more):
 def lay_out(page, folder):
     """Write the files that a page shows."""
     for fence in fences(page):
-        if fence.name:
+        if fence.name and fence.language != "diff":
             (folder / fence.name).write_text(fence.text, encoding="utf-8")
 
 

@@ -33,26 +33,33 @@ for name in ("ada", "bob"):
 """
 
 
+def apply_diffs(page):
+    """Apply a page's diffs, and return the lines added. One without context appends to its file."""
+    added = 0
+    for fence in fences(page):
+        if fence.language == "diff":
+            lines = fence.text.splitlines(keepends=True)
+            old = "".join(line[1:] for line in lines if line[0] != "+")
+            new, path = "".join(line[1:] for line in lines), Path(fence.name)
+            text = path.read_text()
+            assert old in text
+            path.write_text(text.replace(old, new) if old else text + new)
+            added += sum(line[0] == "+" and bool(line[1:].strip()) for line in lines)
+    return added
+
+
 class Project:
     """The library in the working directory, at first without Tidegate."""
 
     def __init__(self, database_url):
         for source in ("library", "extras"):
             shutil.copytree(HERE / source, ".", dirs_exist_ok=True)
+        self.python = sys.executable
         self.env = {"DATABASE_URL": database_url, "DJANGO_SETTINGS_MODULE": "settings"}
 
     def adopt(self):
         """Apply the diffs of the manual, and return the number of lines that they add."""
-        added = 0
-        for fence in fences(PAGE):
-            if fence.language == "diff":
-                lines = fence.text.splitlines(keepends=True)
-                old = "".join(line[1:] for line in lines if line[0] != "+")
-                path = Path(fence.name)
-                assert old in path.read_text()
-                path.write_text(path.read_text().replace(old, "".join(one[1:] for one in lines)))
-                added += sum(line[0] == "+" and bool(line[1:].strip()) for line in lines)
-        return added
+        return apply_diffs(PAGE)
 
     def configure(self, source):
         with Path("settings.py").open("a") as settings:
@@ -60,7 +67,7 @@ class Project:
 
     def run(self, *arguments):
         done = subprocess.run(
-            [sys.executable, *arguments],
+            [self.python, *arguments],
             env=os.environ | self.env,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -80,14 +87,16 @@ class Project:
 
     def serve(self, server, port=None):
         port = port or free_port()
-        command = [sys.executable, *SERVERS[server].format(port=port).split()]
+        command = [self.python, *SERVERS[server].format(port=port).split()]
         return serve_command(*command, port=port, alive="/login", env=self.env)
 
 
 @contextmanager
 def log_in(url, name):
     """Yield a client with a session."""
-    with httpx.Client(base_url=str(url), timeout=TIMEOUT) as client:
+    # uWSGI closes each connection without saying so.
+    limits = httpx.Limits(max_keepalive_connections=0)
+    with httpx.Client(base_url=str(url), timeout=TIMEOUT, limits=limits) as client:
         client.get("/login")
         assert post(client, "/login", username=name, password="password") == 302
         yield client

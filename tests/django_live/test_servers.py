@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -9,7 +10,9 @@ import psycopg
 import pytest
 
 from tests.django_live.project import TIMEOUT, find_stream, log_in, post
-from tests.servers import open_stream, read_until, wait_until
+from tests.redis_servers import free_port
+from tests.servers import open_stream, read_until, serve_command, wait_until
+from tests.test_readme import ROOT, fences
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
 
@@ -63,9 +66,7 @@ def test_wsgi_leaves_streams_to_the_command(create_project):
         log_in(site, "ada") as ada,
         log_in(site, "bob") as bob,
     ):
-        refusal = ada.get(find_stream(ada))
-        assert refusal.status_code == 503
-        assert "manage.py tidegate" in refusal.text
+        post(ada, "/lend", title="Walden", to="nobody")  # a write starts no relay in the worker
         # As in production, only requests that came through the proxy are served.
         project.configure("""
 SECURE_SSL_REDIRECT = True
@@ -82,10 +83,15 @@ SECURE_REDIRECT_EXEMPT = ["login"]
             read_until(own, b"stream_open", TIMEOUT)
             received = read_until(other, b"stream_open", TIMEOUT)
             post(ada, "/lend", title="Emma", to="ada")
-            read_until(own, b'{"id":1}', TIMEOUT)
+            read_until(own, b'{"id":2}', TIMEOUT)
             post(ada, "/lend", title="Dune", to="bob")
-            received += read_until(other, b'{"id":2}', TIMEOUT)
+            received += read_until(other, b'{"id":3}', TIMEOUT)
             assert b"user:1" not in received
+            # A poll that bypasses the proxy does not displace the command.
+            path = find_stream(ada)
+            wait_until(lambda: "manage.py tidegate" in ada.get(path).text, TIMEOUT)
+            post(ada, "/lend", title="Ulysses", to="ada")
+            read_until(own, b'{"id":4}', TIMEOUT)
             url.terminate(TIMEOUT)
             assert b"draining" in read_until(own, b"draining", TIMEOUT)
             assert "Traceback" not in url.output
@@ -138,4 +144,34 @@ def test_streams_work_after_runserver_reloads(create_project):
             read_until(stream, b'{"id":1}', TIMEOUT)
         os.killpg(url.process.pid, signal.SIGINT)
         url.process.wait(TIMEOUT)
+        assert "Traceback" not in url.output
+
+
+@pytest.mark.backends
+@pytest.mark.parametrize("recipe", ["threads.ini", "daemon.ini"])
+def test_the_uwsgi_recipes_serve_sqlite(create_project, recipe):
+    project, port, stream_port = create_project("sqlite"), free_port(), free_port()
+    project.set_up()
+    (text,) = (one.text for one in fences(ROOT / "docs/guides/wsgi.md") if one.name == recipe)
+    Path(recipe).write_text(text.replace(":8000", f":{port}").replace(" 8765", f" {stream_port}"))
+    programs = Path(sys.executable).parent
+    env = project.env | {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"}
+    with (
+        serve_command(str(programs / "uwsgi"), recipe, port=port, alive="/login", env=env) as url,
+        log_in(url, "ada") as ada,
+    ):
+        path = find_stream(ada)
+        if recipe == "daemon.ini":
+            wait_until(lambda: "Uvicorn running" in url.output, TIMEOUT)
+            cookie = f"Cookie: sessionid={ada.cookies['sessionid']}"
+            with open_stream(("127.0.0.1", stream_port), path, cookie) as stream:
+                read_until(stream, b"stream_open", TIMEOUT)
+                post(ada, "/lend", title="Emma", to="ada")
+                read_until(stream, b'{"id":1}', TIMEOUT)
+        else:
+            wait_until(lambda: ada.get(path).status_code == 200, TIMEOUT)
+            cursor = {"Last-Event-ID": ada.get(path).headers["Last-Event-ID"]}
+            post(ada, "/lend", title="Emma", to="ada")
+            wait_until(lambda: '{"id":1}' in ada.get(path, headers=cursor).text, TIMEOUT)
+        assert url.terminate(TIMEOUT) == 0
         assert "Traceback" not in url.output

@@ -11,7 +11,6 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import get_commands
 from django.db import connections, router
-from django.urls import NoReverseMatch, reverse
 from django.utils.module_loading import import_string
 
 from tidegate.django.conf import read_settings
@@ -21,6 +20,7 @@ from tidegate.django.hazards import (
     list_collisions,
     list_unseen_cascades,
 )
+from tidegate.django.mounts import list_mounts
 from tidegate.django.watches import list_watches
 from tidegate.errors import TidegateError
 
@@ -103,7 +103,4 @@ def _is_session_middleware(path: str) -> bool:
 
 
 def _has_urls() -> bool:
-    try:
-        return bool(getattr(conf.settings, "ROOT_URLCONF", None) and reverse("tidegate:stream"))
-    except NoReverseMatch:
-        return False
+    return bool(getattr(conf.settings, "ROOT_URLCONF", None) and list_mounts())

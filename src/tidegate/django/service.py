@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 import logging
 from contextlib import closing
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django import conf
 from django.db import connections
@@ -19,8 +19,10 @@ from tidegate.events.bus import EventBus
 from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.live.service import LiveService
-from tidegate.runs import Runs
 from tidegate.stream.signals import chain_of_loop
+
+if TYPE_CHECKING:
+    from tidegate.runs import Runs
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 30.0
@@ -36,11 +38,10 @@ class ProjectService(LiveService):
         given = read_settings()
         urls = {build_url(connections[alias]): alias for alias in list_aliases()}
         first = next(iter(urls))
-        super().__init__(first, broker=given.broker, max_age=given.max_age, **given.options)
+        options: dict[str, Any] = {"runs": given.runs} | given.options
+        super().__init__(first, broker=given.broker, max_age=given.max_age, **options)
         self._secondary = {url: alias for url, alias in urls.items() if url != first}
         self._supervisor: asyncio.Task[None] | None = None
-        self._run_options = given.runs
-        self._runs: Runs | None = None
 
     async def start(self) -> None:
         """Start in this event loop; see `LiveService.start`."""
@@ -51,17 +52,13 @@ class ProjectService(LiveService):
                 _LOG.error('To serve streams from several processes, set TIDEGATE["BROKER"].')
 
     async def get_runs(self) -> Runs:
-        """Return the gateway's runs, which start on first use. Raises as `start` does."""
+        """Return the gateway's runs, after starting if necessary. Raises as `start` does."""
         await self.start()
-        if self._runs is None:
-            self._runs = await Runs(self.gateway, **self._run_options).__aenter__()
-        return self._runs
+        return self.runs
 
     async def stop(self) -> None:
         """Wait for this process's runs, close all streams and stop."""
-        if self._runs is not None:
-            await self._runs.__aexit__()
-            self._runs = None
+        await self.gateway.close_runs()
         supervisor, self._supervisor = self._supervisor, None
         if supervisor is not None:
             supervisor.cancel()
@@ -86,7 +83,10 @@ class ProjectService(LiveService):
             try:
                 async with EventBus(
                     routes=[{"pattern": "*", "transports": ["outbox", "live"]}],
-                    transports=[OutboxTransport(url), LiveTransport(self.gateway)],
+                    transports=[
+                        OutboxTransport(url, **self.outbox_settings),
+                        LiveTransport(self.gateway),
+                    ],
                 ) as bus:
                     relays.buses.append(bus)
                     await asyncio.Event().wait()

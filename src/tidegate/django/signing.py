@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+import secrets
+from typing import Any, Final
 from urllib.parse import quote, unquote
 
+from django.contrib.sessions.backends import signed_cookies
 from django.core.signing import TimestampSigner
 
 from tidegate.django.conf import read_settings
+
+_VISITOR: Final = "_tidegate_visitor"
 
 
 class _Signer(TimestampSigner):  # type: ignore[misc]
@@ -19,12 +23,12 @@ class _Signer(TimestampSigner):  # type: ignore[misc]
 def sign_channel(request: Any, channel: str) -> tuple[str, str]:
     """Return the quoted name and its signature. Both are safe in an HTML comment."""
     quoted = quote(channel, safe=":@")
-    return quoted, _build_signer(request).sign(quoted)[len(quoted) + 1 :]
+    return quoted, _build_signer(request, signing=True).sign(quoted)[len(quoted) + 1 :]
 
 
 def verify_channels(request: Any, signed: list[str]) -> list[str]:
     """Return the channels in ``NAME.SIGNATURE`` strings. Raises Django's ``BadSignature``."""
-    signer = _build_signer(request)
+    signer = _build_signer(request, signing=False)
     max_age = read_lifetime()
     return [unquote(signer.unsign(one, max_age=max_age)) for one in signed]
 
@@ -34,17 +38,22 @@ def read_lifetime() -> float:
     return 2 * read_settings().max_age
 
 
-def _build_signer(request: Any) -> _Signer:
-    return _Signer(sep=".", salt=f"tidegate.django:{_identify_session(request)}")
+def _build_signer(request: Any, *, signing: bool) -> _Signer:
+    return _Signer(sep=".", salt=f"tidegate.django:{_identify_session(request, signing=signing)}")
 
 
-def _identify_session(request: Any) -> str:
+def _identify_session(request: Any, *, signing: bool) -> str:
     session = getattr(request, "session", None)
     if session is None:
         return ""
     session.accessed = True  # adds Vary: Cookie
     key = session.session_key or ""
-    if ":" in key:
-        # A signed cookie is its own key, and changes with the data. Use the login instead.
-        return f"{session.get('_auth_user_id', '')}{session.get('_auth_user_hash', '')}"
-    return key
+    if ":" not in key and not isinstance(session, signed_cookies.SessionStore):
+        # A new session gets its key after the render. The page's first refresh signs for that.
+        return secrets.token_hex(8) if signing and not key and session.keys() else key
+    # A signed cookie is its own key, and changes with the data.
+    if "_auth_user_id" in session:
+        return f"{session['_auth_user_id']}{session.get('_auth_user_hash', '')}"
+    if signing and session.keys():
+        session.setdefault(_VISITOR, secrets.token_hex(16))
+    return f"visitor:{session.get(_VISITOR)}" if session.keys() else ""

@@ -1,4 +1,4 @@
-"""Adapts the gateway's ASGI responses to Django's, under both ASGI and ``runserver``."""
+"""Adapts streams (under ASGI and ``runserver``) and polls (under WSGI) to Django's responses."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections
-from django.http import StreamingHttpResponse
+from django.http import HttpResponse, StreamingHttpResponse
 
-from tidegate.django.runtime import Runtime, get_runtime
+from tidegate.django.runtime import get_runtime
+from tidegate.gateway import Grant
 from tidegate.integrations.django import DeferredResponse, can_defer
+from tidegate.live.polling import respond_to_poll
 
 # isort: split
 # After the modules that name the extra to install if Starlette is missing.
@@ -24,10 +26,17 @@ if TYPE_CHECKING:
     from starlette.responses import Response
     from starlette.types import Message, Scope
 
+    from tidegate.live.runtime import Runtime
+
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _TIMEOUT: Final = 120.0
 """Longer than a start, a heartbeat interval and the write timeout."""
+
+_STANDBY_ADVICE: Final = (
+    "On SQLite and MySQL, only one process can serve live updates. Run `manage.py tidegate` and "
+    'proxy this path to it, or set TIDEGATE["BROKER"].'
+)
 
 _tasks: Final[set[asyncio.Task[None]]] = set()
 
@@ -49,6 +58,19 @@ def open_stream(
     headers["content-encoding"] = "identity"  # GZipMiddleware would hold events back
     content = (_iterate_async if is_asgi else _iterate)(runtime, pipe)
     return StreamingHttpResponse(content, status=start.get("status", 500), headers=headers)
+
+
+def serve_poll(request: Any, channels: list[str], user: str | None, headers: dict[str, str]) -> Any:
+    """Return what the request's cursor has missed in authorized channels, as a whole response."""
+    body, status, own = respond_to_poll(
+        lambda: get_runtime(None),
+        request.META,
+        Grant(user=user, subscribe=tuple(channels)),
+        login=user,  # another session's signatures are refused
+        standby_advice=_STANDBY_ADVICE,
+    )
+    # Without a length, uWSGI's clients could not tell a killed worker from the end.
+    return HttpResponse(body, status=status, headers=headers | own | {"content-length": len(body)})
 
 
 class _Pipe:
@@ -91,7 +113,7 @@ class _Pipe:
             _LOG.error("A stream failed", exc_info=error)
 
 
-def _iterate(runtime: Runtime, pipe: _Pipe) -> Iterator[bytes]:
+def _iterate(runtime: Runtime[Any], pipe: _Pipe) -> Iterator[bytes]:
     try:
         connections.close_all()  # Django would hold them until the response ends
         while not runtime.loop.is_closed() and (
@@ -102,7 +124,7 @@ def _iterate(runtime: Runtime, pipe: _Pipe) -> Iterator[bytes]:
         pipe.close()
 
 
-async def _iterate_async(runtime: Runtime, pipe: _Pipe) -> AsyncIterator[bytes]:
+async def _iterate_async(runtime: Runtime[Any], pipe: _Pipe) -> AsyncIterator[bytes]:
     try:
         await sync_to_async(connections.close_all)()
         while message := await asyncio.wrap_future(runtime.submit(pipe.read())):

@@ -13,7 +13,7 @@ from django.utils.cache import get_conditional_response, set_response_etag
 from django.views.decorators.http import require_GET, require_safe
 
 from tidegate.django.conf import read_settings
-from tidegate.django.databases import IN_MEMORY, list_aliases, read_name
+from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.signing import read_lifetime, verify_channels
 
 _View = TypeVar("_View")
@@ -31,9 +31,9 @@ def _exempt(view: _View) -> _View:
 
 @_exempt
 @require_safe  # type: ignore[untyped-decorator]
-def serve_script(request: Any, name: str) -> Any:
+def serve_script(request: Any, script: str, **_: object) -> Any:
     """Return a built script. It needs neither ``staticfiles`` nor ``collectstatic``."""
-    body = files("tidegate").joinpath("web", "client", name).read_bytes()
+    body = files("tidegate").joinpath("web", "client", script).read_bytes()
     response = HttpResponse(body, "text/javascript", headers={"Cache-Control": "no-cache"})
     set_response_etag(response)
     return get_conditional_response(request, response["ETag"], response=response)
@@ -41,8 +41,8 @@ def serve_script(request: Any, name: str) -> Any:
 
 @_exempt
 @require_GET  # type: ignore[untyped-decorator]
-def serve_stream(request: Any) -> Any:
-    """Stream the channels that a page has signed for this session."""
+def serve_stream(request: Any, **_: object) -> Any:
+    """Stream or poll the channels that a page has signed for this session."""
     signed = request.GET.getlist("signed")
     # Loading the user and the session discards a session that has ended.
     user = getattr(getattr(request, "user", None), "pk", None)
@@ -60,18 +60,19 @@ def serve_stream(request: Any) -> Any:
             "Put one {% live %} block around the list instead of one around each row."
         )
         return _refuse(400, "bad_request", problem)
-    if read_name(connections[list_aliases()[0]]) == IN_MEMORY:
-        return HttpResponse(status=204)  # no relay can read it; this stops the client
-    if not _can_stream(request):
-        problem = (
-            "A stream would block this WSGI worker. Run `manage.py tidegate` and proxy "
-            f"{request.path} to it, or use ASGI. In development, use runserver with threads."
-        )
-        return _refuse(503, "broker_unavailable", problem)
-    # Imported here, so that management commands and WSGI workers do not load the gateway.
-    from tidegate.django.streaming import open_stream  # noqa: PLC0415
+    connection = connections[list_aliases()[0]]
+    # No relay can read memory, and one that the test client started would block DROP DATABASE.
+    if read_name(connection) == IN_MEMORY or (
+        request.META.get("SERVER_NAME") == "testserver"
+        and not hasattr(request, "scope")
+        and is_test_database(connection)
+    ):
+        return HttpResponse(status=204)  # this stops the client
+    # Imported here, so that management commands and workers that only write load no gateway.
+    from tidegate.django.streaming import open_stream, serve_poll  # noqa: PLC0415
 
-    return open_stream(request, channels, None if user is None else str(user), _build_headers())
+    respond = open_stream if _can_stream(request) else serve_poll
+    return respond(request, channels, None if user is None else str(user), _build_headers())
 
 
 def _build_headers() -> dict[str, str]:

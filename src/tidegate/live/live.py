@@ -1,12 +1,12 @@
-"""`Live`: live updates for a SQLAlchemy application on FastAPI or Starlette."""
+"""`Live`: live updates for a SQLAlchemy application on FastAPI, Starlette or Flask."""
 
 from __future__ import annotations
 
+import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-# These two name the extra to install if SQLAlchemy or Starlette is missing.
-import tidegate.backends.sql
-import tidegate.stream  # noqa: F401
+import tidegate.live.requirements  # noqa: F401 - names the extra to install
 
 # isort: split
 import sqlalchemy as sa
@@ -14,29 +14,31 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_sessi
 from sqlalchemy.orm import Mapper, Session, scoped_session
 
 from tidegate.errors import ConfigError, TxRequired
-from tidegate.live.engines import describe_engine
+from tidegate.live.binding import Binding
 from tidegate.live.frames import LiveEvent
 from tidegate.live.models import ModelEvents
 from tidegate.live.orm import sessions
 from tidegate.live.orm.graph import add_watch
 from tidegate.live.orm.statements import listen_to_statements
-from tidegate.live.orm.warnings import warn_about_cascades, warn_about_collisions
+from tidegate.live.orm.warnings import warn_about_collisions
 from tidegate.live.orm.watch import Watch, follow_path
-from tidegate.live.outbox import Outbox
 from tidegate.live.routes import add_routes, find_router
 from tidegate.live.schema import add_tables, create_with_any_metadata
-from tidegate.live.service import LiveService
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
     from contextlib import AbstractContextManager
 
+    from flask import Blueprint, Flask
+    from flask_sqlalchemy import SQLAlchemy
     from starlette.applications import Starlette
     from starlette.routing import Router
 
     from tidegate.events import EventBus
     from tidegate.gateway import Gateway
     from tidegate.gateway.brokers.base import Broker
+    from tidegate.live.outbox import Outbox
+    from tidegate.live.service import LiveService
     from tidegate.runs import Runs
 
 
@@ -49,14 +51,15 @@ class Live:
     Creating it does no I/O. Publishing needs no running application.
 
     Args:
-        engine: the application's engine, sync or async.
+        engine: the application's engine, sync or async, or Flask-SQLAlchemy's ``db``.
         broker: a broker URL or instance. By default the database itself on PostgreSQL. Otherwise it
             is this process's memory, which allows one serving process.
         metadata: receives Tidegate's tables. By default that of the first watched model.
         schema: the PostgreSQL schema of those tables. By default that of the metadata.
         url: the URL for Tidegate's own connections. By default it is derived from the engine's URL
             and ``connect_args``.
-        options: ``max_age``, ``routes`` and ``transports`` of `LiveService`, and any of `Gateway`.
+        options: those of `LiveService`, such as ``max_age``, ``runs``, ``routes`` and the outbox's
+            ``completed_ttl``, and any of `Gateway`.
 
     Raises:
         ConfigError: an argument is invalid, or the database is not supported.
@@ -64,7 +67,7 @@ class Live:
 
     def __init__(
         self,
-        engine: sa.Engine | AsyncEngine,
+        engine: sa.Engine | AsyncEngine | SQLAlchemy,
         *,
         broker: str | Broker | None = None,
         metadata: sa.MetaData | None = None,
@@ -72,20 +75,28 @@ class Live:
         url: str | None = None,
         **options: Any,
     ) -> None:
-        given: object = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
-        if not isinstance(given, sa.Engine):
-            raise ConfigError(
-                f"Live needs a SQLAlchemy engine, not a {type(given).__name__}. Pass the result "
-                "of create_engine() or create_async_engine()."
-            )
-        self._engine = given
-        self._url = url or describe_engine(given).render_as_string(hide_password=False)
-        self._options: dict[str, Any] = options | {"broker": broker}
-        self._outbox = Outbox(given, self._url)
-        self._schema = schema
+        given: Any = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._has_tables = self._in_use = False
         self._watches: list[Watch] = []
-        self._assemble()
+        options["broker"] = broker
+        bind = partial(Binding, url=url, watches=self._watches, options=options)
+        self._find_binding: Callable[[], Binding]
+        if isinstance(given, sa.Engine):
+            binding = bind(given, schema=schema)
+            self._find_binding, self._outbox = lambda: binding, binding.outbox
+        elif _is_instance(given, "flask_sqlalchemy", "SQLAlchemy"):
+            from tidegate.live.flask import AppBindings  # noqa: PLC0415 - needs Flask
+
+            metadata = given.metadata if metadata is None else metadata
+            schema = metadata.schema if schema is None else schema
+            apps = AppBindings(given, partial(bind, schema=schema))
+            self._find_binding, self._outbox = apps.get_current, cast("Outbox", apps)
+        else:
+            raise ConfigError(
+                f"Live needs a SQLAlchemy engine, not a {type(given).__name__}. Pass the result "
+                "of create_engine() or create_async_engine(), or Flask-SQLAlchemy's db."
+            )
+        self._schema = schema
         listen_to_statements()
         if metadata is None:
             create_with_any_metadata(self._outbox, schema)
@@ -207,39 +218,45 @@ class Live:
         sessions.publish_event(tx, self._outbox, event)
 
     def channels(
-        self, app: Starlette | Router, path: str = "/live"
+        self, app: Starlette | Router | Flask | Blueprint, path: str = "/live"
     ) -> Callable[[_Function], _Function]:
         """Decorate a function that returns the channels that a request may read.
 
         This adds ``GET path``, ``path/client.js`` and Tidegate's lifespan. Under FastAPI the
         function is a dependency, and all dependencies are released before streaming. Under
-        Starlette it receives the request. It may be async. Returning ``None`` denies access.
+        Starlette it receives the request. Under Flask it runs as a view, and clients poll. It may
+        be async. Return a `Grant` to name the user too, or ``None`` to deny access.
 
         Raises:
             ConfigError: ``app`` or ``path`` is invalid.
         """
-        router = find_router(app, path)
+        if _is_instance(app, "flask", "Flask", "Blueprint"):
+            from tidegate.live import flask  # noqa: PLC0415 - not a dependency of Tidegate
+
+            flask.check_path(path)
+            add = partial(flask.add_routes, cast("Flask", app), get_binding=self._get_binding)
+        else:
+            add = partial(add_routes, find_router(app, path), get_service=self._get_service)
 
         def decorate(function: _Function) -> _Function:
-            add_routes(router, path, function, self._get_service)
+            add(path, function)
             return function
 
         return decorate
 
-    def _get_service(self) -> LiveService:
+    def close(self) -> None:
+        """Under Flask, stop the thread that the current application's first poll has started.
+
+        A process does this when it exits. Tests need it before they drop the database.
+        """
+        self._find_binding().close()
+
+    def _get_binding(self) -> Binding:
         self._in_use = True
-        return self._service
+        return self._find_binding()
 
-    def _assemble(self) -> None:
-        renamed = self._engine.get_execution_options().get("schema_translate_map") or {}
-        is_postgres = self._engine.dialect.name == "postgresql"
-        schema = renamed.get(self._schema, self._schema) if is_postgres else None
-        self._outbox.use_schema(schema)
-        self._service = LiveService(self._url, schema=schema, **self._options)
-        self._service.check_database = self._check_database
-
-    def _check_database(self, connection: sa.Connection) -> None:
-        warn_about_cascades(connection, self._watches)
+    def _get_service(self) -> LiveService:
+        return self._get_binding().service
 
     def _add_tables(self, metadata: sa.MetaData) -> None:
         if self._schema is None and metadata.schema is not None:
@@ -249,6 +266,12 @@ class Live:
                     f"live.gateway is already in use. Pass schema={metadata.schema!r} to Live."
                 )
             self._schema = metadata.schema
-            self._assemble()
+            self._find_binding().use_schema(self._schema)
         add_tables(metadata, self._outbox, self._schema)
         self._has_tables = True
+
+
+def _is_instance(value: object, module: str, *classes: str) -> bool:
+    """Check for an optional package's classes without importing it."""
+    loaded = sys.modules.get(module)
+    return loaded is not None and isinstance(value, tuple(getattr(loaded, one) for one in classes))

@@ -11,9 +11,10 @@ from typing import Any, Final
 from django import template
 from django.contrib.messages.storage import default_storage
 from django.core.exceptions import ImproperlyConfigured
-from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
 
+from tidegate.django.internals import check_internals
+from tidegate.django.mounts import find_script_url
 from tidegate.django.signing import sign_channel
 from tidegate.gateway.names import is_channel_name
 from tidegate.live.channels import ChannelTemplate, check_explicit_name
@@ -144,6 +145,7 @@ def _is_page(request: Any) -> bool:
 
 
 def _prepare_request(request: Any) -> None:
+    check_internals()
     request._cache_update_cache = False  # a cached page would never change
     if "Tidegate-Refresh" in request.headers and hasattr(request, "_messages"):
         # Nobody sees this response's messages, so leave them for the next page.
@@ -156,13 +158,11 @@ def _render_script(context: Any, request: Any) -> str:
     if page.get(_LiveNode):
         return ""
     page[_LiveNode] = True
-    try:
-        url = reverse("tidegate:script")
-    except NoReverseMatch:
+    if (url := find_script_url(request)) is None:
         raise ImproperlyConfigured(
             '{% live %} needs its URLs. Add path("live/", include("tidegate.django.urls")) to the '
             "project's urlpatterns."
-        ) from None
+        )
     # django-csp's and Django's nonces are lazy, and false until they are converted.
     nonce = getattr(request, "csp_nonce", context.get("csp_nonce"))
     attribute = "" if nonce is None else format_html(' nonce="{}"', str(nonce))

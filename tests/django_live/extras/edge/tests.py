@@ -31,6 +31,7 @@ from django.test.utils import isolate_apps
 from edge.models import Copy, CopyProxy, RareCopy, Seat, Shelf, SignedCopy, StickyNote
 from tidegate import EventBus
 from tidegate.django import broadcasts, publish
+from tidegate.django.internals import check_internals
 from tidegate.errors import ConfigError, InvalidChannelName, InvalidConfig, TxRequired
 from tidegate.events import RawEvent
 from tidegate.live.channels import channel_name
@@ -263,8 +264,7 @@ class Signatures(TestCase):
     def is_accepted(self, signed=None, client=None):
         query = {"signed": self.signed if signed is None else signed, "channel": "user:1"}
         status = (client or self.client).get("/live/", query).status_code
-        # The test client is a WSGI server without threads.
-        assert status in (403, 204 if IN_MEMORY else 503)
+        assert status in (403, 204)  # the test client starts no relay
         return status != 403
 
     def test_only_signed_channels_are_accepted(self):
@@ -311,6 +311,38 @@ class Signatures(TestCase):
         assert self.is_accepted(signed, client)
         client.force_login(User.objects.create_user("bob"))
         assert not self.is_accepted(signed, client)
+
+    @override_settings(SESSION_ENGINE="django.contrib.sessions.backends.signed_cookies")
+    def test_cookie_sessions_are_bound_to_the_anonymous_visitor(self):
+        visitors = Client(), Client()
+        signed = [find_signed(one.get("/cart")) for one in visitors]
+        visitors[0].get("/cart")  # this changes the cookie
+        assert self.is_accepted(signed[0], visitors[0])
+        assert not self.is_accepted(signed[0], visitors[1])
+        assert not self.is_accepted(signed[0], Client())
+
+    def test_a_new_session_signs_nothing_for_visitors_without_one(self):
+        visitor = Client()
+        assert not self.is_accepted(find_signed(visitor.get("/cart")), Client())
+        assert self.is_accepted(find_signed(visitor.get("/cart")), visitor)
+
+    def test_urls_work_under_namespaces_and_parameters(self):
+        response = self.client.get("/teams/red/cart")
+        self.assertContains(response, 'src="/teams/red/live/live.js"')
+        assert self.client.get("/teams/red/live/live.js").status_code == 200
+        query = {"signed": find_signed(response)}
+        assert self.client.get("/teams/red/live/", query).status_code == 204
+        self.assertContains(self.client.get("/cart"), 'src="/live/live.js"')
+
+    def test_a_missing_private_name_is_logged(self):
+        with self.assertNoLogs("tidegate.live"):
+            check_internals.__wrapped__()
+        with (
+            mock.patch("django.db.transaction.non_atomic_requests", lambda view: view),
+            self.assertLogs("tidegate.live") as logs,
+        ):
+            check_internals.__wrapped__()
+        assert "_non_atomic_requests" in logs.output[0]
 
     def test_anonymous_visitors_get_public_channels(self):
         request = RequestFactory().get("/")

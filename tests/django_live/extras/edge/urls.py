@@ -2,6 +2,7 @@ from catalog.models import BookInstance
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import render
+from django.template import engines
 from django.urls import include, path
 from django.views.decorators.cache import cache_page
 
@@ -17,4 +18,17 @@ def notify(request):
     return HttpResponse()
 
 
-urlpatterns = [path("desk", show_desk), path("notify", notify), path("", include("urls"))]
+def show_cart(request, team=None):
+    request.session["items"] = request.session.get("items", 0) + 1
+    template = engines["django"].from_string('{% live "offers" %}{% endlive %}')
+    return HttpResponse(template.render({}, request))
+
+
+team = [path("cart", show_cart), path("live/", include("tidegate.django.urls", "updates"))]
+urlpatterns = [
+    path("teams/<team>/", include((team, "team"))),
+    path("cart", show_cart),
+    path("desk", show_desk),
+    path("notify", notify),
+    path("", include("urls")),
+]

@@ -1,0 +1,75 @@
+"""The part of `Live` that belongs to one engine."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Any
+
+from tidegate.live.engines import build_engine_url
+from tidegate.live.orm.warnings import warn_about_cascades
+from tidegate.live.outbox import Outbox
+from tidegate.live.runtime import Runtime
+from tidegate.live.service import LiveService
+
+if TYPE_CHECKING:
+    import sqlalchemy as sa
+
+    from tidegate.live.orm.watch import Watch
+
+
+class Binding:
+    """An engine's outbox and service. Creating it does no I/O.
+
+    Args:
+        engine: the application's engine.
+        url: the URL for Tidegate's own connections, if it is not the engine's.
+        schema: the PostgreSQL schema of the tables.
+        watches: checked against the database at each start.
+        options: passed to `LiveService`.
+    """
+
+    def __init__(
+        self,
+        engine: sa.Engine,
+        *,
+        url: str | None,
+        schema: str | None,
+        watches: list[Watch],
+        options: dict[str, Any],
+    ) -> None:
+        self._engine = engine
+        self._url = url or build_engine_url(engine)
+        self._watches = watches
+        self._options = options
+        self._runtime: Runtime[LiveService] | None = None  # created by the first poll
+        self._lock = threading.Lock()
+        self.outbox = Outbox(engine, self._url)
+        self.use_schema(schema)
+
+    def use_schema(self, schema: str | None) -> None:
+        """Replace the service with one for the tables in `schema`."""
+        renamed = self._engine.get_execution_options().get("schema_translate_map") or {}
+        is_postgres = self._engine.dialect.name == "postgresql"
+        self.outbox.use_schema(renamed.get(schema, schema) if is_postgres else None)
+        self._assemble()
+
+    def get_runtime(self) -> Runtime[LiveService]:
+        """Return this process's thread for the service, and start it if necessary."""
+        with self._lock:
+            if self._runtime is None or not self._runtime.usable:
+                if self._runtime is not None:
+                    self._assemble()  # after a fork, the old service has the parent's connections
+                self._runtime = Runtime(self.service)
+            return self._runtime
+
+    def close(self) -> None:
+        """Stop that thread."""
+        if self._runtime is not None:
+            self._runtime.stop()
+
+    def _assemble(self) -> None:
+        self.service = LiveService(self._url, schema=self.outbox.schema, **self._options)
+        self.service.check_database = self._check_database
+
+    def _check_database(self, connection: sa.Connection) -> None:
+        warn_about_cascades(connection, self._watches)

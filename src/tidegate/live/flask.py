@@ -1,0 +1,138 @@
+"""`Live` under Flask: its routes, and the engines that Flask-SQLAlchemy creates per application."""
+
+from __future__ import annotations
+
+import threading
+from importlib.resources import files
+from typing import TYPE_CHECKING, Any, Final
+
+import flask
+import sqlalchemy as sa
+from werkzeug.wrappers import Response
+
+from tidegate.errors import ConfigError
+from tidegate.live.grants import to_grant
+from tidegate.live.polling import build_denial, respond_to_poll
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tidegate.live.binding import Binding
+
+
+_STANDBY_ADVICE: Final = (
+    "On SQLite and MySQL, only one process can serve live updates. Run one worker process with "
+    'threads, or pass a broker to Live, as in broker="redis://HOST".'
+)
+
+
+class AppBindings:
+    """Binds `Live` to the engine of each application that uses a Flask-SQLAlchemy object.
+
+    It also stands in for the current application's `Outbox`, because models are watched before an
+    application factory has created any engine.
+    """
+
+    def __init__(self, db: Any, bind: Callable[[sa.Engine], Binding]) -> None:
+        self._db = db
+        self._bind = bind
+        self._lock = threading.Lock()
+        # It checks the options now, and later logs the writes that no application's engine made.
+        self._unbound = bind(sa.create_engine("sqlite://"))
+        # The application of the latest context, for code that uses its engine outside of one.
+        self._latest: tuple[Any, sa.Engine] | None = None
+        flask.appcontext_tearing_down.connect(self._note_app)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the current application's outbox."""
+        return getattr((self._find() or self._unbound).outbox, name)
+
+    def get_current(self) -> Binding:
+        """Return the current application's binding, or raise `ConfigError`."""
+        if (binding := self._find()) is None:
+            raise ConfigError(
+                "Live(db) has no engine yet. Call db.init_app(app), and use it inside "
+                "`with app.app_context():`."
+            )
+        return binding
+
+    def _find(self) -> Binding | None:
+        if (found := self._note_app() or self._latest) is None:
+            return None
+        app, engine = found
+        with self._lock:
+            # Stored in the application, so that a test's many applications can be collected.
+            bindings: dict[AppBindings, Binding] = app.extensions.setdefault("tidegate", {})
+            if self not in bindings:
+                bindings[self] = self._bind(engine)
+            return bindings[self]
+
+    def _note_app(self, *_: object, **__: object) -> tuple[Any, sa.Engine] | None:
+        if not flask.has_app_context():
+            return None
+        app = flask.current_app._get_current_object()  # type: ignore[attr-defined]  # noqa: SLF001
+        if app.extensions.get("sqlalchemy") is not self._db or None not in self._db.engines:
+            return None
+        self._latest = found = app, self._db.engine
+        return found
+
+
+def check_path(path: object) -> None:
+    """Raise `ConfigError` unless `path` could be a rule of an application or a blueprint."""
+    if not isinstance(path, str) or path[:1] not in ("", "/"):
+        raise ConfigError(
+            "live.channels needs a path that starts with a slash, as in "
+            f'@live.channels(app, "/live"). Got {path!r}.'
+        )
+
+
+def add_routes(
+    app: flask.Flask | flask.Blueprint,
+    path: str,
+    choose: Callable[..., Any],
+    get_binding: Callable[[], Binding],
+) -> None:
+    """Serve polls of the channels that ``choose`` returns at ``path``."""
+
+    def poll(**parameters: Any) -> Any:
+        chosen = flask.current_app.ensure_sync(choose)(**parameters)
+        if chosen is None:
+            return build_denial(403, "access_denied", "no permission to read live updates")
+        if _is_response(chosen):
+            return chosen
+        grant = to_grant(chosen)
+        return respond_to_poll(
+            get_binding().get_runtime,
+            flask.request.environ,
+            grant,
+            login=_describe_login() if grant.user is None else grant.user,
+            standby_advice=_STANDBY_ADVICE,
+        )
+
+    name = getattr(choose, "__name__", "live")
+    app.add_url_rule(path, name, poll)
+    app.add_url_rule(f"{path.rstrip('/')}/client.js", f"{name}_client", _serve_client)
+
+
+def _is_response(result: object) -> bool:
+    """Recognize what a login decorator returns in place of the function's result."""
+    has_status = isinstance(result, tuple) and len(result) > 1 and isinstance(result[1], int)
+    return has_status or isinstance(result, Response)
+
+
+def _describe_login() -> object:
+    """Leave out the session's cookie, which Flask can sign again for every response."""
+    if (user := flask.session.get("_user_id")) is not None:  # Flask-Login's
+        return user
+    cookies = flask.request.cookies.to_dict()
+    cookies.pop(flask.current_app.config["SESSION_COOKIE_NAME"], None)
+    credentials = flask.request.authorization
+    return dict(flask.session), cookies, credentials and credentials.get("username")
+
+
+def _serve_client(**_: object) -> Response:
+    body = files("tidegate").joinpath("web", "client", "index.js").read_bytes()
+    response = flask.Response(body, mimetype="text/javascript")
+    response.cache_control.no_cache = True
+    response.add_etag()
+    return response.make_conditional(flask.request)

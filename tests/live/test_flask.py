@@ -1,0 +1,222 @@
+"""`Live` with Flask and Flask-SQLAlchemy, through Flask's test client."""
+
+import asyncio
+import json
+import sys
+import threading
+from types import SimpleNamespace
+
+import flask
+import pytest
+import sqlalchemy as sa
+from flask_sqlalchemy import SQLAlchemy
+
+from tests.live.helpers import on_sqlite, sync_url, take_events
+from tests.servers import wait_until
+from tidegate import Live
+from tidegate.errors import ConfigError
+from tidegate.gateway import Grant
+from tidegate.gateway.brokers.memory import MemoryBroker
+
+TIMEOUT = 60
+ACCEPT = {"Accept": "text/event-stream"}
+
+
+@pytest.fixture
+def build_site():
+    """Models, `Live` and a blueprint that exist before any application."""
+    cleanups = []
+
+    def build(**options):
+        db, blueprint = SQLAlchemy(), flask.Blueprint("main", __name__, url_prefix="/<team>")
+
+        class Note(db.Model):
+            id = db.Column(db.Integer, primary_key=True)
+            owner = db.Column(db.String(20))
+
+        live = Live(db, **options)
+        live.watch(Note, channel="user:{owner}")
+        site = SimpleNamespace(db=db, live=live, Note=Note, choose=lambda team: [f"user:{team}"])
+        live.channels(blueprint, "/live")(lambda team: site.choose(team))  # noqa: PLW0108
+
+        def create_app(url):
+            app = flask.Flask(__name__)
+            app.config.update(SECRET_KEY="test", SQLALCHEMY_DATABASE_URI=sync_url(url))
+            db.init_app(app)
+            app.register_blueprint(blueprint)
+            with app.app_context():
+                db.create_all()
+            cleanups.append((app, site))
+            return app
+
+        def write(app, owner):
+            with app.app_context():
+                db.session.add(Note(owner=owner))
+                db.session.commit()
+
+        site.create_app, site.write = create_app, write
+        return site
+
+    yield build
+    for app, site in cleanups:
+        with app.app_context():
+            site.live.close()
+            site.db.engine.dispose()
+
+
+def poll(client, path="/ada/live", **headers):
+    """Return the first response that is not a temporary refusal."""
+    responses = []
+    wait_until(
+        lambda: (
+            responses.append(client.get(path, headers=headers)) or responses[-1].status_code != 503
+        ),
+        TIMEOUT,
+    )
+    return responses[-1]
+
+
+def list_events(response):
+    frames = [json.loads(one[6:]) for one in response.text.splitlines() if one[:6] == "data: "]
+    return [(one["channel"], one["type"], one["data"]) for one in frames if "id" in one]
+
+
+def count_threads():
+    return sum(one.name == "tidegate" for one in threading.enumerate())
+
+
+def test_a_poll_returns_what_its_cursor_missed(build_site, database_url):
+    site = build_site()
+    app = site.create_app(database_url)
+    site.write(app, "bob")
+    assert count_threads() == 0
+    client = app.test_client()
+    first = poll(client, "/ada/live?channel=user:bob")
+    assert (first.mimetype, count_threads()) == ("text/event-stream", 1)
+    assert first.text.startswith("retry: 2000\n")
+    assert "no-store" in first.headers["Cache-Control"]
+    cursor = first.headers["Last-Event-ID"]
+    site.write(app, "ada")
+    wait_until(lambda: list_events(poll(client, **{"Last-Event-ID": cursor})), TIMEOUT)
+    expected = [("user:ada", "note.created", {"id": 2})]
+    assert list_events(poll(client, f"/ada/live?lastEventId={cursor}")) == expected
+    assert site.live.gateway.node.statistics().streams == 0
+    site.live.close()
+    assert count_threads() == 0
+    assert poll(client).status_code == 200
+
+
+def test_each_application_writes_to_its_own_database(build_site, tmp_path):
+    site = build_site()
+    with pytest.raises(ConfigError, match="init_app"):
+        _ = site.live.gateway
+    apps = {name: site.create_app(f"sqlite:///{tmp_path}/{name}.db") for name in ("ada", "bob")}
+    for name, app in apps.items():
+        site.write(app, name)
+    for name, app in apps.items():
+        with app.app_context():
+            site.live.publish(site.db.session, "news", "posted", name)
+            site.db.session.commit()
+            engine = site.db.engine
+        with engine.begin() as connection:  # outside the context
+            connection.execute(sa.delete(site.Note))
+        assert take_events(engine) == [
+            (f"user:{name}", "note.created", {"id": 1}),
+            ("news", "posted", name),
+            (f"user:{name}", "note.deleted", {"id": 1}),
+        ]
+
+
+@on_sqlite
+def test_the_function_runs_as_a_view(build_site, database_url):
+    site = build_site()
+    client = site.create_app(database_url).test_client()
+    for choose, status in (
+        (lambda _: None, 403),
+        (lambda _: flask.abort(404), 404),
+        (lambda _: flask.redirect("/login"), 302),
+        (lambda _: ("Log in", 401), 401),
+    ):
+        site.choose = choose
+        assert poll(client).status_code == status
+    assert count_threads() == 0
+    for chosen in "user:ada", ("user:ada", "news"), [], Grant(user=1, subscribe=["news"]):
+        site.choose = lambda _, chosen=chosen: chosen
+        assert "stream_open" in poll(client).text
+    site.live.gateway.revocations.revoke(user="1", until=float("inf"))
+    assert poll(client).json["code"] == "revoked"
+    site.choose = lambda _: Grant(subscribe=["news"], expires=1)
+    assert poll(client).status_code == 401
+    site.choose = lambda _: [f"user:{n}" for n in range(201)]
+    assert "200" in poll(client).json["error"]
+
+    script = client.get("/ada/live/client.js")
+    assert (script.mimetype, "follow" in script.text) == ("text/javascript", True)
+    assert (
+        poll(client, "/ada/live/client.js", **{"If-None-Match": script.headers["ETag"]}).status_code
+        == 304
+    )
+
+
+@on_sqlite
+def test_the_login_header_follows_the_session_and_not_its_signature(live, database_url):
+    app = flask.Flask(__name__)
+    app.secret_key = "test"
+    live.channels(app)(lambda: ["news"])
+    client, logins = app.test_client(), []
+    serializer = app.session_interface.get_signing_serializer(app)
+    for salt, name in ("one", "ada"), ("two", "ada"), ("two", "bob"):
+        app.session_interface = type(app.session_interface)()
+        app.session_interface.salt = serializer.salt = salt
+        client.set_cookie("session", serializer.dumps({"name": name}))
+        logins.append(poll(client, "/live").headers["Tidegate-Login"])
+    live.close()
+    assert logins[0] == logins[1] != logins[2]
+
+
+@on_sqlite
+@pytest.mark.slow
+def test_a_stuck_broker_gives_a_temporary_refusal(build_site, database_url):
+    class StuckBroker(MemoryBroker):
+        stuck = False
+
+        async def heads(self, channels):
+            await asyncio.sleep(TIMEOUT if self.stuck else 0)
+            return await super().heads(channels)
+
+    site = build_site(broker=(broker := StuckBroker()))
+    client = site.create_app(database_url).test_client()
+    poll(client)
+    broker.stuck = True
+    refusal = client.get("/ada/live", headers=ACCEPT)
+    assert (refusal.status_code, refusal.text.startswith("retry: 2000\n")) == (200, True)
+    assert "broker_unavailable" in refusal.text
+    broker.stuck = False
+    assert poll(client).status_code == 200
+
+
+@on_sqlite
+@pytest.mark.slow
+def test_a_second_process_on_sqlite_names_the_broker(build_site, database_url):
+    first, second = (build_site().create_app(database_url).test_client() for _ in range(2))
+    poll(first)
+    wait_until(lambda: "redis://" in second.get("/ada/live").text, TIMEOUT)
+    assert poll(first).status_code == 200
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("module", "attributes", "advice"),
+    [
+        ("uwsgi", {"has_threads": 0}, "enable-threads"),
+        ("gevent.monkey", {"is_module_patched": lambda _: True}, "gthread"),
+    ],
+)
+def test_a_server_without_threads_is_refused(
+    build_site, database_url, monkeypatch, module, attributes, advice
+):
+    client = build_site().create_app(database_url).test_client()
+    monkeypatch.setitem(sys.modules, module, SimpleNamespace(**attributes))
+    refusal = client.get("/ada/live")
+    assert (refusal.status_code, count_threads()) == (503, 0)
+    assert advice in refusal.json["error"]
