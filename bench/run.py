@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 MODULES = """
     live_cost publish asgi runs live_flush live_django live_pages baseline centrifugo scale cluster
-    nats_broker postgres_broker outbox consumers scenarios.storm scenarios.refused
+    wsgi_polls nats_broker postgres_broker outbox consumers scenarios.storm scenarios.refused
     scenarios.catch_up
     scenarios.churn scenarios.drain scenarios.proxies scenarios.slow_clients scenarios.dashboard
 """
