@@ -1,11 +1,13 @@
 """What each module exports, and what an import leaves behind: nothing."""
 
 import importlib
+import inspect
 import pkgutil
 import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import is_typeddict
 
 import pytest
 
@@ -44,6 +46,20 @@ def test_every_module_imports_and_has_the_names_that_it_exports():
         module = importlib.import_module(name)
         for attribute in getattr(module, "__all__", ()):
             assert hasattr(module, attribute), f"{name}.{attribute}"
+
+
+@pytest.mark.slow
+def test_every_exported_class_and_function_has_a_signature():
+    failed = set()
+    for module in map(importlib.import_module, MODULES):
+        for name in getattr(module, "__all__", ()):
+            value = getattr(module, name)
+            if inspect.isfunction(value) or (inspect.isclass(value) and not is_typeddict(value)):
+                try:
+                    inspect.signature(value)
+                except (NameError, ValueError):  # msgspec evaluates a struct's annotations
+                    failed.add(name)
+    assert not failed
 
 
 def test_the_top_level_names_are_the_documented_ones():
