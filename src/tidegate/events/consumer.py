@@ -4,19 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-import random
 from contextlib import suppress
 from datetime import UTC, datetime
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, cast, runtime_checkable
 
-from tidegate.errors import (
-    BusStopped,
-    HandlerCrashed,
-    InboxInProgress,
-    Permanent,
-    TransportUnavailable,
-)
+from tidegate.errors import BusStopped, Permanent, TransportUnavailable
+from tidegate.events.attempts import NOT_AN_ATTEMPT, judge_failure
 from tidegate.events.dispatch import Dispatcher, finish
 from tidegate.events.dlq import dead_letter, describe_error
 from tidegate.events.handler_health import HandlerHealth, InboxUnavailable
@@ -40,7 +34,6 @@ __all__ = [
 ]
 
 
-_NOT_AN_ATTEMPT: Final = (InboxInProgress, InboxUnavailable)
 _MAX_MESSAGES: Final = 1024
 _MAX_BYTES: Final = 16 * 1024 * 1024
 _MIN_PREFETCH: Final = 8
@@ -243,7 +236,7 @@ class Consumer:
                 await self._attempt(frame, message)
             if message.failure is not None:
                 await self._dead_letter(frame, message, message.failure)
-        except (TransportUnavailable, *_NOT_AN_ATTEMPT) as error:
+        except (TransportUnavailable, *NOT_AN_ATTEMPT) as error:
             self.warn(error)
             raise
         finally:
@@ -283,20 +276,19 @@ class Consumer:
                         async with asyncio.timeout(_UNDO_TIMEOUT):
                             await message.source.record_attempt(message.id, message.attempts)
                 raise
-            cause = error.__cause__ if isinstance(error, HandlerCrashed) else error
-            if isinstance(cause, _NOT_AN_ATTEMPT):
+            verdict = judge_failure(self._retry, error, attempt)
+            if not verdict.counts:
                 if counted:
                     await message.source.record_attempt(message.id, message.attempts)
-                raise cause from None
+                raise verdict.error from None
             message.attempts, message.suspect = attempt, False
             self.outcomes["failed"] += 1
-            delay = self._retry.delay(error, attempt, random.random())  # noqa: S311
-            if delay is not None:
+            if (delay := verdict.delay) is not None:
                 message.due = monotonic() + delay
                 if isinstance(message.source, RetryStore):
                     await message.source.record_retry(message.id, attempt, delay)
                 raise _RetryLater(delay) from None
-            message.failure = error
+            message.failure = verdict.error
             return
         if message.recorded is None:
             self._ack(message)

@@ -124,10 +124,10 @@ def scrub(text: str) -> str:
     Detection is pattern-based and can miss secrets.
 
     Returns:
-        One line that is valid UTF-8 and has at most `MAX_ERROR_BYTES`.
+        One line that is valid UTF-8, has no NUL and has at most `MAX_ERROR_BYTES`.
     """
     # Bound the search, but truncate only afterwards: a partial secret would not match.
-    text = " ".join(text[:_MAX_READ].split())
+    text = " ".join(text[:_MAX_READ].replace("\0", " ").split())
     for form, shown in _RULES:
         text = form.sub(shown, text)
     return text.encode("utf-8", "replace")[:MAX_ERROR_BYTES].decode("utf-8", "ignore")

@@ -22,7 +22,7 @@ from tidegate.events.transports.outbox.handlers.registry import addressees
 from tidegate.events.transports.outbox.lease import has_claims
 from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
 from tidegate.events.transports.outbox.replay import Replay
-from tidegate.events.transports.outbox.row import accepted_targets
+from tidegate.events.transports.outbox.row import accepted_targets, unescape_error
 from tidegate.events.transports.outbox.store import CHUNK
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
@@ -182,7 +182,7 @@ class OutboxAdmin:
                 attempts=row.get("attempts", 0),
                 targets=row["targets"].split(),
                 channels=row["channels"].split(),
-                last_error=row.get("last_error"),
+                last_error=row.get("last_error") and unescape_error(row["last_error"]),
                 created_at=as_utc(row["created_at"]),
                 due_at=row.get("due_at") and as_utc(row["due_at"]),
                 handler=handlers[owner].name if owner in handlers else None,

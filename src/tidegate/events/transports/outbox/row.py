@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import math
+import re
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +25,8 @@ MIXED: Final = b"\xff"
 """Sorts after every event key, because those are UTF-8."""
 
 _PRECEDENCE: Final = ("pending", "failed", "blocked", "dead")
+_NOT_ASCII: Final = re.compile(r"[^\x01-\x7f]")
+_ESCAPE: Final = re.compile(r"\\u\{([0-9a-f]{1,5}|10[0-9a-f]{4})\}")
 
 
 class State(NamedTuple):
@@ -104,6 +107,21 @@ def accepted_targets(targets: str, delivered: str | None) -> list[str]:
     """Return the targets that have accepted an unfinished row, given those two columns."""
     words = (delivered or "").split()
     return [name for name in targets.split() if name in words]
+
+
+def escape_error(text: str) -> str:
+    """Return the ``last_error`` for a text. It is ASCII, which every database encoding can hold."""
+    return _NOT_ASCII.sub(lambda found: f"\\u{{{ord(found[0]):x}}}", text)
+
+
+def unescape_error(stored: str) -> str:
+    """Reverse `escape_error` for printable characters."""
+
+    def restore(found: re.Match[str]) -> str:
+        character = chr(int(found[1], 16))
+        return character if character.isprintable() else found[0]
+
+    return _ESCAPE.sub(restore, stored)
 
 
 def mixed_key(row_id: int) -> bytes:

@@ -17,7 +17,15 @@ import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
-from tidegate.events.transports.outbox.row import MIXED, Row, State, has_status, mixed_key, needs
+from tidegate.events.transports.outbox.row import (
+    MIXED,
+    Row,
+    State,
+    escape_error,
+    has_status,
+    mixed_key,
+    needs,
+)
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:
@@ -217,7 +225,8 @@ class Store:
             if values is None:
                 done.append(row.id)
             else:
-                groups[*values.items(), ("last_error", item.note or row.last_error)].append(row.id)
+                error = escape_error(item.note) if item.note else row.last_error
+                groups[*values.items(), ("last_error", error)].append(row.id)
             if item.status == "pending":
                 self._floor = min(self._floor, row.id - 1)
         single = []

@@ -10,6 +10,7 @@ import sqlalchemy as sa
 
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.transports.outbox.handlers.registry import matching
+from tidegate.events.transports.outbox.row import escape_error
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS, build_row
 
 if TYPE_CHECKING:
@@ -111,7 +112,7 @@ class JobStore:
                         job,
                         attempts=job.attempts,
                         crashes=job.crashes,
-                        last_error=job.error.replace("\0", " "),
+                        last_error=escape_error(job.error),
                         failed_key=job.key,
                         due_at=self._database.now(job.delay),
                     )
@@ -129,7 +130,7 @@ class JobStore:
                 **row,
                 status="dead",
                 attempts=job.attempts,
-                last_error=job.error.replace("\0", " "),
+                last_error=escape_error(job.error),
                 delivered=self._id,
                 created_at=self._database.now(),
             )

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import logging
 import math
-import random
 from collections import Counter
 from contextvars import copy_context
 from datetime import UTC, datetime
@@ -20,16 +19,15 @@ from typing import TYPE_CHECKING, Final
 from tidegate.errors import (
     BusStopped,
     EventBusError,
-    HandlerCrashed,
-    InboxInProgress,
     Permanent,
     TidegateError,
     UnknownPayload,
 )
+from tidegate.events.attempts import judge_failure
 from tidegate.events.codec import decode
 from tidegate.events.dispatch import Dispatcher
 from tidegate.events.dlq import dead_letter, describe_error
-from tidegate.events.handler_health import HandlerHealth, InboxUnavailable
+from tidegate.events.handler_health import HandlerHealth
 from tidegate.events.retry import Retry
 from tidegate.events.transports.base import Frame
 
@@ -330,20 +328,24 @@ class Worker:
             self.health.calls.pop(job.id, None)
 
     def _fail(self, job: Job, frame: Frame, error: BaseException) -> None:
-        cause = error.__cause__ if isinstance(error, HandlerCrashed) else error
-        delay: float | None = _PAUSE
-        if isinstance(cause, InboxInProgress | InboxUnavailable):
-            self.health.warn(cause)
-        else:
+        retry = self._spec.retry or _ONCE
+        error, counts, delay = judge_failure(retry, error, job.attempts + 1)
+        if counts:
             job.attempts, job.crashes = job.attempts + 1, 0
-            try:
-                delay = (self._spec.retry or _ONCE).delay(error, job.attempts, random.random())  # noqa: S311
-            except Exception as problem:  # noqa: BLE001 - Retry may be subclassed
-                delay, error = None, problem
-        if delay is None:
-            self._give_up(job, frame, error)
         else:
+            self.health.warn(error)
+            delay = _PAUSE
+        if delay is not None:
             job.state, job.delay, job.error = "failed", delay, describe_error(error)
+            return
+        self._give_up(job, frame, error)
+        if retry is _ONCE and Retry().delay(error, 1, 0) is not None:  # a retry might have helped
+            _LOG.error(
+                "%s %s is now a dead row: handler %s has no retry=, so it gets one attempt. "
+                "Subscribe it with retry=Retry() for five. To run it again, find the row with "
+                "`tidegate outbox list --status dead` and requeue it.",
+                *(frame.envelope.type, frame.envelope.id, self._spec.name),
+            )
 
     def _give_up(self, job: Job, frame: Frame, error: BaseException) -> None:
         group, now = self._spec.group, datetime.now(UTC)
