@@ -46,6 +46,7 @@ _REPLICA_TIMEOUT: Final = 1.0
 
 # Error codes from the server's errors.json.
 _NO_MESSAGE: Final = 10037
+_LARGE_MESSAGE: Final = 10054
 _NAME_IN_USE: Final = 10058
 _NO_STREAM: Final = 10059
 _OTHER_STREAM: Final = 10060
@@ -54,7 +55,8 @@ _SIZE_REQUIRED: Final = 10113
 _NOT_ATOMIC: Final = 10174
 _LARGE_BATCH: Final = 10199
 _WRONG_SEQUENCE: Final = {10071, 10164}
-_FULL: Final = {10002, 10023, 10077}  # the account, the server, the stream
+_STREAM_FULL: Final = 10077
+_FULL: Final = {10002, 10023, _STREAM_FULL}  # the account, the server, the stream
 _DISABLED: Final = {10039, 10076}
 _TRANSIENT: Final = {10008, 10009, 10118, 10158, 10176, 10210}  # no leader, or a write in progress
 
@@ -72,12 +74,16 @@ class StoreFull(ApiError):
     """A storage limit is reached. On one replica, the start of a batch may have been stored."""
 
 
+class MessageTooLarge(ApiError):
+    """A message exceeds the limit that `Stream.max_message` already had."""
+
+
 class Conflict(NotExecuted):
     """A subject's last sequence is not the expected one, or can no longer be relied on."""
 
 
 class BatchTooLarge(Conflict):
-    """The server has a lower limit than `Stream.max_batch` had. Build a smaller batch."""
+    """The server has a lower limit than `Stream.max_batch` or `max_message` had. Build it again."""
 
 
 class Stored(msgspec.Struct):
@@ -130,6 +136,8 @@ class Stream:
 
     Attributes:
         max_batch: the most messages in one write, leaving room for a checkpoint.
+        max_message: the stream's limit in bytes for one message, as of the last rejection. An
+            operator can change it, so call `read_size_limit` before refusing an event.
     """
 
     def __init__(
@@ -139,6 +147,7 @@ class Stream:
         self.name = name
         self.root = root
         self.max_batch = _MAX_BATCH - 1
+        self.max_message = math.inf
         self._config: dict[str, Any] = {
             "name": name,
             "subjects": [f"{root}.>"],
@@ -252,6 +261,20 @@ class Stream:
         deadline = asyncio.get_running_loop().time() + self.connection.timeout
         response = await self.connection.request([message], deadline)
         await self._raise_if_full(msgspec.json.decode(response.data or b"{}").get("error", {}))
+
+    async def read_size_limit(self) -> float:
+        """Update and return `max_message`. No message can take all of the stream's space."""
+        config = (await self.api("STREAM.INFO"))["config"]
+        limits = config["max_msg_size"], int(config["max_bytes"] * _NEARLY_FULL)
+        self.max_message = min((one for one in limits if one > 0), default=math.inf)
+        return self.max_message
+
+    def describe_oversize(self, size: int) -> str:
+        """Explain that a message exceeds `max_message`."""
+        return (
+            f"A message of {size} bytes exceeds the {self.max_message} that the NATS stream "
+            f"{self.name} accepts. Raise its max_msg_size or max_bytes."
+        )
 
     async def is_nearly_full(self) -> bool:
         """Compare with the stream's and the account's limit. The server's is not visible."""
@@ -420,11 +443,19 @@ class Stream:
         try:
             response = await self.connection.request(_as_batch(batch_id, messages), deadline)
             error = msgspec.json.decode(response.data or b"{}").get("error", {})
-            may_be_open = error.get("err_code") in _FULL
+            may_be_open = error.get("err_code") in (*_FULL, _LARGE_MESSAGE)
             return response
         finally:
             if may_be_open:
                 self._failed_batches.append(batch_id)
+
+    async def _check_size(
+        self, messages: Sequence[Outgoing], known_limit: float, *, refused: bool
+    ) -> None:
+        """Raise `BatchTooLarge` if a size limit that was not known explains a rejection."""
+        size = max(len(one.data) for one in messages)
+        if (limit := await self.read_size_limit()) < known_limit and (refused or size > limit):
+            raise BatchTooLarge(self.describe_oversize(size))
 
     async def _raise_if_full(self, error: dict[str, Any]) -> None:
         if error.get("err_code") in _FULL:
@@ -438,14 +469,17 @@ class Stream:
 
     async def _call_once(self, messages: Sequence[Outgoing], deadline: float) -> Any:
         send = self._send_batch if len(messages) > 1 else self.connection.request
+        known_limit = self.max_message
         response = await send(messages, deadline)
         if response.data:
             result = msgspec.json.decode(response.data)
             if "error" not in result:
                 self._retry_until = math.inf
                 return result
-            await self._raise_if_full(result["error"])
             number, description = result["error"].get("err_code"), result["error"]["description"]
+            if number in (_LARGE_MESSAGE, _STREAM_FULL) and messages[0].subject[:4] != "$JS.":
+                await self._check_size(messages, known_limit, refused=number == _LARGE_MESSAGE)
+            await self._raise_if_full(result["error"])
         else:
             number, description = _NO_STREAM, "it has no leader"
         problem = f"Cannot use the NATS stream {self.name}: {description}"
@@ -460,7 +494,7 @@ class Stream:
         if number in (_NO_STREAM, _NOT_ATOMIC) or number in _TRANSIENT:
             raise NotExecuted(problem)
         self._retry_until = math.inf
-        error = ApiError(problem)
+        error = (MessageTooLarge if number == _LARGE_MESSAGE else ApiError)(problem)
         error.number = number
         raise error
 

@@ -120,13 +120,23 @@ class Appender:
         )
 
     async def append(
-        self, source: str, appends: Sequence[Append[RelayedEvent]], denied: Container[str] = ()
+        self,
+        source: str,
+        appends: Sequence[Append[RelayedEvent]],
+        denied: Container[str] = (),
+        check: Callable[[RelayedEvent], None] | None = None,
     ) -> Errors:
-        """See `CheckpointStore.append`. An event that can never be stored has ``invalid_event``."""
+        """See `CheckpointStore.append`. An event that can never be stored has ``invalid_event``.
+
+        ``check`` rejects further events by raising `InvalidEvent`.
+        """
         now_ms = int(self._clock() * 1000)
         encoded = [
             Append(
-                [self._encode(item, now_ms, denied) for item in one.items],
+                [
+                    self._encode(item, now_ms, denied, check or _check_encoding)
+                    for item in one.items
+                ],
                 one.partition,
                 one.expected,
                 one.value,
@@ -151,7 +161,11 @@ class Appender:
         )
 
     def _encode(
-        self, item: RelayedEvent, now_ms: int, denied: Container[str]
+        self,
+        item: RelayedEvent,
+        now_ms: int,
+        denied: Container[str],
+        check: Callable[[RelayedEvent], None],
     ) -> PublishRequest | PublishError:
         channel = item.channel
         if item.type is None and not is_channel_name(channel):
@@ -166,6 +180,7 @@ class Appender:
             channel=channel, type=item.type, data=item.data, idempotency_key=item.key
         )
         try:
+            check(item)
             return encode_request(event, channel, self._namespaces, now_ms, self._max_event_bytes)
         except UnknownNamespace as error:
             return PublishError(channel=channel, code="unknown_namespace", error=str(error))
@@ -301,6 +316,14 @@ def overrides(instance: object, base: type, *names: str) -> bool:
         for name in names
         if hasattr(base, name)
     )
+
+
+def _check_encoding(item: RelayedEvent) -> None:
+    """Reject bytes that would make a history unreadable. `Raw` checks only the syntax."""
+    try:
+        str(item.data, "utf-8")
+    except UnicodeDecodeError as error:
+        raise InvalidEvent("invalid_data", f"the event is not valid UTF-8: {error}") from None
 
 
 def _encode_placeholder(channel: str) -> PublishRequest:

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from tidegate.checkpoints import MAX_CHECKPOINT, Append
-from tidegate.errors import AccessDenied
+from tidegate.errors import AccessDenied, InvalidEvent
 from tidegate.gateway.access.grant import EVERYTHING
 from tidegate.gateway.appending import RelayedEvent  # noqa: TC001 - msgspec reads it
+from tidegate.gateway.cluster.presence import JOIN, LEAVE
 from tidegate.gateway.http.payloads import MAX_ITEMS
 from tidegate.stream.requests import BadInput, decoded, read_body
 from tidegate.stream.responses import json_response
@@ -70,7 +71,18 @@ class RelayRoutes:
         if grant is None:
             _check_grant(grant := await self._policy.grant(request, names))
         denied = self._policy.denied(grant, "publish", names)
-        return json_response(await gateway.appender.append(body.source, body.appends, denied))
+        errors = await gateway.appender.append(body.source, body.appends, denied, self._check_event)
+        return json_response(errors)
+
+    def _check_event(self, item: RelayedEvent) -> None:
+        """Apply the checks that the publish route makes before it encodes an event."""
+        try:
+            msgspec.json.decode(item.data)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise InvalidEvent("invalid_data", f"the event is not valid JSON: {error}") from None
+        if item.type in (JOIN, LEAVE) and self._gateway.namespaces.of(item.channel).join_leave:
+            problem = f"{item.type} is reserved where join_leave is on; use another type"
+            raise InvalidEvent("invalid_event_type", problem)
 
 
 def _check_grant(grant: Grant) -> None:

@@ -6,7 +6,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from tidegate.backends.jetstream import MESSAGE_ID, ApiError, BatchTooLarge, map_concurrently
-from tidegate.errors import BrokerUnavailable, EventBusError, TransportUnavailable
+from tidegate.errors import BrokerUnavailable, Permanent, TransportUnavailable
 from tidegate.events.dlq import deduplication_id
 
 if TYPE_CHECKING:
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 
 _DEAD_LETTER_BYTES: Final = 16 * 1024  # room for the metadata that a failure adds
+_HEADER_BYTES: Final = 512
 _BATCH_BYTES: Final = 512 * 1024
 _HAS_DUPLICATE: Final = 10201
 _UNSUPPORTED_HEADER: Final = 10177
@@ -31,29 +32,22 @@ async def store_events(
     """Return a result per frame. If all are stored, the fence's checkpoint becomes ``value``."""
     # The duplicate window outlasts a purge, and must not drop the replay that follows one.
     scope = f" {fence.checkpoint.store}" if fence else ""
-    results: list[BaseException | None] = []
-    rejected: dict[str | None, BaseException] = {}
-    queue: deque[tuple[int, Outgoing]] = deque()
-    for index, frame in enumerate(frames):
-        key = frame.envelope.key
-        message = store.build_message(frame, deduplication_id(frame.envelope) + scope)
-        if (size := len(message.data) + _DEAD_LETTER_BYTES) > store.connection.max_data:
-            rejected[key] = EventBusError(store.connection.describe_oversize(size))
-            results.append(rejected[key])
-        elif key and key in rejected:
-            results.append(rejected[key])
-        else:
-            results.append(None)
-            queue.append((index, message))
+    results: list[BaseException | None] = [None] * len(frames)
+    queue = deque(
+        (index, store.build_message(frame, deduplication_id(frame.envelope) + scope))
+        for index, frame in enumerate(frames)
+    )
     try:
         if fence and not frames:
             await fence.write(value=value)
+        queue = await _reject_oversized(store, frames, queue, results)
         while queue:
             batch = _peek_batch(queue, store.events.max_batch)
-            completes = len(batch) == len(queue) and not rejected
+            completes = len(batch) == len(queue) and not any(results)
             try:
                 await _write(store.events, batch, fence, value if completes else None)
             except BatchTooLarge:
+                queue = await _reject_oversized(store, frames, queue, results)
                 continue
             for _ in batch:
                 queue.popleft()
@@ -62,6 +56,32 @@ async def store_events(
         for index, _ in queue:
             results[index] = unavailable
     return results
+
+
+async def _reject_oversized(
+    store: Store,
+    frames: Sequence[Frame],
+    queue: deque[tuple[int, Outgoing]],
+    results: list[BaseException | None],
+) -> deque[tuple[int, Outgoing]]:
+    """Fail the events that NATS will never accept and the later ones of their keys.
+
+    Return the others.
+    """
+    stream, connection = store.events, store.connection
+    if any(len(message.data) + _HEADER_BYTES > stream.max_message for _, message in queue):
+        await stream.read_size_limit()
+    rejected: dict[str | None, BaseException] = {}
+    for index, message in queue:
+        key, size = frames[index].envelope.key, len(message.data)
+        if size + _DEAD_LETTER_BYTES > connection.max_data:
+            rejected[key] = Permanent(connection.describe_oversize(size + _DEAD_LETTER_BYTES))
+        elif size + _HEADER_BYTES > stream.max_message:
+            rejected[key] = Permanent(stream.describe_oversize(size + _HEADER_BYTES))
+        elif not key or key not in rejected:
+            continue
+        results[index] = rejected[key]
+    return deque(one for one in queue if results[one[0]] is None)
 
 
 def _peek_batch(queue: deque[tuple[int, Outgoing]], limit: int) -> list[Outgoing]:

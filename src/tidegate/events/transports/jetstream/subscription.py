@@ -14,7 +14,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from tidegate.backends.jetstream import StoreFull, digest, expire_after, map_concurrently
+from tidegate.backends.jetstream import (
+    MessageTooLarge,
+    StoreFull,
+    digest,
+    expire_after,
+    map_concurrently,
+)
 from tidegate.backends.nats import Outgoing
 from tidegate.errors import BrokerUnavailable, UnknownPayload
 from tidegate.events.codec import decode
@@ -157,8 +163,8 @@ class Subscription(GroupSubscription):
                 if len(message.data) <= self._connection.max_data:
                     try:
                         await store.events.write(message)
-                    except StoreFull as full:  # waiting would keep it full
-                        _LOG.error("Stored a dead letter without its notification. %s", full)
+                    except (StoreFull, MessageTooLarge) as refusal:  # waiting would not help
+                        _LOG.error("Stored a dead letter without its notification. %s", refusal)
         self.ack(message_id)
 
     def _build_attempt_key(self, message_id: bytes) -> str:

@@ -37,7 +37,12 @@ class _Event(msgspec.Struct):
     body: msgspec.Raw
     key_subject: str | None
     size: int
+    ordered: bool  # it must not be stored after an earlier event of its channel has failed
     result: asyncio.Future[PublishResult | PublishError]
+
+
+class _Oversized(Exception):
+    """The stream will never accept the only event of a batch."""
 
 
 class _Batch(msgspec.Struct):
@@ -60,7 +65,7 @@ class BatchPublisher:
         self._workers = self._queued_bytes = 0
 
     def submit(
-        self, request: PublishRequest, oversize_code: str = "broker_error"
+        self, request: PublishRequest, *, ordered: bool = False
     ) -> asyncio.Future[PublishResult | PublishError]:
         """Queue an event and return its future result."""
         result: asyncio.Future[PublishResult | PublishError] = self._loop.create_future()
@@ -68,13 +73,13 @@ class BatchPublisher:
             result.set_result(build_error(request, "too many events are waiting for NATS"))
             return result
         try:
-            event = self._prepare(request, result)
+            event = self._prepare(request, result, ordered=ordered)
         except (ValueError, OverflowError) as error:
             result.set_result(build_error(request, str(error), code="broker_error"))
             return result
         if event.size > self._store.connection.max_data:
             problem = self._store.connection.describe_oversize(event.size)
-            result.set_result(build_error(request, problem, code=oversize_code))
+            result.set_result(_build_size_error(event, problem))
             return result
         self._queued_bytes += event.size
         if request.channel in self._queues:
@@ -94,7 +99,7 @@ class BatchPublisher:
         rejected: dict[str, asyncio.Future[PublishResult | PublishError]] = {}
         results = []
         for request in requests:
-            results.append(rejected.get(request.channel) or self.submit(request, "event_too_large"))
+            results.append(rejected.get(request.channel) or self.submit(request, ordered=True))
             if results[-1].done():
                 rejected[request.channel] = results[-1]
         return [await result for result in results]
@@ -105,11 +110,15 @@ class BatchPublisher:
             self._fail(self._queues.pop(self._ready.pop()), problem, certain=True)
 
     def _prepare(
-        self, request: PublishRequest, result: asyncio.Future[PublishResult | PublishError]
+        self,
+        request: PublishRequest,
+        result: asyncio.Future[PublishResult | PublishError],
+        *,
+        ordered: bool,
     ) -> _Event:
         body, key, store = encode_event(request), request.idempotency_key, self._store
         subject = None if key is None else f"{store.subject('key', request.channel)}.{digest(key)}"
-        return _Event(request, body, subject, len(body) + _OVERHEAD, result)
+        return _Event(request, body, subject, len(body) + _OVERHEAD, ordered, result)
 
     async def _work(self) -> None:
         try:
@@ -126,8 +135,14 @@ class BatchPublisher:
                 break
             size += queue[0].size
             batch.events.append(queue.popleft())
+        results: Sequence[PublishResult | PublishError]
         try:
             results = await self._store.retry(channel, partial(self._append, channel, batch))
+        except _Oversized as error:
+            results = [_build_size_error(batch.events[0], str(error))]
+            held = [event for event in queue if event.ordered]
+            self._fail(held, "an earlier event of the channel failed", certain=True)
+            queue = self._queues[channel] = deque(event for event in queue if not event.ordered)
         except BaseException as error:
             problem = str(error) or "the publish was interrupted"
             self._fail(batch.events, problem, certain=isinstance(error, NotExecuted))
@@ -139,9 +154,9 @@ class BatchPublisher:
                 raise
             return
         self._queued_bytes -= sum(event.size for event in batch.events)
-        for event, result in zip(batch.events, results, strict=True):
+        for index, event in enumerate(batch.events):
             if not event.result.done():
-                event.result.set_result(result)
+                event.result.set_result(results[index])
         if queue:
             self._ready.append(channel)
         else:
@@ -149,8 +164,7 @@ class BatchPublisher:
 
     async def _append(self, channel: str, batch: _Batch, conflicts: int) -> list[PublishResult]:
         store = self._store
-        while len(batch.events) >= store.stream.max_batch:
-            self._queues[channel].appendleft(batch.events.pop())
+        await self._fit(channel, batch.events)
         cached = None if conflicts else await store.begin_cached(channel)
         state = cached or await store.begin(channel)
         if batch.generation != store.stream.generation:
@@ -181,6 +195,15 @@ class BatchPublisher:
             return await self._append(channel, batch, 1)
         return results
 
+    async def _fit(self, channel: str, events: list[_Event]) -> None:
+        """Return the events that exceed the stream's limits to the queue, or raise `_Oversized`."""
+        stream, size = self._store.stream, sum(event.size for event in events)
+        while len(events) > 1 and (len(events) >= stream.max_batch or size > stream.max_message):
+            size -= events[-1].size
+            self._queues[channel].appendleft(events.pop())
+        if size > stream.max_message and size > await stream.read_size_limit():
+            raise _Oversized(stream.describe_oversize(size))
+
     async def _load_keys(self, channel: str, batch: _Batch) -> None:
         by_record: dict[int, list[tuple[Stored, PublishResult]]] = {}
 
@@ -210,3 +233,8 @@ class BatchPublisher:
             self._queued_bytes -= event.size
             if not event.result.done():
                 event.result.set_result(build_error(event.request, problem, certain=certain))
+
+
+def _build_size_error(event: _Event, problem: str) -> PublishError:
+    code = "event_too_large" if event.ordered else "broker_error"
+    return build_error(event.request, problem, code=code)

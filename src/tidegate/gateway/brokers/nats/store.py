@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from tidegate.backends.jetstream import EXPECTED, ROLLUP, Conflict, Stream, escape, expire_after
+from tidegate.backends.jetstream import (
+    EXPECTED,
+    ROLLUP,
+    Conflict,
+    StoreFull,
+    Stream,
+    escape,
+    expire_after,
+)
 from tidegate.backends.jetstream_checkpoints import Checkpoints
 from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
@@ -210,6 +218,16 @@ class ChannelStore:
             await self.commit(channel, state, extra=[tombstone])
             return state.head
 
+        if not self.connection.full:
+            with suppress(StoreFull):
+                return await self.retry(channel, attempt)
+        # There is no room for the record that replaces the log. If none is written after the purge,
+        # nodes still find a new epoch when they next compare heads.
+        generation = self.stream.generation
+        if last := await self.read(channel):
+            self._cache.pop(channel, None)
+            for kind in "snapshot", "log":
+                await self.stream.purge(self.subject(kind, channel), last.seq + 1, generation)
         return await self.retry(channel, attempt)
 
     async def put_snapshot(
