@@ -5,7 +5,7 @@ services:
     build:
       context: ../..
       dockerfile: examples/deploy/Dockerfile
-    command: ["serve", "--broker", "redis://redis:6379", "--workers", "2"]
+    command: ["serve", "--broker", "redis://redis:6379", "--workers", "2", "--wait", "60"]
     environment:
       TIDEGATE_TOKEN: ${TIDEGATE_TOKEN:?set it to a random secret}
     ports:

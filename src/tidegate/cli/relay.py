@@ -7,6 +7,7 @@ from tidegate.cli.operations import ConfigOption, UrlOption, load_database_confi
 from tidegate.cli.service import (
     MetricsHostOption,
     MetricsPortOption,
+    WaitOption,
     configure_logging,
     run_service,
 )
@@ -18,6 +19,7 @@ def relay(
     url: UrlOption = None,
     metrics_port: MetricsPortOption = None,
     metrics_host: MetricsHostOption = "127.0.0.1",
+    wait: WaitOption = 0,
 ) -> None:
     """Forward committed outbox rows to their transports until SIGINT or SIGTERM.
 
@@ -34,4 +36,4 @@ def relay(
         if not any(route.relay for route in bus.inspector.routes):
             raise CommandFailed("No route uses the outbox. Pass the application's --config.", 2)
         mark_standalone(bus)
-        run_service(bus, "The outbox relay is running.", metrics_host, metrics_port)
+        run_service(bus, "The outbox relay is running.", metrics_host, metrics_port, wait=wait)

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import typer
 
 from tidegate.cli.console import CommandFailed, as_usage_error, write_line
+from tidegate.cli.service import WaitOption  # noqa: TC001 - typer reads the hints
 from tidegate.config import load_config
 from tidegate.config.secrets import strip_file_artifacts
 from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra, ServeError
@@ -127,6 +128,7 @@ def serve(
             help="Allowed CORS origin, such as https://example.org; repeatable.",
         ),
     ] = None,
+    wait: WaitOption = 0,
     log_format: Annotated[
         Literal["text", "json"],
         typer.Option(envvar="TIDEGATE_LOG_FORMAT", help="Plain text, or one JSON object per line."),
@@ -163,6 +165,7 @@ def serve(
         "tls_key": tls_key,
         "http2": http2 or None,
         "pid_file": pid_file,
+        "wait": wait,
         "allow_origins": tuple(allow_origin) if allow_origin else None,
     }
     given = {name: value for name, value in flags.items() if value is not None}

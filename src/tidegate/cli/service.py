@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate.backends.startup import start_when_reachable
 from tidegate.cli.console import CommandFailed, write_line
 
 if TYPE_CHECKING:
@@ -23,6 +24,12 @@ MetricsPortOption = Annotated[
     typer.Option(min=1, max=65535, help="Serve /metrics, /healthz and /readyz on this port."),
 ]
 MetricsHostOption = Annotated[str, typer.Option(help="The address for --metrics-port.")]
+WaitOption = Annotated[
+    float,
+    typer.Option(
+        min=0, metavar="SECONDS", help="How long to wait at startup for an unreachable backend."
+    ),
+]
 
 
 def configure_logging() -> None:
@@ -33,7 +40,13 @@ def configure_logging() -> None:
 
 
 def run_service(
-    bus: EventBus, banner: str, host: str, port: int | None, shutdown_timeout: float = 10.0
+    bus: EventBus,
+    banner: str,
+    host: str,
+    port: int | None,
+    shutdown_timeout: float = 10.0,
+    *,
+    wait: float = 0.0,
 ) -> None:
     """Run until SIGINT or SIGTERM. A second signal cancels the running handlers."""
     running = threading.Event()
@@ -52,7 +65,7 @@ def run_service(
         tick()
         try:
             with suppress(asyncio.CancelledError):
-                await bus.start()
+                await start_when_reachable(bus.start, monotonic() + wait)
                 running.set()
                 write_line(banner)
                 await asyncio.Event().wait()

@@ -14,6 +14,7 @@ from tidegate.cli.console import CommandFailed
 from tidegate.cli.service import (
     MetricsHostOption,
     MetricsPortOption,
+    WaitOption,
     configure_logging,
     run_service,
 )
@@ -33,6 +34,8 @@ def worker(
     ] = "10s",
     metrics_port: MetricsPortOption = None,
     metrics_host: MetricsHostOption = "127.0.0.1",
+    *,
+    wait: WaitOption = 0,
 ) -> None:
     """Run an application's event handlers until SIGINT or SIGTERM.
 
@@ -48,7 +51,7 @@ def worker(
         raise CommandFailed(f"{target} has no handlers. Import their modules in that module.", 2)
     lines = [f"  {s.pattern} -> {s.name} (group {s.group or 'none'})" for s in bus.subscriptions]
     banner = "\n".join(["The worker is running.", *lines])
-    run_service(bus, banner, metrics_host, metrics_port, seconds)
+    run_service(bus, banner, metrics_host, metrics_port, seconds, wait=wait)
 
 
 def _load_bus(target: str) -> EventBus:

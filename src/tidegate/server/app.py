@@ -135,7 +135,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         async with (
             PeriodicTask(digest, DIGEST_SECONDS),
             sessions if settings.workers == 1 else nullcontext(),
-            events.run(gateway),
+            events.run(gateway, app.state.is_stopping),
             dashboard.run(),
             scrapes,
         ):
@@ -164,6 +164,7 @@ def create_app(settings: ServerSettings) -> Starlette:
     app.state.gateway = gateway
     app.state.metrics = all_metrics
     app.state.worker = 0
+    app.state.is_stopping = lambda: False  # `serve` replaces it
     app.state.bus = events.bus
     app.state.drain = drain
     app.state.fast_path = FastPath(

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
+from tidegate.backends.startup import start_when_reachable
 from tidegate.config import Config
+from tidegate.errors import ServeError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from tidegate.events import EventBus, Route
     from tidegate.gateway import Gateway
@@ -22,12 +25,17 @@ if TYPE_CHECKING:
 
 
 _STOP_TIMEOUT: Final = 10.0
+_SIGNAL_POLL: Final = 0.1
 # Gateway callback: event type, payload field.
 _PRESENCE_EVENTS: Final = {
     "on_channel_occupied": ("tidegate.channel.occupied", "channel"),
     "on_channel_vacated": ("tidegate.channel.vacated", "channel"),
     "on_user_offline": ("tidegate.user.offline", "user"),
 }
+
+
+class StartInterrupted(ServeError):
+    """A stop signal arrived while the server was waiting for a backend."""
 
 
 class ServerEvents:
@@ -49,6 +57,7 @@ class ServerEvents:
         transports = settings.events.transports
         durable = transports.outbox, transports.redis_stream, transports.jetstream
         self._enabled = any(one.enabled for one in durable)
+        self._wait = settings.wait
         self._started = asyncio.Event()
         self.bus: EventBus | None = None
         self.readings: list[Readings] = []
@@ -82,16 +91,50 @@ class ServerEvents:
         gateway.stream_inspector = self.bus.stream_inspector
 
     @asynccontextmanager
-    async def run(self, gateway: Gateway) -> AsyncIterator[None]:
+    async def run(self, gateway: Gateway, is_stopping: Callable[[], bool]) -> AsyncIterator[None]:
         """Run both. The relay stops first; the bus stops last, for the final presence events."""
-        async with AsyncExitStack() as after_gateway, gateway, AsyncExitStack() as before_gateway:
+        start = partial(self._start, deadline=monotonic() + self._wait, is_stopping=is_stopping)
+        async with AsyncExitStack() as stopped_last, AsyncExitStack() as stopped_first:
+            await start(partial(stopped_first.enter_async_context, gateway))
             if self.bus is not None:
-                await after_gateway.enter_async_context(self.bus)
+                await start(partial(stopped_last.enter_async_context, self.bus))
                 self._started.set()
                 for transport in self.bus.transports.values():
                     if transport.capabilities.relays and hasattr(transport, "stop_relay"):
-                        before_gateway.push_async_callback(transport.stop_relay, _STOP_TIMEOUT)
+                        stopped_first.push_async_callback(transport.stop_relay, _STOP_TIMEOUT)
             yield
+
+    async def _start(
+        self,
+        start: Callable[[], Awaitable[object]],
+        *,
+        deadline: float,
+        is_stopping: Callable[[], bool],
+    ) -> None:
+        """Wait for a backend until a stop signal. uvicorn only sets a flag during startup."""
+        if not self._wait:
+            await start()
+            return
+        loop, scope = asyncio.get_running_loop(), asyncio.timeout(None)
+        timer: asyncio.TimerHandle
+
+        def poll() -> None:
+            nonlocal timer
+            if is_stopping():
+                scope.reschedule(0)
+            else:
+                timer = loop.call_later(_SIGNAL_POLL, poll)
+
+        timer = loop.call_later(_SIGNAL_POLL, poll)
+        try:
+            async with scope:
+                await start_when_reachable(start, deadline)
+        except Exception:
+            if scope.expired():
+                raise StartInterrupted("The server was stopped during startup.") from None
+            raise
+        finally:
+            timer.cancel()
 
     def _find_route(self, event_type: str) -> Route | None:
         """Return the route of a presence event, if it leads out of this process."""

@@ -20,6 +20,7 @@ from tidegate.errors import MissingExtra, ServeError, TidegateError
 from tidegate.gateway.addresses import LOOPBACK
 from tidegate.pid_file import held_pid_file
 from tidegate.server.app import create_app
+from tidegate.server.events import StartInterrupted
 from tidegate.server.supervisor import Supervisor
 from tidegate.server.tls import tls_options
 from tidegate.stream import DetachProtocol
@@ -109,7 +110,9 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
             return run(on_started, supervisor=supervisor)
 
         # One second less, so that `tidegate drain` sees the exit within the promised time.
-        Supervisor(run_worker, settings.workers, stop_seconds=within - 1).run(on_ready)
+        Supervisor(
+            run_worker, settings.workers, stop_seconds=within - 1, wait_seconds=settings.wait
+        ).run(on_ready)
         return 0
 
 
@@ -129,6 +132,7 @@ def _run(
     possible = HAS_EPOLL and not encryption
     fast_path = getattr(application.state, "fast_path", None) if possible else None
     server = Server(config, fast_path, on_started, supervisor)
+    application.state.is_stopping = lambda: server.should_exit
     with ExitStack() as stack:
         stack.enter_context(_stopped_by_signals(server))
         stack.enter_context(app.hide_startup_noise())
@@ -141,6 +145,8 @@ def _run(
         except SystemExit:
             # uvicorn exits when lifespan startup fails. Older versions just return.
             _log.debug("uvicorn did not start", exc_info=True)
+    if isinstance(app.failure, StartInterrupted):
+        return 0
     if app.failure is not None:
         raise app.failure
     if server.failure is not None:

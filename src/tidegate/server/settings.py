@@ -71,6 +71,8 @@ class ServerSettings:
     """The event bus whose outbox this server relays."""
     namespaces: tuple[Namespace, ...] = ()
     """Channel options by namespace. If empty, all channels use the defaults."""
+    wait: float = 0.0
+    """Seconds to wait at startup for a broker or database that is unreachable."""
 
     def __post_init__(self) -> None:
         """Validate the settings."""

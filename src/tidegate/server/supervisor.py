@@ -41,9 +41,13 @@ class Supervisor:
             replaced if that loop then stops running.
         count: the number of workers.
         stop_seconds: how long workers may drain before they are killed.
+        wait_seconds: how long they may wait for a backend, on top of the time for starting.
     """
 
-    def __init__(self, run_worker: RunWorker, count: int, *, stop_seconds: float) -> None:
+    def __init__(
+        self, run_worker: RunWorker, count: int, *, stop_seconds: float, wait_seconds: float = 0.0
+    ) -> None:
+        self._start_seconds = _START_SECONDS + wait_seconds
         self._run_worker = run_worker
         self._count = count
         self._stop_seconds = stop_seconds
@@ -73,7 +77,7 @@ class Supervisor:
         serving = False
         while not self._signals:
             for index, worker in enumerate(self._workers):
-                failure = worker.poll()
+                failure = worker.poll(self._start_seconds)
                 if failure is None or self._signals:
                     continue
                 if not serving:
@@ -132,7 +136,7 @@ class _Worker:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    def poll(self) -> TidegateError | None:
+    def poll(self, start_seconds: float) -> TidegateError | None:
         """Update `ready`, and return the cause if the process has exited."""
         code = self.process.exitcode
         with suppress(EOFError):
@@ -143,8 +147,8 @@ class _Worker:
         if code is not None:
             cause = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
             return self.failure or ServeError(f"{name} {cause}")
-        if not self.ready and time.monotonic() > self.started_at + _START_SECONDS:
-            self.failure = ServeError(f"{name} did not start within {_START_SECONDS:g} s")
+        if not self.ready and time.monotonic() > self.started_at + start_seconds:
+            self.failure = ServeError(f"{name} did not start within {start_seconds:g} s")
             self.process.kill()
         # Polls are counted, not seconds, so that resuming a paused container kills no worker.
         self._silent_polls += 1
