@@ -22,7 +22,7 @@ from tidegate.events.transports.relay_target import Entry
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from tidegate.checkpoints import Checkpoint
@@ -71,6 +71,9 @@ class Appender(Sender):
         self._progress = Progress("", "", 0, {})
         self._partitions = Partitions(transport, "outbox", self._timeout)
         self._repair_limit = _REPAIR_ENTRIES
+        # Stored but unrecorded entries that differ from the row with their id. Either middleware
+        # changed them, and sending the row again matches them, or a restore has reused the id.
+        self._doubtful: set[bytes] = set()
         self.reset("")
 
     @property
@@ -93,6 +96,7 @@ class Appender(Sender):
             await self._load(journal)
             if behind := await self._compare(journal):
                 await self._resend(journal, behind)
+            await self._check_partition_count(journal)
         if self.has_channels and (first := self._progress.partitions.get(0)):
             if not self._partitions.checkpoints:
                 await self._note_absence(journal, first)
@@ -140,7 +144,10 @@ class Appender(Sender):
         return self._journal.write(progress, batch)
 
     def drained(self) -> None:
-        """Stop listing the entries of rows that were purged."""
+        """Stop listing the entries of rows that were purged, or lost in a restore."""
+        if any(self._doubtful & left for left in self._partitions.unrecorded.values()):
+            self._report_rewind()
+        self._doubtful = set()
         self._partitions.unrecorded.clear()
 
     async def _deliver(
@@ -187,6 +194,21 @@ class Appender(Sender):
         self._progress = progress
         self._partitions = Partitions(self._transport, progress.source, self._timeout)
 
+    async def _check_partition_count(self, journal: Journal) -> None:
+        """After a change of broker, send nothing until the first partition has been compared.
+
+        A broker with one partition journals all channels there, so only that partition's checkpoint
+        shows what the others have missed.
+        """
+        checkpoints, first = self._partitions.checkpoints, self._progress.partitions.get(0)
+        if not checkpoints or first is None or first.count == len(checkpoints):
+            return
+        if checkpoints[0] is not None:
+            first.count = len(checkpoints)
+            await journal.save(self._lease_id, self._progress)
+        elif first.count:
+            raise TransportUnavailable("the broker has changed, and its first shard is unreachable")
+
     async def _note_absence(self, journal: Journal, first: Partition) -> None:
         """Record that events now go to another broker, which keeps no checkpoints."""
         if first.absence:
@@ -224,7 +246,7 @@ class Appender(Sender):
         found: dict[int, Checkpoint] = {i: c for i, c in enumerate(partitions.checkpoints) if c}
         positions = {i: Position.parse(c.completed) for i, c in found.items() if c.completed}
         newest = max((one.batch for one in positions.values()), default=0)
-        if restored := newest > progress.batch + 1:
+        if restored := await self._is_rewound(journal, positions.values()):
             progress.batch = newest
         behind, new, emptied = {}, {}, []
         for index, checkpoint in found.items():
@@ -249,15 +271,34 @@ class Appender(Sender):
         if msgspec.msgpack.encode(progress) != before:
             await journal.save(self._lease_id, progress)
         if restored:
-            self._counts["outbox_database_rewinds", self._target] += 1
-            _LOG.error(
-                "%s has events that the database does not remember sending, so the database was "
-                "restored or failed over. Clients and handlers may have seen changes that it lost.",
-                self._target,
-            )
+            self._report_rewind()
         if new:
             await partitions.advance(new)
         return behind
+
+    async def _is_rewound(self, journal: Journal, positions: Iterable[Position]) -> bool:
+        """Return whether the target has batches that the database has lost.
+
+        One batch beyond the journal is normal after a crash or timeout. Its rows then still exist.
+        """
+        last = self._progress.batch
+        ahead = [one for one in positions if one.batch > last]
+        if any(one.batch > last + 1 or one.digest is None for one in ahead):
+            return True
+        if not ahead:
+            return False
+        stored = set().union(*(one._replace(carried=b"").listed() for one in ahead))
+        absent, changed = await journal.trace(stored, last)
+        self._doubtful = set() if absent else changed
+        return bool(absent)
+
+    def _report_rewind(self) -> None:
+        self._counts["outbox_database_rewinds", self._target] += 1
+        _LOG.error(
+            "%s has events that the database does not remember sending, so the database was "
+            "restored or failed over. Clients and handlers may have seen changes that it lost.",
+            self._target,
+        )
 
     async def _report_empty(self, journal: Journal, base: int) -> None:
         self._counts["outbox_target_resets", self._target] += 1

@@ -71,6 +71,8 @@ class Partition(msgspec.Struct, array_like=True):
         digest: of that batch's checkpoint.
         absence: in the first partition, a random number from when a broker without checkpoints
             took this store's place, until the gaps for that time are stored.
+        count: in the first partition, how many partitions the broker had at the last comparison
+            that included this one; 0 if unknown.
     """
 
     store: str
@@ -78,6 +80,7 @@ class Partition(msgspec.Struct, array_like=True):
     batch: int
     digest: int = 0
     absence: int = 0
+    count: int = 0
 
 
 class Progress(msgspec.Struct):
@@ -189,6 +192,34 @@ class Journal:
                     await search(table, table.c.event_id.in_(ids), recent=recent)
         return found
 
+    @unit_of_work
+    async def trace(self, fingerprints: set[bytes], batch: int) -> tuple[set[bytes], set[bytes]]:
+        """Look for the rows of entries that a target stored after a batch, the journal's last.
+
+        Return the entries whose row does not exist, and those whose row id has other contents.
+        """
+        outbox, history = self._tables.outbox, self._tables.history
+        ids, journal = {one: int.from_bytes(one[:4]) for one in fingerprints}, self._tables.journal
+        async with self._database.connect() as connection:
+            # A fingerprint has the low 32 bits of the id.
+            last = await connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
+            wanted = {last - (last - one) % 2**32 for one in ids.values()}
+            query = sa.select(*outbox.c["id", "channels", "frame"]).where(outbox.c.id.in_(wanted))
+            rows = (await connection.execute(query)).all()
+            present = {row.id % 2**32 for row in rows}
+            unknown = fingerprints - _list_fingerprints(rows)
+            absent = {one for one in unknown if ids[one] not in present}
+            if not absent:
+                return absent, unknown
+            # A relay without checkpoints may have completed them. The history has other ids.
+            recorded = sa.select(journal.c.sent_at).where(self._own, journal.c.batch == batch)
+            query = sa.select(*history.c["id", "channels", "frame"]).limit(CHUNK)
+            if since := await connection.scalar(recorded):
+                query = query.where(history.c.completed_at > since)
+            rows = (await connection.execute(query.order_by(history.c.completed_at))).all()
+        completed = {one[4:] for one in _list_fingerprints(rows)}
+        return {one for one in absent if one[4:] not in completed}, unknown - absent
+
     async def list_channels(self, batch: int) -> AsyncIterator[set[str]]:
         """Yield, a page at a time, the channels of rows that may have been sent after a batch."""
         outbox, history = self._tables.outbox, self._tables.history
@@ -225,6 +256,17 @@ class Journal:
     def _insert(self, *conditions: sa.ColumnElement[bool]) -> sa.Insert:
         journal = self._tables.journal
         return journal.insert().from_select(list(journal.c), self._new_batch.where(*conditions))
+
+
+def _list_fingerprints(rows: Sequence[Any]) -> set[bytes]:
+    """Return the fingerprints of all events and gaps that rows can become."""
+    found = set()
+    for row in rows:
+        checksum = zlib.crc32(row.frame)
+        for channel in "", *row.channels.split():
+            for size in 0, len(row.frame):
+                found.add(Sent(row.id, "", checksum, size, channel).fingerprint())
+    return found
 
 
 def _columns(progress: Progress) -> dict[str, Any]:

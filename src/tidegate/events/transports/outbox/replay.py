@@ -112,7 +112,7 @@ class Replay:
                 yield rows, finished
 
     async def _load(self, page: list[_Delivery]) -> dict[_Delivery, Any]:
-        found = {}
+        found: dict[_Delivery, Any] = {}
         outbox, history = self._tables.outbox, self._tables.history
         for table in outbox, history:
             if own := {one.id: one for one in page if one.completed == (table is history)}:
