@@ -13,13 +13,14 @@ from alembic.autogenerate import compare_metadata, produce_migrations, render_py
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy.orm import Session
+from typer.testing import CliRunner
 
 import tidegate.live.schema
 from tests.live.helpers import item, on_postgres, take_events
 from tidegate import Gateway, Live
+from tidegate.cli.db import db
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql import outbox_metadata, upgrade
-from tidegate.events.sql.migrations import build_drop_sql
 
 FUNCTIONS = sa.text("""
 SELECT (SELECT count(*) FROM pg_proc WHERE starts_with(proname, 'tidegate_'))
@@ -159,9 +160,10 @@ def test_check_is_clean_after_db_upgrade(engine, models, database_url):
 
 def test_uninstall_by_hand(live, engine, models):
     sa.Table("tidegate_notes", sa.MetaData(), sa.Column("id", sa.Integer)).create(engine)
+    script = CliRunner().invoke(db, ["sql", "--dialect", engine.dialect.name, "--drop"]).stdout
     for _ in range(2):
         with engine.begin() as connection:
-            for statement in build_drop_sql(engine.dialect.name).split(";")[:-1]:
+            for statement in script.split(";")[:-1]:
                 connection.exec_driver_sql(statement)
         assert list_leftovers(engine) == (["items", "tidegate_notes", "users"], 0)
 
