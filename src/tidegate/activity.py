@@ -58,8 +58,8 @@ class Activity:
 
     Attributes:
         awake: whether streams may be admitted.
-        parts: in the order in which they wake. They fall asleep in the reverse order.
-        relays: how many of them are relays. Without one, the process never sleeps.
+        parts: the gateway's, in the order in which they wake.
+        relays: they wake last, and fall asleep first. Without one, the process never sleeps.
         uses: functions that return whether something, such as a stream, is using the process.
     """
 
@@ -68,19 +68,23 @@ class Activity:
     ) -> None:
         self._start_task = start_task
         self._holds = 0  # open `keep_awake` blocks
+        self.awake = True
+        self.relays: list[Sleeper] = []
         self.reset()
 
     def reset(self) -> None:
-        """Start awake and without parts, possibly in another event loop."""
-        self.awake = True
+        """Drop the parts of a gateway that starts again, possibly in another event loop."""
         self.parts: list[Sleeper] = []
-        self.relays = 0
         self.uses: list[Callable[[], object]] = [lambda: self._holds]
         self._task: asyncio.Task[None] | None = None
         self._used = asyncio.Event()  # set by any use since the task started
         self._attempted = asyncio.Event()  # set and replaced after each attempt to wake
         self._problem: str | None = None  # why the last attempt failed
         self.touch()
+        if not self.relays:
+            self.awake = True
+        elif not self.awake:  # they have outlived the gateway
+            self._task = self._start_task(self._wake_up, "wake")
 
     def touch(self) -> None:
         """Note a use. A sleeping process starts to wake."""
@@ -129,13 +133,16 @@ class Activity:
             return
         self.awake, self._problem = False, None
         try:
-            for part in self.parts[::-1]:
+            for part in reversed(self.parts + self.relays):
                 await part.sleep()
         except Exception as error:  # noqa: BLE001 - the parts' own jobs report a lasting fault
             _LOG.debug("Cannot sleep: %r", error, exc_info=not isinstance(error, TidegateError))
         else:
             _LOG.debug("Unused, so sleeping for up to %.0f s.", seconds)
             await wait_for_event(self._used, seconds)
+        await self._wake_up()
+
+    async def _wake_up(self) -> None:
         while not await self._try_to_wake():  # noqa: ASYNC110
             await asyncio.sleep(_RETRY)
         _LOG.debug("Awake.")
@@ -144,7 +151,7 @@ class Activity:
     async def _plan_sleep(self) -> float:
         seconds = MAX_SLEEP
         try:
-            for part in self.parts.copy():
+            for part in self.parts + self.relays:
                 if not (seconds := min(seconds, await part.plan_sleep())):
                     break
         except TidegateError:  # a process with a fault stays awake, to report and repair it
@@ -153,8 +160,8 @@ class Activity:
 
     async def _try_to_wake(self) -> bool:
         try:
-            for part in self.parts.copy():
-                if part in self.parts:  # it may have stopped meanwhile
+            for part in self.parts + self.relays:
+                if part in self.parts + self.relays:  # it may have stopped meanwhile
                     await part.wake()
             self.awake = True
         except Exception as error:  # noqa: BLE001 - tried again

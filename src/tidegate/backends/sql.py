@@ -10,7 +10,7 @@ import asyncio
 import importlib.util
 import logging
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
@@ -38,6 +38,7 @@ from tidegate.backends.sql_watchdog import PROBE_TIMEOUT, SILENT, Watchdog
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Coroutine, Sequence
+    from contextlib import AbstractAsyncContextManager
 
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -200,7 +201,11 @@ class Database:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT
         try:
-            async with asyncio.timeout_at(deadline), _borrow(engine) as connection:
+            async with (
+                asyncio.timeout_at(deadline),
+                self.take_turn(),
+                _borrow(engine) as connection,
+            ):
                 # The final rollback is shielded from cancellation, and so from the timeout.
                 raw = (await connection.get_raw_connection()).dbapi_connection
                 watchdog = loop.call_at(deadline + _CANCEL_TIMEOUT, self._abort, raw)
@@ -215,6 +220,10 @@ class Database:
         finally:
             if watchdog is not None:
                 watchdog.cancel()
+
+    def take_turn(self) -> AbstractAsyncContextManager[None]:
+        """Return the context around each use of a connection, in which a subclass limits them."""
+        return nullcontext()
 
     def translate(self, error: Exception) -> SchemaMismatch | DatabaseUnavailable:
         """Return the Tidegate error for a driver's error."""

@@ -14,6 +14,7 @@ from tidegate.backends.sql_watchdog import Watch
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
+    from sqlalchemy.pool import PoolProxiedConnection
 
     from tidegate.backends.sql_watchdog import Watchdog
 
@@ -47,7 +48,10 @@ def watch_engine(engine: sa.Engine, watchdog: Watchdog) -> None:
         if watch.needs_ping():
             try:
                 with watch:
-                    dialect.do_ping(connection)
+                    if dialect.driver == "asyncpg":  # its ping takes three round trips
+                        connection.run_async(lambda driver: driver.execute("SELECT 1"))
+                    else:
+                        dialect.do_ping(connection)
             except Exception as error:
                 raise sa.exc.DisconnectionError from error
         watch.end()
@@ -91,6 +95,12 @@ def get_watch(connection: Any) -> Watch | None:
         return None if connection.invalidated or connection.closed else connection.info.get(_ACTIVE)
     except (AttributeError, NotImplementedError):  # SQLAlchemy is still connecting
         return None
+
+
+def get_pooled_watch(pooled: PoolProxiedConnection) -> Watch:
+    """Return the watch of a raw connection from one of Tidegate's own engines."""
+    watch: Watch = pooled.info[_ACTIVE]
+    return watch
 
 
 def is_read_only(error: BaseException) -> bool:

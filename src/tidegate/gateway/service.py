@@ -294,6 +294,7 @@ class GatewayService:
     ) -> list[PublishResult | PublishError]:
         """Publish requests from `encode` and return their results in order."""
         self._check_running()
+        self.node.activity.touch()
         try:
             results = await publish_all(
                 self._broker, requests, pacer=self._pacer, prepare=self.node.expecting(requests)
@@ -534,6 +535,7 @@ class GatewayService:
     def _check(self, name: str) -> None:
         self.namespaces.of(checked_name(name))
         self._check_running()
+        self.node.activity.touch()
 
 
 def _choose_subject(token_id: object, user: object) -> tuple[str, str]:

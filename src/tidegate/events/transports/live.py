@@ -47,6 +47,7 @@ from tidegate.gateway.publishing import Publishable, publish_all
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from tidegate.activity import Activity
     from tidegate.checkpoints import Checkpoint
     from tidegate.client import Publisher
     from tidegate.events.transports.base import (
@@ -183,6 +184,16 @@ class LiveTransport(RelayTarget):
         """See `RelayTarget.direct_store`."""
         appender = self._appender
         return appender.store if isinstance(appender, Appender) else None
+
+    @property
+    def activity(self) -> Activity | None:
+        """See `RelayTarget.activity`."""
+        return None if self._gateway is None else self._gateway.node.activity
+
+    @property
+    def is_shared(self) -> bool:
+        """See `RelayTarget.is_shared`."""
+        return self._gateway is None or self._gateway.node.broker.capabilities.shared
 
     async def identify(self) -> str:
         """Return the id of a shared broker's store, or else of the running gateway."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 
 from tidegate.checkpoints import CheckpointStore
 from tidegate.events.transports.base import Frame  # noqa: TC001 - msgspec reads the annotations
+
+if TYPE_CHECKING:
+    from tidegate.activity import Activity
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
@@ -38,6 +41,16 @@ class RelayTarget(CheckpointStore[Entry, BaseException | None]):
     def direct_store(self) -> object:
         """The store in this process that `append` writes to, if any."""
         return None
+
+    @property
+    def activity(self) -> Activity | None:
+        """That of the gateway in this process that `append` writes to, if any."""
+        return None
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the clients also get the events that other processes append."""
+        return True
 
     async def identify(self) -> str:
         """Return an id that all processes with the same destination get; empty if unknown."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Self
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-from tidegate.errors import AccessDenied
+from tidegate.errors import AccessDenied, BrokerUnavailable
 from tidegate.gateway.access.api_keys import ApiKeys
 from tidegate.gateway.access.credentials import bearer_of, cookie_of, ticket_of
 from tidegate.gateway.access.grant import Grant
@@ -84,6 +84,7 @@ class Access:
         revocations: the revoked tokens and users.
         leeway: seconds for which a token is still accepted after its ``exp``.
         warn_if_open: log a warning on the next request that is admitted without credentials.
+        prepare: set while the revocations may be outdated. No request is granted before it returns.
     """
 
     def __init__(
@@ -112,6 +113,7 @@ class Access:
         self.revocations = Revocations(clock=clock)
         self.leeway = 0.0 if tokens is None else tokens.leeway
         self.warn_if_open = False
+        self.prepare: Callable[[], Awaitable[None]] | None = None
 
     async def __aenter__(self) -> Self:
         return self
@@ -131,6 +133,8 @@ class Access:
         Raises:
             AccessDenied: the credentials are invalid or missing (`NoCredentials`).
         """
+        if self.prepare is not None:
+            return None
         grant: Grant | None = scope.get(GRANT)
         if grant is None:
             grant = self._resolve_once(scope, channels)
@@ -143,6 +147,12 @@ class Access:
             AccessDenied: as `grant_now`, or authorization is temporarily unavailable.
         """
         scope = request.scope
+        if self.prepare is not None:
+            try:
+                await self.prepare()
+            except BrokerUnavailable as error:
+                problem = "revocations cannot be loaded now; retry later"
+                raise AccessDenied(503, "access_unavailable", problem) from error
         grant = self.grant_now(scope, channels)
         if grant is not None:
             return grant

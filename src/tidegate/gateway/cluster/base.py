@@ -51,8 +51,11 @@ class Revocation(NamedTuple):
         return Revocation(self.kind, self.name, until, revoked_at, lifted_before)
 
 
-class NodeInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A node at its last heartbeat. The id changes on every start; the name need not be unique."""
+class NodeInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A node at its last heartbeat. The id changes on every start; the name need not be unique.
+
+    ``relay`` is true if the node relays an outbox to itself, and so needs no other node awake.
+    """
 
     id: str
     name: str
@@ -60,6 +63,7 @@ class NodeInfo(msgspec.Struct, frozen=True, kw_only=True):
     streams: int
     channels: int
     draining: bool
+    relay: bool = False
 
 
 class Member(msgspec.Struct, frozen=True, gc=False):

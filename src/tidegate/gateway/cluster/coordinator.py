@@ -10,10 +10,12 @@ import logging
 import math
 import secrets
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate.activity import Sleeper
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.cluster.base import ClusterStores, NodeInfo, Revocation, RevocationStore
 from tidegate.gateway.cluster.memory import MemoryController, MemoryPresence
@@ -30,12 +32,12 @@ from tidegate.gateway.cluster.messages import (
 from tidegate.gateway.cluster.presence import PresenceTracker
 from tidegate.gateway.cluster.revocations import RevocationSync
 from tidegate.gateway.cluster.stats import NodeStats, read_stats
-from tidegate.gateway.cluster.tasks import Tasks
 from tidegate.gateway.cluster.user_limit import UserLimit
 from tidegate.gateway.listings import ChannelList, ChannelState, StreamList, describe_stream
+from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from tidegate.gateway.access.access import Access
     from tidegate.gateway.brokers.base import Broker
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.cluster.presence import PresenceOptions
     from tidegate.gateway.node import Node
     from tidegate.gateway.registry import StreamRegistry
+    from tidegate.health import Problems
     from tidegate.stream import Drain
 
 
@@ -51,6 +54,7 @@ _log = logging.getLogger("tidegate.gateway")
 _REPLY_SECONDS: Final = 2.0
 _LEAVE_SECONDS: Final = 5.0
 _BATCH_SECONDS: Final = 0.02
+_RETRY_SECONDS: Final = 0.5
 _MAX_TASKS: Final = 256
 
 
@@ -69,7 +73,7 @@ def open_stores(broker: Broker) -> AbstractAsyncContextManager[ClusterStores]:
     return nullcontext(ClusterStores(MemoryController(), MemoryPresence(), revocations))
 
 
-class Coordinator:
+class Coordinator(Sleeper):
     """Serves one lifespan of a gateway, as ``gateway.cluster``.
 
     Its methods raise `BrokerUnavailable` if the other nodes cannot be contacted.
@@ -97,7 +101,11 @@ class Coordinator:
         self._ttl = presence.ttl
         self._shared = shared
         self._since = since
-        self._tasks = Tasks()
+        self._timers = Jobs(_log)  # they pause while the node sleeps
+        self._tasks = Jobs(_log)  # they wait for work
+        self._nodes: list[NodeInfo] = []  # at the last heartbeat
+        self._unaudited = False  # presence has not been compared with them yet
+        self._asleep = False
         self._request_ids = itertools.count(1)
         self._waiting: dict[tuple[int, str], asyncio.Future[Reply]] = {}
         self._limit = None
@@ -118,41 +126,61 @@ class Coordinator:
     @asynccontextmanager
     async def run(self) -> AsyncIterator[None]:
         """Join the cluster and load its revocations; leave it on exit."""
-        # Register first: a concurrent revocation is then either loaded or sent to this node.
-        await self._heartbeat()
+        await self._join()
+        timer = partial(self._repeat, self._timers, self._ttl / 10)
         if self._revocations is not None:
-            await self._revocations.sync()
-            self._tasks.repeat("revocation sync", self._revocations.sync, self._ttl / 10)
+            timer("The revocation sync", self._revocations.sync)
         if self._shared:
-            self._tasks.repeat("node heartbeat", self._heartbeat, self._ttl / 10)
-            self._tasks.repeat("control inbox", self._receive)
+            timer("The node heartbeat", self._heartbeat)
+            timer("Sharing the ticket key", self._share_secret)
+            self._repeat(self._tasks, 0.0, "The control inbox", self._receive)
         if self._limit is not None:
             self._streams.user_limit_reached = self._limit.is_reached
-            self._tasks.repeat("user limit refresh", self._limit.refresh, _BATCH_SECONDS)
+            self._repeat(self._tasks, _BATCH_SECONDS, "The user limit refresh", self._limit.refresh)
         if self._tracker.enabled:
             self._streams.on_change = self._tracker.record
             pause = _BATCH_SECONDS if self._shared else 0.0
-            self._tasks.repeat("presence update", self._tracker.write_changes, pause)
-            self._tasks.repeat("presence callbacks", self._tracker.run_callback)
-        self._node.health.sources.append(self._tasks.find_problems)
+            self._repeat(self._tasks, pause, "The presence update", self._tracker.write_changes)
+            self._tasks.repeat("A presence callback", self._tracker.run_callback, 0.0)
+        node = self._node
+        node.health.sources.append(self._find_problems)
+        node.activity.parts.append(self)
+        node.activity.uses.append(self._streams.__len__)
         try:
             yield
         finally:
-            self._node.health.sources.remove(self._tasks.find_problems)
+            node.activity.parts.remove(self)
+            node.health.sources.remove(self._find_problems)
             await self._leave()
 
-    async def nodes(self) -> list[NodeInfo]:
-        """List the live nodes, ordered by name."""
-        info = NodeInfo(
-            id=self._id,
-            name=self._node.name,
-            since=round(self._since, 3),
-            streams=len(self._streams),
-            channels=len(self._node.channels()),
-            draining=self._drain.draining,
+    async def plan_sleep(self) -> float:
+        """Stay awake while another node needs this one's relay, or its cleanup after a crash."""
+        needed = any(
+            not node.relay or (node.streams and self._tracker.reports_departures)
+            for node in self._nodes
+            if node.id != self._id
         )
-        nodes = await self.stores.controller.heartbeat(info, self._ttl / 3)
-        return sorted(nodes, key=lambda node: (node.name, node.id))
+        idle = self._node.can_sleep and self._tracker.settled and not self._timers.problem
+        return math.inf if idle and not needed else 0.0
+
+    async def sleep(self) -> None:
+        """Leave the cluster. Credentials are then not checked until revocations are reloaded."""
+        self._asleep, self._access.prepare = True, self._node.wake
+        await self._timers.pause()
+        await self.stores.controller.leave(self._id)
+
+    async def wake(self) -> None:
+        """Join the cluster again."""
+        if self._asleep:
+            await self._join()
+            self._asleep, self._access.prepare = False, None
+            self._timers.resume()
+            self._node.losses.suspect()
+
+    async def nodes(self) -> list[NodeInfo]:
+        """List the nodes that are running and awake, ordered by name."""
+        await self._node.wake()
+        return await self._register()
 
     async def streams(self, *, after: str = "", limit: int = 100) -> StreamList:
         """List a page of all nodes' streams, ordered by id."""
@@ -191,6 +219,7 @@ class Coordinator:
 
     async def unrevoke(self, kind: str, name: str) -> bool:
         """Lift a revocation on all nodes. Return whether there was one."""
+        await self._node.wake()
         if self._revocations is not None:
             await self._revocations.reload()
         tombstone = self._access.revocations.build_tombstone(kind, name)
@@ -208,23 +237,63 @@ class Coordinator:
         replies, _ = await self._ask_peers(request)
         return local.count + sum(reply.count for reply in replies)
 
+    def _repeat(
+        self, jobs: Jobs, pause: float, what: str, job: Callable[[], Awaitable[None]]
+    ) -> None:
+        jobs.repeat(what, job, pause, wait_first=True, retry=_RETRY_SECONDS, periodic=pause > 0)
+
+    def _find_problems(self) -> Problems:
+        errors = self._timers.recent_error, self._tasks.recent_error
+        return {"cluster state": errors[0].problem or errors[1].problem}
+
+    async def _join(self) -> None:
+        # Register first: a concurrent revocation is then either loaded or sent to this node.
+        self._nodes, self._unaudited = await self._register(), False
+        self._tracker.schedule_audit({node.id for node in self._nodes})
+        await self._share_secret()
+        if self._revocations is not None:
+            await self._revocations.sync()
+
+    async def _register(self) -> list[NodeInfo]:
+        info = NodeInfo(
+            id=self._id,
+            name=self._node.name,
+            since=round(self._since, 3),
+            streams=len(self._streams),
+            channels=len(self._node.channels()),
+            draining=self._drain.draining,
+            relay=bool(self._node.activity.relays),
+        )
+        nodes = await self.stores.controller.heartbeat(info, self._ttl / 3)
+        return sorted(nodes, key=lambda node: (node.name, node.id))
+
     async def _heartbeat(self) -> None:
-        self._tracker.schedule_audit({node.id for node in await self.nodes()})
+        # The audit uses the previous heartbeat's nodes, so that it is sent together with this one.
+        if self._unaudited:
+            self._unaudited = False
+            self._tracker.schedule_audit({node.id for node in self._nodes})
+        self._nodes, self._unaudited = await self._register(), True
+
+    async def _share_secret(self) -> None:
         tickets = self._access.tickets
         if tickets.generated:
             tickets.set_secret(await self.stores.controller.share_secret(tickets.secret))
 
     async def _leave(self) -> None:
-        self._streams.on_change = self._streams.user_limit_reached = None
+        self._streams.on_change = self._streams.user_limit_reached = self._access.prepare = None
         try:
             async with asyncio.timeout(_LEAVE_SECONDS if self._node.available else 1.0):
                 if self._tracker.enabled:
                     await self._tracker.withdraw()
+                await self._timers.cancel_tasks()
                 await self._tasks.cancel_tasks()
-                await self.stores.controller.leave(self._id)
+                if not self._asleep:
+                    await self.stores.controller.leave(self._id)
         except (TimeoutError, BrokerUnavailable):
             _log.warning("stopping with presence updates or callbacks unfinished")
         finally:
+            self._tasks.cancel()
+            await self._timers.cancel_tasks()
             await self._tasks.cancel_tasks()
 
     async def _peers(self) -> dict[str, str]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest
+from tidegate.gateway.brokers.postgres.tail import CHANNEL, NODE_JOINED
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, PresencePage, Revocation
 
 if TYPE_CHECKING:
@@ -62,11 +64,17 @@ class PostgresController:
         self._publisher = publisher
         self._tail = tail
         self._inboxes: dict[str, _Inbox] = {}
+        self._registered_until = 0.0
 
     async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
         """See `Controller.heartbeat`."""
         self._open_inbox(node.id)
-        rows = await self._pool.call("heartbeat", node.id, msgspec.json.encode(node), ttl)
+        started, body = monotonic(), msgspec.json.encode(node)
+        rows = await self._pool.call("heartbeat", node.id, body, ttl, check=True)
+        if not node.relay and monotonic() >= self._registered_until:
+            # Its streams depend on the relays of other nodes, which may be sleeping.
+            await self._pool.fetch("SELECT pg_notify($1, $2)", CHANNEL, NODE_JOINED)
+        self._registered_until = started + ttl
         return [msgspec.json.decode(info, type=NodeInfo) for (info,) in rows]
 
     async def leave(self, node_id: str) -> None:
@@ -95,7 +103,7 @@ class PostgresController:
 
     async def share_secret(self, proposal: bytes) -> bytes:
         """See `Controller.share_secret`."""
-        return bytes((await self._pool.call("secret", proposal))[0][0])
+        return bytes((await self._pool.call("secret", proposal, check=True))[0][0])
 
     def _open_inbox(self, node_id: str) -> _Inbox:
         if node_id not in self._inboxes:
@@ -128,6 +136,7 @@ class PostgresRevocations:
             "SELECT number, nonce, subject, until, revoked_at, lifted_before FROM @revocation_log "
             "WHERE number >= least($1, (SELECT max(number) FROM @revocation_log)) ORDER BY number",
             seen and seen[0],
+            check=True,
         )
         if not rows or (seen == (0, None) and rows[0][0] == 1):
             rows.insert(0, (0, None))  # the start of the log
@@ -175,7 +184,7 @@ class PostgresPresence:
 
     async def audit(self, owner: str) -> tuple[bool, set[str]]:
         """See `PresenceStore.audit`."""
-        nonces = dict(await self._pool.fetch("SELECT id, nonce FROM @owner"))
+        nonces = dict(await self._pool.fetch("SELECT id, nonce FROM @owner", check=True))
         self._track_nonce(owner, nonces.get(owner), nonces.get(owner))
         damaged, self._damaged = self._damaged, set()
         return owner not in damaged, set(nonces)

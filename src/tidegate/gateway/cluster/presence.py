@@ -102,6 +102,17 @@ class PresenceTracker:
         self._closing = False
         self._callbacks: asyncio.Queue[tuple[Callback, str]] = asyncio.Queue(_MAX_CALLBACKS)
 
+    @property
+    def settled(self) -> bool:
+        """Whether no change is left to write, and no dead node's streams are left to remove."""
+        pending = self._joined or self._left or self._batches or self._absences or self._damaged
+        return not pending and self._callbacks.empty()
+
+    @property
+    def reports_departures(self) -> bool:
+        """Whether the application would notice if a dead node's streams stayed in the store."""
+        return self._any_channels or self._options.on_user_offline is not None
+
     def record(self, stream: OpenStream, present: bool) -> None:
         """Queue the changes for a stream that opened or closed."""
         queue, opposite = (self._joined, self._left) if present else (self._left, self._joined)

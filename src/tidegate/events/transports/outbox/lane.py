@@ -18,6 +18,7 @@ from tidegate.events.transports.base import Frame
 from tidegate.events.transports.outbox.holds import Holds
 from tidegate.events.transports.outbox.lease import LeaseLost
 from tidegate.events.transports.outbox.lookahead import Lookahead
+from tidegate.events.transports.outbox.notifier import QUIET_SECONDS
 from tidegate.events.transports.outbox.sender import (
     UNAVAILABLE,
     Item,
@@ -25,10 +26,12 @@ from tidegate.events.transports.outbox.sender import (
     decode_row,
     order_keys,
 )
+from tidegate.events.transports.outbox.store import MAX_BATCH_BYTES
 from tidegate.events.transports.outbox.writer import SLOTS, build_row
+from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Sequence
+    from collections.abc import Callable, Hashable, Sequence
 
     from tidegate.config.events import OutboxTransportConfig
     from tidegate.events.transports.base import BusContext
@@ -43,9 +46,18 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _MIN_POLL: Final = 0.005
-_MAX_POLL: Final = 0.1
 _ACTIVE_SECONDS: Final = 10.0
-_SPARE_POLL: Final = 1.0
+"""How long a lane polls quickly after a row that came without a notification."""
+
+_NOTIFICATION_LAG: Final = 0.1
+"""A poll can find a row this long before its notification arrives."""
+
+_RETRY_POLL: Final = 0.1
+_FLOOR_POLL: Final = 1.0
+_SLOW_POLL: Final = 15.0
+"""An idle lane still reads this often, which lets its store notice a restored table."""
+
+_NEVER: Final = 3600.0
 _MAX_PAUSE: Final = 2.0
 _STUCK_SECONDS: Final = 60.0
 _LONG_OUTAGE: Final = 10.0
@@ -63,6 +75,8 @@ class Lane:
     Attributes:
         problem: why the lane makes no progress; ``None`` while it does.
         spare: no route of this process leads to the target.
+        busy_at: the monotonic time of the last step that had rows.
+        checked: set once the lane has tried to repair its target since its slots last changed.
     """
 
     def __init__(
@@ -74,9 +88,13 @@ class Lane:
         claim: Claim,
         context: BusContext,
         config: OutboxTransportConfig,
+        is_notified: Callable[[], bool],
     ) -> None:
         self.problem: str | None = None
         self.spare = claim.spare
+        self.busy_at = -math.inf
+        self.checked = asyncio.Event()
+        self._is_notified = is_notified
         self._store = store
         self._sender = sender
         self._lease = lease
@@ -87,11 +105,16 @@ class Lane:
         self._lookahead = Lookahead(store)
         self._wakeup = asyncio.Event()
         self._stop = asyncio.Event()
-        self._poll = _MIN_POLL
+        self._poll = _MIN_POLL  # the next quick poll's delay, which doubles while it finds nothing
+        self._quick_until = 0.0
+        self._quick_before = 0.0  # `_quick_until` before the last poll that found rows
+        self._announced = False  # the next step's rows are expected, so they start no quick polls
+        self._reread_at = 0.0  # a read has to start after this time; see `QUIET_SECONDS`
+        self._left_rows = False  # the last batch has rows that must be read again
         # By whether rows are retried: those of a failing shard must not shrink the others' batches.
         self._limits = dict.fromkeys((False, True), config.batch_size)
         self._suspects = 0  # rows still to be sent one by one after a takeover
-        self._failing_since = self._assigned_at = self._busy_at = 0.0
+        self._failing_since = self._assigned_at = 0.0
         self._step_started = math.inf
         self._outdated, self._unrecorded = True, False
         self._working: frozenset[int] = frozenset()
@@ -105,11 +128,45 @@ class Lane:
             return self.problem or f"A batch has been stuck for {seconds:.0f} s. Check for locks."
         return self.problem
 
-    def wake(self) -> None:
-        """Look for new rows now, and again soon in case their transaction is still open."""
-        if self._claim.slots and not self._claim.spare:
-            self._poll = _MIN_POLL
+    @property
+    def has_slots(self) -> bool:
+        """Whether this relay does the target's work, or a share of it."""
+        return bool(self._claim.slots)
+
+    @property
+    def floor(self) -> int:
+        """See `Store.floor`."""
+        return self._store.floor
+
+    def wake(self, *, again: bool = False) -> None:
+        """Read the rows of a commit; with ``again``, also those that follow it unannounced."""
+        if self.has_slots and not self.spare:
+            now = time.monotonic()
+            if now < self._quick_until - _ACTIVE_SECONDS + _NOTIFICATION_LAG:
+                self._quick_until = self._quick_before  # that poll was only faster
+            if again:
+                self._reread_at = now + QUIET_SECONDS
+            self._announced = True
             self._wakeup.set()
+
+    def expect_rows(self) -> None:
+        """Poll quickly for a while, because a commit without a notification is on its way."""
+        if not self.spare:
+            self._poll_quickly()
+            self._wakeup.set()
+
+    def poll(self) -> None:
+        """Read once."""
+        self._wakeup.set()
+
+    async def probe(self) -> int | None:
+        """Make the lane read if it may have work. Return `Store.find_first`."""
+        first, intact = await asyncio.gather(
+            self._store.find_first(), self._sender.is_intact(), return_exceptions=True
+        )
+        if (first is not None or intact is not True) and not self.spare:
+            self.poll()  # after an error too, which the lane then meets and reports
+        return first if isinstance(first, int) else None
 
     def stop(self) -> None:
         """Make `run` return after recording the sends in flight."""
@@ -118,9 +175,12 @@ class Lane:
 
     async def run(self) -> None:
         """Relay rows until `stop`. Rows stay in the table while anything is unavailable."""
-        async with contextlib.aclosing(self._store):
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self.checked.set)
+            stack.push_async_callback(self._store.aclose)
             while not self._stop.is_set():
                 self._wakeup.clear()
+                announced, self._announced = self._announced, False
                 started, outcome = time.monotonic(), "stalled"
                 self._working, self._step_started = self._claim.slots, started
                 try:
@@ -130,35 +190,65 @@ class Lane:
                 except Exception as error:  # noqa: BLE001 - the lane outlives every failure
                     self._outdated |= not isinstance(error, UNAVAILABLE)
                     self._report_outage(error)
+                    self.checked.set()
                 self._working, self._step_started = frozenset(), math.inf
-                if outcome == "busy":
-                    self._poll, self._busy_at = _MIN_POLL, started
-                elif outcome == "stalled":
-                    await _wait(self._stop, min(_MAX_PAUSE, 0.1 + self._outage_seconds() / 2))
-                else:
-                    await _wait(self._wakeup, self._idle_seconds(time.monotonic() - started))
+                if outcome in ("busy", "drained"):
+                    self.busy_at = started
+                    if not (announced or self._announced) or not self._is_notified():
+                        self._poll_quickly()
+                if outcome in ("busy", "stalled"):
+                    self._announced = True
+                if outcome == "stalled":
+                    pause = min(_MAX_PAUSE, 0.1 + self._outage_seconds() / 2)
+                    await wait_for_event(self._stop, pause)
+                elif outcome != "busy":
+                    await self._wait_for_rows(started)
+
+    async def _wait_for_rows(self, last_read: float) -> None:
+        now = time.monotonic()
+        seconds = self._idle_seconds(now, now - last_read)
+        if last_read < self._reread_at:
+            self._announced, seconds = True, min(seconds, self._reread_at - now)
+        if seconds == _NEVER:
+            await self._store.aclose()
+        await wait_for_event(self._wakeup, seconds)
+
+    def _idle_seconds(self, now: float, cost: float) -> float:
+        """Return how long to wait if nothing wakes the lane."""
+        if not self.has_slots:
+            return _NEVER
+        if now < self._quick_until and not self.spare:
+            delay, self._poll = self._poll, min(self._poll * 2, self._store.active_poll)
+        elif self._outdated or not self._lease.usable or self._holds.waiting:
+            delay = _FLOOR_POLL + 20 * cost if self.spare else _RETRY_POLL
+        elif self._store.lagging:
+            delay = _FLOOR_POLL + 20 * cost
+        else:
+            return _NEVER if self.spare else _SLOW_POLL
+        return min(delay, self._config.relay_interval) * random.uniform(0.8, 1)  # noqa: S311
+
+    def _poll_quickly(self) -> None:
+        self._poll, self._quick_before = _MIN_POLL, self._quick_until
+        self._quick_until = time.monotonic() + _ACTIVE_SECONDS
 
     def _reassigned(self) -> None:
         self._outdated, self._assigned_at = True, time.monotonic()
+        self._announced = True
+        self.checked.clear()
         self._wakeup.set()
 
     def _may_send(self) -> bool:
         return self._lease.usable and not self._outdated and not self._stop.is_set()
 
-    def _idle_seconds(self, cost: float) -> float:
-        delay, self._poll = self._poll, min(self._poll * 2, _MAX_POLL)
-        if self._claim.spare or not self._claim.slots:
-            delay = _SPARE_POLL + 20 * cost
-        elif time.monotonic() < self._busy_at + _ACTIVE_SECONDS:
-            delay = min(delay, self._store.active_poll)
-        return min(delay, self._config.relay_interval) * random.uniform(0.8, 1)  # noqa: S311
+    async def _step(self) -> Literal["busy", "drained", "idle", "stalled"]:
+        """Process a batch of retries and one of pending rows.
 
-    async def _step(self) -> Literal["busy", "idle", "stalled"]:
-        """Process a batch of retries and one of pending rows."""
+        The result is ``drained`` if there were rows, but only a notification can mean more.
+        """
         store, claim = self._store, self._claim
         if not claim.slots:
             self.problem = None
-            await store.aclose()
+            self.checked.set()
             return "idle"
         if self._outdated:
             self._outdated = False
@@ -174,6 +264,8 @@ class Lane:
         if not self._may_send():
             return "idle"
         await self._sender.verify()
+        if not self._outdated:
+            self.checked.set()
         due = await self._holds.take_due(self._batch_limit(retrying=True))
         busy = await self._process(due, retrying=True)
         limit = self._batch_limit(retrying=False)
@@ -184,11 +276,13 @@ class Lane:
                 self._sender.drained()
                 self._report_recovery()
         progress = await self._process(pending, retrying=False)
+        more = due or self._left_rows or len(pending) >= limit or self.problem
         if self._sender.has_channels and (progress or not pending):
             ahead = await self._lookahead.read(pending, limit)
             await self._process(ahead, retrying=False, overtaking=True)
         if progress or busy:
-            return "busy"
+            full = sum(len(row.frame) for row in pending) >= MAX_BATCH_BYTES
+            return "busy" if more or full or not self._is_notified() else "drained"
         return "stalled" if pending else "idle"
 
     def _batch_limit(self, *, retrying: bool) -> int:
@@ -232,6 +326,7 @@ class Lane:
                 i for i in items if i.status != "pending" or i.note or i.accepted or counted
             ]
         await self._record(changed)
+        self._left_rows = sum(item.status == "completed" for item in changed) < len(rows)
         if dead:
             await self._give_up(dead)
         return progress
@@ -365,9 +460,3 @@ class Lane:
 
 def _describe(error: BaseException) -> str:
     return scrub(format_error(error)).replace("\0", " ")
-
-
-async def _wait(event: asyncio.Event, seconds: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()

@@ -16,22 +16,25 @@ import socket
 import time
 import uuid
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
 
-from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.activity import MAX_SLEEP
+from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.tables import RELAY_VERSION
 from tidegate.events.transports.outbox.claims import Claim, Holder
+from tidegate.events.transports.outbox.liveness import SleepLock, is_running, read_pid_namespace
+from tidegate.events.transports.outbox.notifier import CLAIMS_CHANGED, NOTIFY_CHANNEL, RELAY_STOPPED
 from tidegate.events.transports.outbox.writer import SLOTS
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Callable
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.sql.tables import Tables
+    from tidegate.events.transports.outbox.database import OutboxDatabase
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
@@ -40,6 +43,12 @@ _NOTHING: Final = Holder(frozenset(), "", "")
 _WITH_CLAIMS: Final = "v1"
 _USABLE: Final = 0.8
 """No send starts after this fraction of the lease."""
+
+_MIN_COMBINED_LEASE: Final = 5.0
+"""A shorter lease cannot risk the wait for a combined statement that turns out to be slow."""
+
+_ASLEEP: Final = " (asleep)"
+"""Follows the host of a registration that a `SleepLock` keeps alive, instead of renewals."""
 
 _Holders = dict[str, dict[str, Holder]]  # by name, then by relay
 
@@ -65,20 +74,39 @@ class Lease:
     Attributes:
         id: the current registration; empty if there is none.
         upgraded: whether the database has the claim table.
+        changed: called when `rebalance` has new work.
     """
 
     def __init__(
-        self, database: BackgroundDatabase, tables: Tables, seconds: float, *, upgraded: bool
+        self,
+        database: OutboxDatabase,
+        tables: Tables,
+        seconds: float,
+        *,
+        upgraded: bool,
+        notify: bool,
     ) -> None:
         self.id = ""
         self.seconds = seconds
         self.upgraded = upgraded
+        self.changed: Callable[[], None] = lambda: None
         self._database = database
         self._tables = tables
         self._relay = tables.relay
         self._claims: dict[str, Claim] = {}
         self._usable_until = self._lenient_until = 0.0
-        self._pid_namespace = _pid_namespace()
+        self._pid_namespace = read_pid_namespace()
+        self._neighbors: list[int] = []  # the pids of the other relays in that namespace
+        self._notify = notify and database.dialect == "postgresql"
+        self._lock = SleepLock(database.name) if database.dialect == "sqlite" else None
+        self._extended = False  # the registration is marked with `_ASLEEP`
+        self._view = self._select_view()
+        self._renewal = (
+            self._relay.update()
+            .where(self._relay.c.id == sa.bindparam("lease"))
+            .values(expires_at=database.now(seconds), host=socket.gethostname())
+        )
+        self._returning_renewal = self._renewal.returning(self._relay.c.id)
 
     @property
     def usable(self) -> bool:
@@ -88,17 +116,27 @@ class Lease:
     @unit_of_work
     async def renew(self) -> None:
         """Extend the lease, unless it has been taken over."""
-        lease_id, asked = self.id, time.monotonic()
-        update = self._relay.update().where(self._relay.c.id == lease_id)
-        async with self._transaction() as connection:
-            expires_at = self._database.now(self.seconds)
-            held = (await connection.execute(update.values(expires_at=expires_at))).rowcount
+        if not (lease_id := self.id):
+            return
+        asked = time.monotonic()
+        if self._database.shared is None:
+            async with self._transaction() as connection:
+                held = (await connection.execute(self._renewal, {"lease": lease_id})).rowcount
+        else:
+            held = len(await self._database.fetch(self._returning_renewal, lease=lease_id))
+        self._extended = False
         if lease_id == self.id:
             self._usable_until = asked + self.seconds * _USABLE if held else 0.0
+
+    @property
+    def can_combine(self) -> bool:
+        """Whether `renew` may be sent together with other checks."""
+        return self.seconds >= _MIN_COMBINED_LEASE
 
     def join(self, name: str, **options: bool) -> Claim:
         """Offer to work for ``name`` from the next `rebalance`. See `Claim` for the options."""
         claim = self._claims[name] = Claim(name, **options)
+        self.changed()
         return claim
 
     def leave(self, claim: Claim) -> None:
@@ -106,6 +144,11 @@ class Lease:
         claim.assign(frozenset())
         if self._claims.get(claim.name) is claim:
             del self._claims[claim.name]
+            self.changed()
+
+    def has_exited_neighbor(self) -> bool:
+        """Return whether a relay that the last `rebalance` saw has since died on this host."""
+        return not all(map(is_running, self._neighbors))
 
     @asynccontextmanager
     async def fenced(self, lease_id: str | None = None) -> AsyncIterator[AsyncConnection]:
@@ -121,6 +164,8 @@ class Lease:
 
     async def rebalance(self) -> None:
         """Take or release slots until each claim has its share. Calls must not overlap."""
+        if self._extended:
+            await self.renew()
         if self.id and not self.usable:
             # If the database was unavailable, the other relays could not renew either.
             self._lenient_until = time.monotonic() + self.seconds / 2
@@ -152,18 +197,52 @@ class Lease:
         if surplus:
             await self._move_slots(sorted(surplus), self.id, None)
 
-    @unit_of_work
     async def release(self) -> None:
         """Free all slots and unregister."""
-        slot, claim = self._tables.slot, self._tables.claim
-        self._usable_until = 0.0
+        try:
+            await self._give_up(None, RELAY_STOPPED)
+        finally:
+            if self._lock is not None:
+                self._lock.release()
+
+    async def sleep(self, keep: Claim | None) -> bool:
+        """Release all claims but one until the next `rebalance`. No work may be in flight.
+
+        Without ``keep`` this unregisters. Return whether `renew` has to continue meanwhile.
+        """
+        self._extended = keep is not None and self._lock is not None and self._lock.acquire()
+        await self._give_up(keep, CLAIMS_CHANGED)
+        if keep is None:
+            self.id = ""
+        return keep is not None and not self._extended
+
+    @unit_of_work
+    async def _give_up(self, keep: Claim | None, announcement: str) -> None:
+        relay, slot, claim = self._relay, self._tables.slot, self._tables.claim
+        if keep is None or self._extended:
+            self._usable_until = 0.0
+        if not self.id:
+            return
         async with self._transaction() as connection:
-            await connection.execute(self._relay.delete().where(self._relay.c.id == self.id))
+            if keep is None:
+                await connection.execute(relay.delete().where(relay.c.id == self.id))
+            elif self._extended:
+                # Earlier releases know nothing of the lock. They see that the process has exited
+                # only within its PID namespace, and otherwise wait for this time.
+                until, host = self._database.now(1.2 * MAX_SLEEP), socket.gethostname() + _ASLEEP
+                extend = relay.update().where(relay.c.id == self.id)
+                await connection.execute(extend.values(expires_at=until, host=host))
             await connection.execute(
                 slot.update().where(slot.c.owner == self.id).values(owner=None)
             )
             if self.upgraded:
-                await connection.execute(claim.delete().where(claim.c.relay == self.id))
+                others = sa.true() if keep is None else claim.c.name != keep.name
+                await connection.execute(claim.delete().where(claim.c.relay == self.id, others))
+            await self._announce(connection, announcement)
+
+    async def _announce(self, connection: AsyncConnection, payload: str) -> None:
+        if self._notify:
+            await connection.execute(sa.select(sa.func.pg_notify(NOTIFY_CHANNEL, payload)))
 
     async def _reserve_slots(self, view: _View, share: int) -> None:
         free = [slot for slot, owner in view.owners.items() if owner not in view.live]
@@ -222,6 +301,8 @@ class Lease:
                     rows.append(_claim_row(self.id, name, own))
             if rows:
                 await connection.execute(table.insert(), rows)
+            if granted:
+                await self._announce(connection, CLAIMS_CHANGED)
         return granted
 
     @unit_of_work
@@ -271,28 +352,60 @@ class Lease:
         if missing := keys.difference(await connection.scalars(sa.select(table))):
             await connection.execute(insert.values([{table.c[0].name: n} for n in sorted(missing)]))
 
+    def _select_view(self) -> sa.Executable:
+        """Select the three tables in one statement, and so from one snapshot.
+
+        Each row has its kind, a relay id, a number and four texts.
+        """
+        relay, slot, claim, null = self._relay, self._tables.slot, self._tables.claim, sa.null()
+        kind: dict[str, Any] = {
+            name: sa.literal_column(f"'{name}'") for name in ("claim", "slot", "live", "late")
+        }
+        state = sa.case(
+            (relay.c.expires_at < self._database.now(), kind["late"]), else_=kind["live"]
+        )
+        texts = claim.c["name", "slots", "role", "destination"]
+        return sa.union_all(
+            sa.select(state, *relay.c["id", "pid", "pid_namespace", "host"], null, null),
+            *([sa.select(kind["claim"], claim.c.relay, null, *texts)] if self.upgraded else []),
+            sa.select(kind["slot"], *slot.c["owner", "slot"], null, null, null, null),
+        )
+
     @unit_of_work
     async def _read(self) -> _View:
         """Also unregister the relays whose lease has expired or whose process has exited."""
-        relay = self._relay
-        expired = relay.c.expires_at < self._database.now()
-        async with self._database.connect() as connection:
-            owners = await self._read_owners(connection)
-            holders = await self._read_holders(connection) if self.upgraded else {}
-            # Last, so that an owner which is missing here has really left.
-            rows = (await connection.execute(sa.select(relay, expired.label("expired")))).all()
-        live, strict = set(), time.monotonic() >= self._lenient_until
-        for row in rows:
-            exited = row.pid_namespace == self._pid_namespace and not _is_running(row.pid)
-            if exited or (row.expired and strict and row.id != self.id):
-                delete = relay.delete().where(
-                    relay.c.id == row.id, sa.true() if exited else expired
-                )
-                async with self._transaction() as connection:
-                    if (await connection.execute(delete)).rowcount:
-                        continue
-            live.add(row.id)
-        return _View(live, owners, holders)
+        view, neighbors = _View(set(), {}, {}), []
+        for kind, relay, number, *texts in await self._database.fetch(self._view):
+            if kind == "slot":
+                view.owners[number] = relay
+            elif kind == "claim":
+                name, slots, *rest = texts
+                view.holders.setdefault(name, {})[relay] = _parse_holder(slots, *rest)
+            elif not await self._evict(relay, number, *texts[:2], expired=kind == "late"):
+                view.live.add(relay)
+                neighbors += [number] if texts[0] == self._pid_namespace else []
+        self._neighbors = neighbors
+        return view._replace(owners=dict(sorted(view.owners.items())))
+
+    async def _evict(
+        self, relay_id: str, pid: int, namespace: str, host: str, *, expired: bool
+    ) -> bool:
+        """Delete a registration if its relay is dead, and return whether it was deleted."""
+        relay, lock = self._relay, self._lock
+        condition: sa.ColumnElement[bool]
+        if namespace == self._pid_namespace and not is_running(pid):
+            condition = sa.true()
+        elif relay_id == self.id:
+            return False
+        elif host.endswith(_ASLEEP) and (lock is None or not lock.is_held()):
+            condition = relay.c.host == host
+        elif expired and time.monotonic() >= self._lenient_until:
+            condition = relay.c.expires_at < self._database.now()
+        else:
+            return False
+        async with self._transaction() as connection:
+            delete = relay.delete().where(relay.c.id == relay_id, condition)
+            return bool((await connection.execute(delete)).rowcount)
 
     async def _read_owners(self, connection: AsyncConnection) -> dict[int, str | None]:
         rows = await connection.execute(sa.select(self._tables.slot).order_by("slot"))
@@ -301,7 +414,7 @@ class Lease:
     async def _read_holders(self, connection: AsyncConnection) -> _Holders:
         holders: _Holders = {}
         for relay, name, slots, *rest in await connection.execute(sa.select(self._tables.claim)):
-            holders.setdefault(name, {})[relay] = Holder(frozenset(map(int, slots.split())), *rest)
+            holders.setdefault(name, {})[relay] = _parse_holder(slots, *rest)
         return holders
 
 
@@ -309,24 +422,10 @@ def _owned(view: _View, relay: str) -> list[int]:
     return [slot for slot, owner in view.owners.items() if owner == relay]
 
 
+def _parse_holder(slots: str, role: str, destination: str) -> Holder:
+    return Holder(frozenset(map(int, slots.split())), role, destination)
+
+
 def _claim_row(relay: str, name: str, holder: Holder) -> dict[str, Any]:
     slots = " ".join(map(str, sorted(holder.slots)))
     return holder._asdict() | {"relay": relay, "name": name, "slots": slots}
-
-
-def _pid_namespace() -> str:
-    """Identify the set of processes whose ids this process can check."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-        return f"{socket.gethostname():.128} {boot} {Path('/proc/self/ns/pid').readlink()}"
-    except OSError:
-        return f"{socket.gethostname():.128} {uuid.getnode():x}"
-
-
-def _is_running(pid: int) -> bool:
-    try:
-        if os.name == "posix":
-            os.kill(pid, 0)
-    except OSError as error:
-        return not isinstance(error, ProcessLookupError)
-    return True

@@ -1,8 +1,8 @@
-"""Wakes PostgreSQL relays after a commit, through the connection that committed.
+"""Tells relays about new rows. It is only a hint: relays also poll.
 
-A ``NOTIFY`` inside the transaction would hold a server-wide lock until the commit is durable, and
-so serialize all commits. One on its own waits for neither the disk nor a standby. It is only a
-hint: relays also poll.
+On PostgreSQL, the connection that committed sends a ``NOTIFY`` afterwards. One inside the
+transaction would hold a server-wide lock until the commit is durable, and so serialize all commits.
+One on its own waits for neither the disk nor a standby.
 """
 
 from __future__ import annotations
@@ -16,24 +16,42 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
 
 NOTIFY_CHANNEL: Final = "tidegate_outbox"
-_NOTIFY: Final = f"NOTIFY {NOTIFY_CHANNEL}"
+# Payloads. With any other, which earlier releases sent too, more commits may follow unannounced.
+SINGLE_COMMIT: Final = "single"
+CLAIMS_CHANGED: Final = "claims"
+RELAY_STOPPED: Final = "stopped"
+
+QUIET_SECONDS: Final = 0.004
+"""How long a notifier may stay silent. A relay then reads again, which covers those commits."""
+
+local_relays: Final[dict[Callable[[], None], str]] = {}
+"""The database name of each relay in this process, by a thread-safe function that wakes it."""
+
 _PENDING: Final = "tidegate.notifier"
 _TIMEOUT: Final = 1.0
-_INTERVAL: Final = 0.004
-"""A woken relay looks again after about this long, which covers the commits in between."""
 
 _registration: Final = threading.Lock()
 
 
+def announce_write(database: str) -> None:
+    """Tell this process's relays that a row is being inserted, possibly in an open transaction."""
+    for wake, name in local_relays.copy().items():
+        if name == database:
+            wake()
+
+
 class Notifier:
-    """Sends at most one notification per `_INTERVAL`."""
+    """Announces each commit until they come quickly, and then one per `QUIET_SECONDS`."""
 
     def __init__(self) -> None:
-        self._next = 0.0
+        self._burst_until = 0.0  # a commit before this time follows another closely
+        self._silent_until = 0.0
 
     def after_release(self, connection: sa.Connection) -> None:
         """Notify when a connection returns to its pool, as a session's does when it commits."""
@@ -51,19 +69,22 @@ class Notifier:
     def notify(self, connection: Any) -> None:
         """Notify through a DBAPI connection. This never commits an open transaction."""
         now = time.monotonic()
-        if now < self._next:
+        in_burst, self._burst_until = now < self._burst_until, now + QUIET_SECONDS
+        if now < self._silent_until:
             return
-        self._next = now + _INTERVAL
+        if in_burst:
+            self._silent_until = now + QUIET_SECONDS
+        statement = f"NOTIFY {NOTIFY_CHANNEL}, '{'' if in_burst else SINGLE_COMMIT}'"
         if hasattr(getattr(connection, "driver_connection", None), "fetchval"):  # asyncpg
             with contextlib.suppress(Exception):
-                connection.run_async(lambda driver: driver.execute(_NOTIFY, timeout=_TIMEOUT))
+                connection.run_async(lambda driver: driver.execute(statement, timeout=_TIMEOUT))
             return
         autocommit = connection.autocommit
         try:
             with contextlib.suppress(Exception):
                 connection.autocommit = True  # refused inside a transaction
                 with contextlib.closing(connection.cursor()) as cursor:
-                    cursor.execute(_NOTIFY)
+                    cursor.execute(statement)
         finally:
             if connection.autocommit != autocommit:
                 connection.autocommit = autocommit  # if this fails, the pool discards it

@@ -1,30 +1,26 @@
-"""PostgreSQL specifics of the relay: the read floor, single-statement batches and LISTEN."""
+"""PostgreSQL specifics of the relay: the read floor and single-statement batches."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, REGCLASS
 
-from tidegate.backends.postgres_pooler import is_pooled, load_array_types
 from tidegate.backends.postgres_schema import quote_name
+from tidegate.backends.postgres_session import IDLE_LIMIT, INDEX_SCANS, Session
 from tidegate.backends.sql import TIMEOUT
-from tidegate.backends.sql_pool import get_watch
 from tidegate.events.transports.outbox.journal import JournalWrite
 from tidegate.events.transports.outbox.lease import LeaseLost
-from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
 from tidegate.events.transports.outbox.row import Row
 from tidegate.events.transports.outbox.store import SAMPLE_ROWS, Store
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
-    from tidegate.backends.sql import Database
-    from tidegate.backends.sql_watchdog import Watch
     from tidegate.events.transports.outbox.sender import Effect, Item
 
 
@@ -35,21 +31,6 @@ _FLOOR: Final = sa.text(
     "least(CAST(:floor AS bigint), (SELECT min(passed.floor) "
     "FROM unnest(CAST(:open_ids AS bigint[]), CAST(:open_floors AS bigint[])) passed (id, floor) "
     "WHERE pg_visible_in_snapshot(passed.id::text::xid8, pg_current_snapshot())))"
-)
-# A queue's statistics are always stale, so leave the planner no choice but the ordered index scan.
-_SETTINGS: Final = (
-    *("enable_seqscan = off", "enable_bitmapscan = off", "enable_sort = off", "jit = off"),
-    *("max_parallel_workers_per_gather = 0", "plan_cache_mode = force_generic_plan"),
-    "default_transaction_isolation = 'read committed'",
-)
-# Until it commits, a staged append holds up every publisher, even if this process is frozen.
-_IDLE_LIMIT: Final = "3s"
-_BEGIN: Final = "; SET LOCAL ".join(
-    (
-        "BEGIN ISOLATION LEVEL READ COMMITTED",
-        f"idle_in_transaction_session_timeout = '{_IDLE_LIMIT}'",
-        *_SETTINGS,
-    )
 )
 
 
@@ -63,16 +44,7 @@ class PostgresStore(Store):
         self._sample = self._build_sample()
         self._storage = ""  # changes with a restart, a failover or a restored table
         self._complete: dict[tuple[bool, bool], sa.Select[Any]] = {}
-        self._connection: AsyncConnection | None = None
-        self._driver: Any = None
-        self._watch: Watch
-        self._prepared: dict[sa.ClauseElement, Any] | None = None  # None behind a pooler
-        self._compiled: dict[sa.ClauseElement, Any] = {}
-
-    @property
-    def lagging(self) -> bool:
-        """Also true while an open transaction may commit a row below the floor."""
-        return super().lagging or bool(self._open)
+        self._session: Session | None = None
 
     def rewind(self) -> None:
         """Also forget the open transactions."""
@@ -101,15 +73,13 @@ class PostgresStore(Store):
 
     async def aclose(self) -> None:
         """Discard the batch connection; its settings must not reach other users of the pool."""
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            await _discard(connection)
+        session, self._session = self._session, None
+        if session is not None:
+            await session.discard()
 
     async def _before_commit(self, connection: AsyncConnection, effect: Effect | None) -> None:
         if isinstance(effect, JournalWrite) and (staged := effect.staged):
-            limit = sa.func.set_config(
-                "idle_in_transaction_session_timeout", _IDLE_LIMIT, sa.true()
-            )
+            limit = sa.func.set_config("idle_in_transaction_session_timeout", IDLE_LIMIT, sa.true())
             await connection.execute(sa.select(limit, staged.function.is_(None)), staged.values)
 
     def _build_completion(self, journal: JournalWrite | None) -> sa.Select[Any]:
@@ -188,44 +158,19 @@ class PostgresStore(Store):
         passed = {"open_ids": list(self._open), "open_floors": list(self._open.values())}
         return super()._scope() | passed
 
-    async def _fetch(self, statement: sa.ClauseElement, **values: Any) -> Any:
-        """Run a statement on a dedicated asyncpg connection, in one round trip where possible."""
-        if statement not in self._compiled:
-            self._compiled[statement] = statement.compile(dialect=self._database.engine.dialect)
-        compiled = self._compiled[statement]
-        values = compiled.params | values
-        arguments = [values[name] for name in compiled.positiontup]
+    async def _fetch(self, statement: Any, **values: Any) -> Any:
+        """Run a statement on a dedicated connection."""
+        text, arguments = self._database.compile(statement, values)
         try:
             async with asyncio.timeout(TIMEOUT):
-                if self._connection is None or self._watch.outdated or self._driver.is_closed():
-                    await self._connect()
-                with self._watch:
-                    return await self._run(statement, compiled.string, arguments)
+                if self._session is None or not self._session.usable:
+                    await self.aclose()
+                    self._session = await Session.borrow(self._database)
+                    await self._session.configure(INDEX_SCANS)
+                return await self._session.fetch(text, arguments, reuse=True)
         except Exception as error:
             await self.aclose()
             raise self._database.translate(error) from error
-
-    async def _run(self, statement: sa.ClauseElement, sql: str, arguments: list[Any]) -> Any:
-        if self._prepared is None:
-            await self._driver.execute(_BEGIN)
-            rows = await self._driver.fetch(sql, *arguments)
-            await self._driver.execute("COMMIT")
-            return rows
-        if statement not in self._prepared:
-            name = f"tidegate_{len(self._prepared)}"
-            self._prepared[statement] = await self._driver.prepare(sql, name=name)
-        return await self._prepared[statement].fetch(*arguments)
-
-    async def _connect(self) -> None:
-        await self.aclose()
-        self._connection = await self._database.engine.connect()
-        self._driver, self._watch = await _unwrap(self._connection)
-        with self._watch:
-            self._prepared = None if await is_pooled(self._driver) else {}
-            if self._prepared is None:
-                await load_array_types(self._driver)
-            else:
-                await self._driver.execute("; ".join(f"SET {setting}" for setting in _SETTINGS))
 
     def _above_floor(self) -> sa.ColumnElement[bool]:
         # "pending" sorts after every other status. With `status = 'pending'` the planner could
@@ -246,58 +191,5 @@ class PostgresStore(Store):
         return column.in_(sa.select(sa.func.unnest(values))).is_(sa.true())
 
 
-class Listener:
-    """Calls ``wake`` when a transaction that inserted outbox rows commits.
-
-    Attributes:
-        active: whether notifications arrive; otherwise only polling finds new rows.
-    """
-
-    def __init__(self, database: Database, wake: Callable[[], None]) -> None:
-        self.active = False
-        self._database = database
-        self._wake = wake
-        self._behind_pooler = False
-
-    async def run(self) -> None:
-        """Listen until the connection fails."""
-        if self._behind_pooler:
-            return
-        async with self._database.engine.connect() as connection:
-            driver, watch = await _unwrap(connection)
-            try:
-                async with asyncio.timeout(TIMEOUT):
-                    with watch:
-                        if await is_pooled(driver):  # it would notify its other clients instead
-                            self._behind_pooler = True
-                            return
-                        await driver.add_listener(NOTIFY_CHANNEL, lambda *_: self._wake())
-                self.active = True
-                while not watch.outdated:
-                    with watch:
-                        await driver.execute("SELECT 1", timeout=TIMEOUT)
-                    await asyncio.sleep(2)
-            except Exception as error:
-                raise self._database.translate(error) from error
-            finally:
-                self.active = False
-                await _discard(connection)
-
-
 def _pending_at(row_id: Any) -> sa.Tuple:
     return sa.tuple_(sa.literal("pending"), row_id)
-
-
-async def _unwrap(connection: AsyncConnection) -> tuple[Any, Watch]:
-    """Return the asyncpg connection, and the watch that must enclose each of its requests."""
-    pooled = await connection.get_raw_connection()
-    return pooled.driver_connection, cast("Watch", get_watch(connection))
-
-
-async def _discard(connection: AsyncConnection) -> None:
-    driver: Any = (await connection.get_raw_connection()).driver_connection
-    driver.terminate()
-    try:
-        await connection.invalidate()
-    finally:  # in SQLAlchemy 2.0, a cancelled invalidation keeps it checked out
-        await connection.close()

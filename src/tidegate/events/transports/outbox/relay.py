@@ -5,24 +5,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from tidegate import activity
 from tidegate.errors import DatabaseUnavailable, SchemaMismatch, TidegateError
-from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.transports.memory import MemoryTransport
+from tidegate.events.transports.outbox.delayed import DelayedRows
 from tidegate.events.transports.outbox.journal import Journal
 from tidegate.events.transports.outbox.lane import Lane
 from tidegate.events.transports.outbox.lease import Lease, LeaseLost
-from tidegate.events.transports.outbox.periodic import PeriodicJobs
-from tidegate.events.transports.outbox.postgres import Listener, PostgresStore
+from tidegate.events.transports.outbox.postgres import PostgresStore
+from tidegate.events.transports.outbox.row import needs
 from tidegate.events.transports.outbox.sender import QueueSender, Sender
 from tidegate.events.transports.outbox.staging import StagingAppender
-from tidegate.events.transports.outbox.store import CHUNK, Store
+from tidegate.events.transports.outbox.store import Store
+from tidegate.events.transports.outbox.wakeups import Wakeups
 from tidegate.events.transports.relay_target import RelayTarget
+from tidegate.tasks import Jobs, wait_for_event
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -31,16 +35,18 @@ if TYPE_CHECKING:
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.base import BusContext
     from tidegate.events.transports.outbox.claims import Claim
+    from tidegate.events.transports.outbox.database import OutboxDatabase
     from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
     from tidegate.events.transports.outbox.writer import Writer
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
-_REBALANCE_INTERVAL: Final = 0.5
-_DUE_INTERVAL: Final = 0.25
+_NEIGHBOR_INTERVAL: Final = 0.5
 _IDENTIFY_INTERVAL: Final = 1.0
+_CATCH_UP_TIMEOUT: Final = 5.0
 _MAX_APPEND_ROWS: Final = 1000
 _JOURNAL_MARGIN: Final = 3600.0
+_UNSENT: Final = ("pending", "failed", "blocked")
 _STANDBY: Final = (
     "Another gateway receives this outbox's events, and it does not share this gateway's broker. "
     "This one refuses streams until the other stops. To run both, give them the same broker, "
@@ -53,8 +59,13 @@ def lease_seconds(config: OutboxTransportConfig) -> float:
     return max(config.min_lease, config.relay_interval * config.lease_multiplier)
 
 
-class Relay:
+class Relay(activity.Sleeper):
     """Call `add_lanes`, `register`, `start`, `stop_lanes` and `close`, each once and in that order.
+
+    Between `start` and `stop_lanes`, the gateway in this process may put it to sleep and wake it.
+
+    ``upkeep`` has slow jobs, which keep the relay awake while they run and pause while it sleeps.
+    Without ``may_sleep``, it never does.
 
     Attributes:
         upgraded: whether the database has the tables for claims and the journal.
@@ -63,28 +74,37 @@ class Relay:
 
     def __init__(
         self,
-        database: BackgroundDatabase,
+        database: OutboxDatabase,
         tables: Tables,
         writer: Writer,
         context: BusContext,
         config: OutboxTransportConfig,
         *,
         upgraded: bool,
+        upkeep: Jobs,
+        may_sleep: bool,
     ) -> None:
         self.upgraded = upgraded
-        self.lease = Lease(database, tables, lease_seconds(config), upgraded=upgraded)
+        self.lease = Lease(
+            database, tables, lease_seconds(config), upgraded=upgraded, notify=config.notify == "on"
+        )
         self.lanes: dict[str, Lane] = {}
         self._database = database
         self._tables = tables
         self._writer = writer
         self._context = context
         self._config = config
-        self._loop = asyncio.get_running_loop()
-        self._jobs = PeriodicJobs()
-        self._lane_jobs = PeriodicJobs()
-        self._listener = Listener(database, self.wake)
+        self._may_sleep = may_sleep and upgraded
+        self._asleep = False
+        self._upkeep = upkeep
+        # Each group stops at another time. The renewal may even continue during sleep.
+        self._renewal, self._lease_jobs, self._lane_jobs = Jobs(_LOG), Jobs(_LOG), Jobs(_LOG)
+        self._rebalanced = asyncio.Event()  # set by each attempt
+        self._wakeups = Wakeups(database, self.lanes.values())
+        self._delayed = DelayedRows(database, tables.outbox, writer, self.lease)
+        self._activities: list[activity.Activity] = []  # of this process's gateways
         self._tasks: list[asyncio.Task[None]] = []
-        self._claims: list[Claim] = []
+        self._claims: list[Claim] = [self._delayed.claim]
         self._journals: list[tuple[Journal, RelayTarget]] = []
         self._gateways: dict[Claim, RelayTarget] = {}
         self._standby: set[Claim] = set()
@@ -130,10 +150,24 @@ class Relay:
                 self._database, self._tables, self._writer, self.lease, target=name, history=history
             )
             own = replace(config, batch_size=limit)
-            lane = Lane(store, sender, lease=self.lease, claim=claim, context=context, config=own)
+            lane = Lane(
+                store,
+                sender,
+                lease=self.lease,
+                claim=claim,
+                context=context,
+                config=own,
+                is_notified=self._wakeups.is_listening,
+            )
             self.lanes[name] = lane
             self._claims.append(claim)
-        self._claims.append(self.lease.join("(delayed rows)", spare=True, outbox=True))
+        outbox = self._tables.outbox
+        self._unsent = (
+            sa.select(outbox.c.id)
+            .where(outbox.c.status.in_([sa.literal_column(f"'{one}'") for one in _UNSENT]))
+            .where(sa.or_(sa.false(), *(needs(outbox, name) for name in self.lanes)))
+            .limit(1)
+        )
 
     async def register(self) -> None:
         """Take the first claims, so that a gateway which has to stand by never appears ready."""
@@ -144,43 +178,119 @@ class Relay:
 
     def start(self) -> None:
         """Start the tasks."""
-        lease, jobs = self.lease, self._lane_jobs
-        self._jobs.repeat("lease renewal", lease.renew, min(lease.seconds / 5, 5.0))
-        self._jobs.repeat("rebalance", self._rebalance, min(_REBALANCE_INTERVAL, lease.seconds / 3))
+        lease, wakeups, repeat = self.lease, self._wakeups, self._lane_jobs.repeat
+        self._renewal.repeat(
+            "The outbox lease renewal",
+            lease.renew,
+            min(lease.seconds / 5, 5.0),
+            wait_first=True,
+            periodic=lease.can_combine,
+        )
+        wakeups.on_claims = lease.changed = self._lease_jobs.repeat(
+            "The outbox rebalance",
+            self._rebalance,
+            lambda: min(wakeups.interval(), lease.seconds / 3),
+            periodic=True,
+        )
+        self._lease_jobs.repeat("The process check", self._check_neighbors, _NEIGHBOR_INTERVAL)
         for name, lane in self.lanes.items():
             self._tasks.append(asyncio.create_task(lane.run(), name=f"tidegate relay to {name}"))
-        jobs.repeat(
-            "scan for delayed rows", partial(self._queue_due, self._claims[-1]), _DUE_INTERVAL
+        scan = partial(self._delayed.scan, wakeups.wake_lanes)
+        self._delayed.claim.changed = repeat(
+            "The outbox scan for delayed rows", scan, self._poll_interval, periodic=True
         )
-        jobs.repeat("journal cleanup", self._prune_journals, self._config.cleanup_interval)
-        for claim in self._gateways:
-            jobs.repeat("gateway check", partial(self._identify, claim), _IDENTIFY_INTERVAL)
-        if self._database.dialect == "postgresql" and self._config.notify == "on":
-            jobs.repeat("LISTEN connection", self._listener.run, 1.0)
+        repeat("The outbox poll", wakeups.poll, self._poll_interval, wait_first=True, periodic=True)
+        repeat("The outbox journal cleanup", self._prune_journals, self._config.cleanup_interval)
+        for claim, transport in self._gateways.items():
+            identify = partial(self._identify, claim)
+            repeat(
+                "The gateway check", identify, _IDENTIFY_INTERVAL, wait_first=True, periodic=True
+            )
+            if transport.activity is not None:
+                transport.activity.relays.append(self)
+                self._activities.append(transport.activity)
+                wakeups.on_write = transport.activity.touch
+        self._database.set_awake(awake=True)  # its predecessor may have stopped in its sleep
+        wakeups.start(notify=self._config.notify == "on")
+
+    @property
+    def hosts_gateway(self) -> bool:
+        """Whether it has started, and relays to a gateway in this process."""
+        return bool(self._activities)
 
     def find_problems(self) -> dict[str, str | None]:
-        """Return the state of each lane, and of the database as the lease's writes show it."""
-        found = {"database": self._jobs.problem}
+        """Return the state of each lane, and of the database as the lease's statements show it."""
+        found = {"database": self._renewal.problem or self._lease_jobs.problem}
         for name, lane in self.lanes.copy().items():
             problem = lane.find_problem()
             if not lane.spare or (problem and not found["database"]):
                 found[f"relay to {name}"] = problem
         return found
 
-    def wake(self) -> None:
-        """Make the lanes look for new rows."""
-        for lane in self.lanes.values():
-            lane.wake()
+    async def plan_sleep(self) -> float:
+        """Sleep only if the gateway is the one target, and until the next delayed row is due."""
+        lanes, quiet_since = self.lanes.values(), time.monotonic() - activity.SLEEP_AFTER
+        has_handlers = any(
+            isinstance(one, MemoryTransport) and one.dispatchers
+            for one in self._context.transports.values()
+        )
+        if (
+            not self._may_sleep
+            or has_handlers
+            or sum(not lane.spare for lane in lanes) > 1
+            or any(lane.busy_at > quiet_since for lane in lanes)
+            or any(self.find_problems().values())
+            or self._upkeep.busy
+            or await self._database.fetch(self._unsent)
+        ):
+            return 0.0
+        return await self._delayed.find_wait()
 
-    def note_insert(self) -> None:
-        """Wake the lanes from any thread, unless the database will."""
-        if not self._listener.active:
-            with contextlib.suppress(RuntimeError):  # the loop closed while this thread published
-                self._loop.call_soon_threadsafe(self.wake)
+    async def sleep(self) -> None:
+        """Stop working, and leave the claims to other relays.
+
+        The claim for a gateway with an unshared broker is kept. Its clients' cursors would not
+        resume if another gateway received events meanwhile.
+        """
+        self._asleep = self._wakeups.asleep = True
+        for jobs in self._upkeep, self._lane_jobs, self._lease_jobs:
+            await jobs.pause()
+        for claim in self._claims:
+            claim.assign(frozenset())
+        for lane in self.lanes.values():
+            await lane.checked.wait()  # it has ended its step; each of those has a timeout
+        await self._renewal.pause()
+        if not self._activities:  # it was stopped meanwhile
+            self._renewal.resume()
+            return
+        ((claim, transport),) = self._gateways.items()
+        if await self.lease.sleep(None if transport.is_shared else claim):
+            self._renewal.resume()
+        elif self._activities:
+            self._database.set_awake(awake=False)
+
+    async def wake(self) -> None:
+        """Take claims again, and give the lanes time to repair what the broker has lost."""
+        if not self._asleep:
+            return
+        self._asleep = self._wakeups.asleep = False
+        self._database.set_awake(awake=True)
+        self._rebalanced.clear()
+        self.lease.changed()
+        for jobs in self._renewal, self._lease_jobs, self._lane_jobs, self._upkeep:
+            jobs.resume()
+        # After a failure or a timeout, streams wait for their events as in any outage.
+        deadline = time.monotonic() + _CATCH_UP_TIMEOUT
+        await wait_for_event(self._rebalanced, _CATCH_UP_TIMEOUT)
+        for lane in self.lanes.values():
+            if lane.has_slots and not lane.spare:
+                await wait_for_event(lane.checked, deadline - time.monotonic())
 
     async def stop_lanes(self, timeout: float) -> None:  # noqa: ASYNC109
         """Finish the sends in flight. Unsent rows stay in the table for another relay."""
         tasks, self._tasks = self._tasks, []
+        while self._activities:
+            self._activities.pop().relays.remove(self)
         for lane in self.lanes.values():
             lane.stop()
         try:
@@ -195,7 +305,8 @@ class Relay:
 
     async def close(self, timeout: float) -> None:  # noqa: ASYNC109
         """Release the lease. If that fails, it expires."""
-        tasks = self._jobs.cancel()
+        tasks = self._renewal.cancel() + self._lease_jobs.cancel()
+        self._wakeups.stop()
         with contextlib.suppress(TimeoutError, DatabaseUnavailable, SchemaMismatch):
             async with asyncio.timeout(timeout):
                 if tasks:
@@ -203,8 +314,21 @@ class Relay:
                 await self.lease.release()
 
     async def _rebalance(self) -> None:
-        with contextlib.suppress(LeaseLost):  # the next call registers again
-            await self.lease.rebalance()
+        try:
+            with contextlib.suppress(LeaseLost):  # the next call registers again
+                await self.lease.rebalance()
+            await self._update_standby()
+        finally:
+            self._rebalanced.set()
+
+    async def _check_neighbors(self) -> None:
+        if self.lease.has_exited_neighbor():
+            self.lease.changed()
+
+    def _poll_interval(self) -> float:
+        return min(self._wakeups.interval(), self._config.relay_interval)
+
+    async def _update_standby(self) -> None:
         for claim, transport in self._gateways.items():
             if claim.rival and claim not in self._standby:
                 # A shared broker gets a new id when it is emptied.
@@ -227,37 +351,6 @@ class Relay:
         if destination and destination != claim.destination:
             claim.destinations.append(destination)
         return True
-
-    async def _queue_due(self, claim: Claim) -> None:
-        while (slots := claim.slots) and self.lease.usable:
-            claim.busy = slots.copy
-            try:
-                if not await self._move_due(sorted(slots)):
-                    return
-            finally:
-                claim.busy = tuple
-            self.wake()
-
-    @unit_of_work
-    async def _move_due(self, slots: list[int]) -> bool:
-        """Move delayed rows whose time has come to the end of the queue."""
-        outbox = self._tables.outbox
-        due = (
-            sa.select(outbox.c.id)
-            .with_hint(outbox, "FORCE INDEX (tidegate_outbox_due_at)", "mysql")
-            .where(outbox.c.due_at <= self._database.now(), outbox.c.slot.in_(slots))
-            .where(outbox.c.status + "" == "delayed")  # not by the index on status
-            .order_by(outbox.c.due_at, outbox.c.id)
-            .limit(CHUNK)
-        )
-        lease_id = self.lease.id
-        async with self._database.connect() as connection:
-            ids = (await connection.scalars(due)).all()
-        if ids:
-            async with self.lease.fenced(lease_id) as connection:
-                await connection.execute(self._writer.copy(outbox, ids, outbox.c.due_at))
-                await connection.execute(self._writer.delete(outbox, ids))
-        return bool(ids)
 
     async def _prune_journals(self) -> None:
         for journal, transport in self._journals:

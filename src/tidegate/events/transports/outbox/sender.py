@@ -111,6 +111,10 @@ class Sender:
     async def verify(self) -> None:
         """Repair what the target has lost, or raise."""
 
+    async def is_intact(self) -> bool:
+        """Return false if `verify` may have work. It can run during any other method."""
+        return True
+
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:
         """Send events, and return ``None`` or an error for each."""
         results: list[BaseException | None] = [NotSent()] * len(frames)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 
 from tidegate.backends.sql import as_utc
-from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.events.sql.database import unit_of_work
 from tidegate.events.transports.outbox.row import (
     MIXED,
     Row,
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.sql.tables import Tables
+    from tidegate.events.transports.outbox.database import OutboxDatabase
     from tidegate.events.transports.outbox.lease import Lease
     from tidegate.events.transports.outbox.sender import Effect, Item
     from tidegate.events.transports.outbox.writer import Writer
@@ -68,7 +69,7 @@ class Store:
 
     def __init__(
         self,
-        database: BackgroundDatabase,
+        database: OutboxDatabase,
         tables: Tables,
         writer: Writer,
         lease: Lease,
@@ -99,6 +100,13 @@ class Store:
             .where(pending, skipped, self._is_one_of(outbox.c.event_key, "keys"))
             .distinct()
         )
+        self._first = (
+            sa.select(outbox.c.id)
+            .with_hint(outbox, "FORCE INDEX (tidegate_outbox_status)", "mysql")
+            .where(self._above_floor())
+            .order_by(outbox.c.status, outbox.c.id)
+            .limit(1)
+        )
         self._failed = self._select_aside("failed")
         self._aside = self._select_aside("failed", "blocked")
         self.rewind()
@@ -124,6 +132,14 @@ class Store:
 
     async def aclose(self) -> None:
         """Release connections that are held between batches."""
+
+    async def find_first(self) -> int | None:
+        """Return the id of the first pending row above the floor, for any target or slot.
+
+        Unlike `read_pending`, this never scans another target's backlog.
+        """
+        rows = await self._database.fetch(self._first, **self._scope())
+        return rows[0][0] if rows else None
 
     async def read_pending(self, limit: int) -> list[Row]:
         """Return the oldest pending rows, and raise the floor."""

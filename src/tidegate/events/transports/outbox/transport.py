@@ -18,23 +18,25 @@ from tidegate.errors import (
     InvalidConfig,
     SubscribeUnsupported,
 )
-from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.migrations import check_schema, is_upgraded
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.base import Capabilities, PreparesRelay
 from tidegate.events.transports.memory import add_job_source
 from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxStatus
+from tidegate.events.transports.outbox.database import OutboxDatabase
 from tidegate.events.transports.outbox.dead_letters import OutboxDeadLetters
 from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
 from tidegate.events.transports.outbox.handlers.registry import Registry
 from tidegate.events.transports.outbox.lane import retry_policy
-from tidegate.events.transports.outbox.periodic import PeriodicJobs
+from tidegate.events.transports.outbox.notifier import announce_write
 from tidegate.events.transports.outbox.relay import Relay, lease_seconds
 from tidegate.events.transports.outbox.writer import Writer, build_row
 from tidegate.health import Monitored, Problems
+from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from tidegate.config.events import EventsConfig
     from tidegate.events.transports.base import (
@@ -91,19 +93,22 @@ class OutboxTransport(PreparesRelay, Monitored):
         self.sink = config.sink
         self.runs_relay = config.relay
         self._config = config
-        self._database = database = BackgroundDatabase(url, schema)
+        self._database = database = OutboxDatabase(url, schema)
         self._tables = tables = Tables(sa.MetaData(schema=schema))
         self._writer = Writer(database, tables.outbox, notify=config.notify == "on")
         self._registry = Registry(database, tables, config.unclaimed_ttl)
         self.admin = OutboxAdmin(database, tables, self._writer, self._registry)
+        self.admin.on_queued = self._announce
         self.dead_letters = OutboxDeadLetters(self.admin)
         self._context: BusContext | None = None
         self.standalone = self._running = self._upgraded = False
         self._queue: HandlerQueue | None = None
         self._relay: Relay | None = None
-        self._jobs = PeriodicJobs()
+        self._jobs, self._upkeep = Jobs(_LOG), Jobs(_LOG)  # the second pauses during sleep
         self._counts: Counter[tuple[str, str]] = Counter()
         self._status: OutboxStatus | None = None
+        self._status_at = 0.0  # when it is due again
+        self._status_wanted = False  # `readings` has been called
 
     @classmethod
     def from_config(cls, config: EventsConfig) -> Self:
@@ -129,12 +134,14 @@ class OutboxTransport(PreparesRelay, Monitored):
     async def start(self) -> None:
         """Check that the database is reachable and has the tables."""
         try:
+            self._database.share()
             await self._database.run(check_schema(self._database))
             self._upgraded = await self._database.run(is_upgraded(self._database, self._tables))
         except BaseException:
             await self._database.close()
             raise
-        self._running = True
+        self._running, self._status = True, None
+        self._jobs, self._upkeep = Jobs(_LOG), Jobs(_LOG)  # this may be another event loop
         if self.runs_relay and (context := self._context) is not None:
             parts = self._database, self._tables, self._writer, self._registry, context.router
             self._queue = queue = HandlerQueue(*parts)
@@ -157,7 +164,9 @@ class OutboxTransport(PreparesRelay, Monitored):
                         "Run `tidegate db upgrade`."
                     )
         parts = self._database, self._tables, self._writer, self._context, self._config
-        self._relay = Relay(*parts, upgraded=self._upgraded)
+        self._relay = Relay(
+            *parts, upgraded=self._upgraded, upkeep=self._upkeep, may_sleep=not self.standalone
+        )
         self._relay.add_lanes(self._counts, self._queue if self._upgraded else None)
         await self._relay.register()
 
@@ -167,9 +176,10 @@ class OutboxTransport(PreparesRelay, Monitored):
             return
         if not self._queue.closed:
             self._start_relay()
-        self._jobs.repeat("relay restart", self._restart, _STATUS_INTERVAL)
-        self._jobs.repeat("cleanup", self._clean_up, self._config.cleanup_interval)
-        self._jobs.repeat("status query", self._refresh_status, _STATUS_INTERVAL)
+        self._upkeep.resume()
+        self._jobs.repeat("The outbox relay restart", self._restart, _STATUS_INTERVAL)
+        self._upkeep.repeat("The outbox cleanup", self._clean_up, self._config.cleanup_interval)
+        self._upkeep.repeat("The outbox status query", self._refresh_status, _STATUS_INTERVAL)
         if not self._upgraded:
             _LOG.warning(
                 "The outbox tables in %s are from an earlier release. Run `tidegate db upgrade` "
@@ -182,7 +192,7 @@ class OutboxTransport(PreparesRelay, Monitored):
 
         Running handlers keep their jobs, and with them the lease, until `stop`.
         """
-        jobs = self._jobs.cancel()
+        jobs = self._jobs.cancel() + self._upkeep.cancel()
         if self._queue is not None:
             self._queue.close()
         if self._queue is not None and self._relay is not None and self._queue.busy:
@@ -208,19 +218,31 @@ class OutboxTransport(PreparesRelay, Monitored):
             raise BusStopped
         if frames:
             await self._insert(self._rows(frames))
-            self._wake()
+            self._announce()
         return [None] * len(frames)
 
     async def publish_tx(self, tx: Any, frames: Sequence[Frame]) -> list[BaseException | None]:
         """Store frames in the caller's transaction. Works without `start`."""
         if frames:
             await self._writer.write(tx, self._rows(frames))
-            self._wake()
         return [None] * len(frames)
 
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:  # noqa: ARG002
         """Raise `SubscribeUnsupported`; handlers subscribe to the relay's targets."""
         raise SubscribeUnsupported(self.name)
+
+    async def run_sync(self, check: Callable[[sa.Connection], None]) -> None:
+        """Call a function with a connection of the running transport.
+
+        Raises:
+            DatabaseUnavailable: connecting or a statement failed.
+        """
+
+        async def run() -> None:
+            async with self._database.connect() as connection:
+                await connection.run_sync(check)
+
+        await self._database.run(run())
 
     def find_problems(self) -> Problems:
         """Return the state of the database, the relay's lanes and the durable handlers."""
@@ -229,7 +251,7 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     def readings(self) -> dict[str, Any]:
         """Return the backlog and repair metrics, for ``gateway.metrics(outbox.readings)``."""
-        status, relay = self._status, self._relay
+        status, relay, self._status_wanted = self._status, self._relay, True
         lanes = {} if relay is None else relay.lanes.copy()
         found: dict[str, Any] = {
             name: {(target,): self._counts[name, target] for target in lanes} for name in _COUNTERS
@@ -256,15 +278,15 @@ class OutboxTransport(PreparesRelay, Monitored):
             rows.append(build_row(frame, (route and route.relayed) or [self.sink]))
         return rows
 
-    def _wake(self) -> None:
-        if (relay := self._relay) is not None:
-            relay.note_insert()
+    def _announce(self) -> None:
+        announce_write(self._database.name)
 
     def _start_relay(self) -> None:
         if self._relay is not None and self._queue is not None:
             self._relay.start()
             if self._relay.upgraded:
-                self._jobs.repeat("handler queue", partial(self._queue.poll, self._relay.lease), 1)
+                poll = partial(self._queue.poll, self._relay.lease)
+                self._jobs.repeat("The outbox handler queue", poll, 1)
 
     async def _stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         relay, self._relay = self._relay, None
@@ -301,11 +323,14 @@ class OutboxTransport(PreparesRelay, Monitored):
             await self._registry.expire()
 
     async def _refresh_status(self) -> None:
-        clock = asyncio.get_running_loop().time
-        started = clock()
+        """Count the rows for `readings`. An application that never calls it gets one count."""
+        clock, relay = asyncio.get_running_loop().time, self._relay
+        unwanted = relay and relay.hosts_gateway and not (self.standalone or self._status_wanted)
+        if (started := clock()) < self._status_at or (unwanted and self._status is not None):
+            return
         try:
             self._status = await self.admin.status()
         except Exception:
             self._status = None
             raise
-        await asyncio.sleep(min(60, 10 * (clock() - started)))  # counting a backlog is not free
+        self._status_at = clock() + min(60, 10 * (clock() - started))  # counting is not free

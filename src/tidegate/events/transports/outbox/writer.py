@@ -22,7 +22,7 @@ from sqlalchemy.util import await_only
 from tidegate.backends.sql import DIALECTS, Database, describe_connection, is_missing_table
 from tidegate.errors import DatabaseUnavailable, MissingExtra, SchemaMismatch, TxRequired
 from tidegate.events.codec import encode
-from tidegate.events.transports.outbox.notifier import Notifier
+from tidegate.events.transports.outbox.notifier import Notifier, announce_write
 from tidegate.events.transports.outbox.sessions import run_after_flush
 
 if TYPE_CHECKING:
@@ -196,6 +196,7 @@ class Writer:
             self._schema = self._choose_schema(found, rows, is_async=connection.dialect.is_async)
         if self.notifier is not None:
             self.notifier.after_release(connection)
+        announce_write(self._database.name)
 
     def _execute(self, connection: sa.Connection, rows: list[dict[str, Any]]) -> None:
         options = {"schema_translate_map": {self._table.schema: self._schema}}
@@ -310,6 +311,7 @@ class Writer:
                 cursor.execute(sql, values)
         if self.notifier is not None and hasattr(tx, "in_atomic_block"):
             self.notifier.after_django_commit(tx)
+        announce_write(self._database.name)
 
     def _check(
         self, rows: list[dict[str, Any]], dialect: str, name: str | None, *, autocommit: bool

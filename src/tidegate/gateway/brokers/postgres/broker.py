@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
+import math
 import secrets
-import time
-from contextlib import nullcontext
+from contextlib import aclosing, nullcontext
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import sqlalchemy as sa
 
+from tidegate.activity import Sleeper
 from tidegate.backends.missing_tables import BrokerTablesMissing
 from tidegate.backends.postgres_schema import BROKER_VERSION, quote_name
+from tidegate.backends.postgres_shared import SharedPostgres
 from tidegate.backends.postgres_staging import Stage, StagingStore
 from tidegate.backends.sql import Database
 from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
@@ -40,6 +40,7 @@ from tidegate.gateway.brokers.postgres.rows import (
     prepare_append,
 )
 from tidegate.gateway.brokers.postgres.stage import AppendStage
+from tidegate.gateway.brokers.postgres.sweep import Sweeper
 from tidegate.gateway.brokers.postgres.tail import Tail
 from tidegate.gateway.cluster.base import ClusterStores
 from tidegate.gateway.cluster.postgres import (
@@ -48,6 +49,7 @@ from tidegate.gateway.cluster.postgres import (
     PostgresRevocations,
 )
 from tidegate.gateway.position import NONE, is_position, number_of, pack, unpack
+from tidegate.tasks import TaskOwner
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -57,8 +59,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import BrokerSink
 
-
-_log = logging.getLogger("tidegate.gateway")
 
 _HEADS: Final = 2000
 _FIND_SCHEMA: Final = """
@@ -72,14 +72,22 @@ SELECT CASE WHEN pg_try_advisory_xact_lock($1) THEN false
 
 class _Running(NamedTuple):
     sink: BrokerSink
+    connections: set[SharedPostgres]  # two, if there is a listen_url
     pool: Pool
     tail_pool: Pool
     tail: Tail
     publisher: BatchPublisher
-    tasks: list[asyncio.Task[None]]
+    sweeper: Sweeper
+    tasks: TaskOwner
+
+    def note_append(self) -> None:
+        self.tail.note_append()
+        self.sweeper.note_append()
 
 
-class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishError], StagingStore):
+class PostgresBroker(
+    CheckpointStore[PublishRequest, PublishResult | PublishError], StagingStore, Sleeper
+):
     """A broker that nodes share through PostgreSQL 13 or later. Run ``tidegate db upgrade`` first.
 
     Args:
@@ -87,7 +95,8 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
             ``listen_url`` is a direct URL of the same database, for notifications behind a pooler.
         timeout: seconds allowed for a statement, and for the wait for a connection.
         sweep_interval: seconds between deletions of events that have left the history. Every
-            event is kept for at least three intervals, so that all nodes can deliver it.
+            event is kept for at least three intervals, so that all nodes can deliver it. A process
+            that stores no events deletes less often.
 
     Raises:
         ConfigError: an argument is invalid.
@@ -104,7 +113,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         parsed = parsed.difference_update_query(["schema", "listen_url"])
         self._database = _create_database(parsed.render_as_string(hide_password=False))
         listen_url = options.get("listen_url")
-        self._tail_database = _create_database(listen_url) if listen_url else self._database
+        self._listen_database = _create_database(listen_url) if listen_url else self._database
         self._schema = options.get("schema", "")
         self._timeout = timeout
         self._sweep_interval = sweep_interval
@@ -126,30 +135,39 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         """
         if self._state is not None:
             raise RuntimeError("the broker is already running")
-        # The watchdog's probe is the fourth connection.
-        pool = Pool(self._database, 2, self._timeout)
-        tail_pool = Pool(self._tail_database, 1, self._timeout)
-        tail = Tail(tail_pool, sink)
-        publisher = BatchPublisher(pool, tail.wake)
-        self._state = _Running(sink, pool, tail_pool, tail, publisher, [])
+        shared = SharedPostgres.acquire(self._database, self)
+        direct = SharedPostgres.acquire(self._listen_database, self)
+        pool = Pool(shared, direct.listener, 2, self._timeout)
+        # Its own allowance, so that delivery never waits for history reads or blocked appends.
+        tail_pool = Pool(shared, direct.listener, 1, self._timeout)
+        self._state = state = _Running(
+            sink,
+            {shared, direct},
+            pool,
+            tail_pool,
+            Tail(tail_pool, direct.listener, sink),
+            BatchPublisher(pool, lambda: state.note_append()),  # noqa: PLW0108 - not defined yet
+            Sweeper(pool, self._sweep_interval),
+            TaskOwner("tidegate postgres broker"),
+        )
         try:
-            await self._check_database(pool, tail_pool)
-            await tail.open()
+            await self._check_database(pool, None if direct is shared else direct)
+            tail_pool.schema = pool.schema
+            await state.tail.start()
         except BaseException as error:
             await self.stop()
             cause = getattr(error.__cause__, "orig", error.__cause__)
             if getattr(cause, "sqlstate", None) in {"28000", "28P01", "3D000", "42501"}:
                 raise ConfigError(
                     f"{error}. Check the broker URL. Its user needs SELECT, INSERT, UPDATE and "
-                    "DELETE on the tidegate_broker_* tables."
+                    "DELETE on the tidegate_broker_* tables, and EXECUTE on the functions of the "
+                    "same prefix."
                 ) from None
             raise
-        self._running.tasks.extend(
-            asyncio.create_task(job(), name="tidegate postgres broker")
-            for job in (tail.run, publisher.run, self._sweep)
-        )
+        state.tasks.spawn(state.publisher.run())
+        state.sweeper.start()
 
-    async def _check_database(self, pool: Pool, tail_pool: Pool) -> None:
+    async def _check_database(self, pool: Pool, direct: SharedPostgres | None) -> None:
         prefix = self._schema and f"{quote_name(self._schema)}."
         ((server, schema),) = await pool.fetch(_FIND_SCHEMA, f"{prefix}tidegate_broker_schema")
         if server < 13:
@@ -161,7 +179,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
                 "are elsewhere.",
             )
         self._schema = schema
-        pool.schema = tail_pool.schema = quote_name(schema)
+        pool.schema = quote_name(schema)
         ((version,),) = await pool.fetch("SELECT coalesce(max(version), 1) FROM @schema")
         if version > BROKER_VERSION:
             raise ConfigError(
@@ -169,21 +187,50 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
                 f"release supports version {BROKER_VERSION}. Upgrade Tidegate."
             )
         # This also creates the store id, without which a backup would look like an empty broker.
-        if await pool.call("checkpoint", "") != await tail_pool.call("checkpoint", ""):
-            raise ConfigError(f"listen_url must lead to the same database as {self._database}.")
+        store = await pool.call("checkpoint", "")
+        if direct is None:
+            return
+        async with aclosing(Pool(direct, direct.listener, 1, self._timeout)) as other:
+            other.schema = pool.schema
+            if await other.call("checkpoint", "") != store:
+                raise ConfigError(f"listen_url must lead to the same database as {self._database}.")
 
     async def stop(self) -> None:
         """Close all connections and fail pending calls. Idempotent."""
         state, self._state = self._state, None
         if state is None:
             return
-        for task in state.tasks:
-            task.cancel()
+        state.tasks.cancel()
         state.publisher.close()
-        for resource in state.pool, state.tail_pool, self._database, self._tail_database:
-            await resource.close()
-        if state.tasks:
-            await asyncio.wait(state.tasks)
+        try:
+            await state.tail.stop()
+            await state.sweeper.jobs.cancel_tasks()
+            await state.pool.aclose()
+            await state.tail_pool.aclose()
+            await state.tasks.cancel_tasks()
+        finally:
+            for shared in state.connections:
+                await shared.release(self)
+
+    async def plan_sleep(self) -> float:
+        """See `Sleeper.plan_sleep`."""
+        return 0.0 if self._running.sweeper.jobs.busy else math.inf
+
+    async def sleep(self) -> None:
+        """Stop reading and deleting events. Calls still work, and open a connection."""
+        state = self._running
+        await state.tail.sleep()
+        await state.sweeper.jobs.pause()
+        for shared in state.connections:
+            shared.set_awake(self, awake=False)
+
+    async def wake(self) -> None:
+        """See `Sleeper.wake`."""
+        state = self._running
+        for shared in state.connections:
+            shared.set_awake(self, awake=True)
+        await state.tail.wake()
+        state.sweeper.jobs.resume()
 
     def open_cluster_stores(self) -> AbstractAsyncContextManager[ClusterStores]:
         """Open the node registry, presence and revocations on the broker's connections."""
@@ -201,7 +248,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         lock = sa.func.pg_advisory_xact_lock(sa.literal(key, sa.BigInteger))
         user = await connection.scalar(sa.select(sa.func.current_user(), lock))
         ((shared,),) = await state.pool.fetch(_SHARES_DATABASE, key, user)
-        return AppendStage(self, self._schema, state.tail.wake) if shared else None
+        return AppendStage(self, self._schema, state.note_append) if shared else None
 
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Append and deliver events; see `Broker.publish`."""
@@ -211,7 +258,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
 
     async def read_checkpoints(self, source: str) -> list[Checkpoint | None]:
         """Read the only partition's checkpoint; see `CheckpointStore.read_checkpoints`."""
-        ((store, value),) = await self._running.pool.call("checkpoint", source)
+        ((store, value),) = await self._running.pool.call("checkpoint", source, check=True)
         return [Checkpoint(store.decode(), value.decode())]
 
     async def append(
@@ -246,7 +293,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         names, pool = list(channels), self._running.pool
         heads: dict[str, Head] = {}
         while True:  # also repeats a channel that was swept during the call
-            rows = await pool.call("heads", names[:_HEADS], columns="name, epoch, head")
+            rows = await pool.call("heads", names[:_HEADS], columns="name, epoch, head", check=True)
             heads.update((name, Head(epoch, pack(head))) for name, epoch, head in rows)
             if not (names := [name for name in names if name not in heads]):
                 return heads
@@ -279,7 +326,7 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
         state = self._running
         ((epoch,),) = await state.pool.call("reset", channel)
-        state.tail.wake()
+        state.note_append()
         return Head(epoch, NONE)
 
     async def put_snapshot(self, channel: str, state: bytes, position: str) -> Snapshot:
@@ -300,25 +347,6 @@ class PostgresBroker(CheckpointStore[PublishRequest, PublishResult | PublishErro
         for state, position, epoch in await self._running.pool.fetch(query, channel):
             return Snapshot(state=state, position=pack(position), epoch=epoch)
         return None
-
-    async def _sweep(self) -> None:
-        pool, interval = self._running.pool, self._sweep_interval
-        cost, problem = 0.0, ""
-        while True:
-            # A pass reads every channel, so it runs less often if there are very many.
-            await asyncio.sleep(min(interval + 20 * cost, 6 * interval))
-            started, more_keys = time.monotonic(), True
-            name: str | None = ""
-            try:
-                while name is not None:
-                    ((name,),) = await pool.call("sweep", name, 3 * interval)
-                while more_keys:
-                    ((more_keys,),) = await pool.call("expire_keys")
-                cost, problem = time.monotonic() - started, ""
-            except BrokerUnavailable as error:
-                if problem != str(error):
-                    problem = str(error)
-                    _log.warning("cannot delete old events: %s", problem)
 
 
 def _create_database(url: str) -> Database:

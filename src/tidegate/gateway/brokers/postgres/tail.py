@@ -5,94 +5,147 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from contextlib import suppress
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.backends.postgres_listener import Subscription
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head
 from tidegate.gateway.brokers.postgres.rows import decode_event
 from tidegate.gateway.position import NONE
 from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from tidegate.backends.postgres_listener import Listener
     from tidegate.gateway.brokers.base import BrokerSink
     from tidegate.gateway.brokers.postgres.pool import Pool
 
 
+CHANNEL: Final = "tidegate_broker"
+NODE_JOINED: Final = "joined"
+"""The payload that wakes sleeping nodes. That of an append is empty."""
+
 _log = logging.getLogger("tidegate.gateway")
 
 _PAGE: Final = 2000
+_SAFETY_POLL: Final = 1.0
+_ONLY_WHEN_WOKEN: Final = 3600.0
+_RETRY: Final = 0.5
+# Without notifications, polls slow down from the first interval to the second after each event,
+# and to the third once there has been none for `_ACTIVE_SECONDS`.
 _MIN_POLL: Final = 0.025
 _MAX_POLL: Final = 0.1
-_SLOW_POLL: Final = 1.0
-_RETRY: Final = 0.5
+_QUIET_POLL: Final = 0.5
+_ACTIVE_SECONDS: Final = 10.0
 
 
 class Tail:
-    """Event numbers follow commit order, so one cursor covers all channels."""
+    """Reads when it is notified. Event numbers follow commit order, so one cursor is enough."""
 
-    def __init__(self, pool: Pool, sink: BrokerSink) -> None:
+    def __init__(self, pool: Pool, listener: Listener, sink: BrokerSink) -> None:
         self._pool = pool
+        self._listener = listener
+        self._subscription = Subscription(CHANNEL, self._on_notify, self._on_lost)
         self._sink = sink
         self._on_burst = getattr(sink, "on_burst", None)
         self._channels: dict[str, Callable[[bytes], None] | None] = {}
         self._cursor = 0
-        self._server = ""
-        self._connected = True
-        self._wakeup = asyncio.Event()
+        self._server = ""  # changes with a restart, a failover or a restore
+        self._connected = True  # as the sink was last told
+        self._asleep = False
+        self._poll, self._active_until = _MIN_POLL, 0.0
+        self._jobs = Jobs(_log)
+        self._read_soon: Callable[[], None] = lambda: None
 
     def subscribe(
         self, channels: Iterable[str], receive: Callable[[bytes], None] | None = None
     ) -> None:
         """Deliver the channels' events to the sink, or their payloads to ``receive``."""
         if not self._channels:
-            self._pool.on_notify = self.wake
-            self._wakeup.set()
+            self._listener.subscribe(self._subscription)
+            self._read_soon()
         self._channels.update(dict.fromkeys(channels, receive))
+        self._active_until = monotonic() + _ACTIVE_SECONDS
 
     def unsubscribe(self, channels: Iterable[str]) -> None:
         """Stop delivering the channels' events."""
         for channel in channels:
             self._channels.pop(channel, None)
 
-    def wake(self) -> None:
-        """Read now."""
-        if self._channels:
-            self._wakeup.set()
+    def note_append(self) -> None:
+        """Read what this process has stored, unless its notification will see to that."""
+        if self._channels and not self._listener.serves(self._subscription):
+            self._read_soon()
 
-    async def open(self) -> None:
-        """Start at the end of the table."""
+    async def start(self) -> None:
+        """Follow the table from its end."""
         self._cursor, self._server, *_ = (await self._pool.call("tail", 0, 0))[0]
+        self._read_soon = self._jobs.repeat(
+            "Reading new events", self._read, self._choose_pause, wait_first=True, retry=_RETRY
+        )
+        self._jobs.repeat(
+            "Polling for new events", self._check, _SAFETY_POLL, wait_first=True, periodic=True
+        )
 
-    async def run(self) -> None:
-        """Read until cancelled."""
-        poll, loop = _MIN_POLL, asyncio.get_running_loop()
-        while True:
-            self._wakeup.clear()
-            try:
-                poll = _MIN_POLL if await self._read() else min(poll * 1.1, _MAX_POLL)
-            except Exception as error:  # noqa: BLE001 - the tail outlives every failure
-                if self._connected:
-                    trace = not isinstance(error, BrokerUnavailable)
-                    _log.warning("cannot read new events: %s", error, exc_info=trace)
-                self._disconnect()
-                await asyncio.sleep(_RETRY)
-                continue
-            slow = self._pool.listening or not self._channels
-            timer = loop.call_later(_SLOW_POLL if slow else poll, self._wakeup.set)
-            try:
-                await self._wakeup.wait()
-            finally:
-                timer.cancel()
+    async def stop(self) -> None:
+        """Stop reading."""
+        self._listener.unsubscribe(self._subscription)
+        await self._jobs.cancel_tasks()
+
+    async def sleep(self) -> None:
+        """Stop reading until `wake`. No channel may have a stream."""
+        await self._jobs.pause()
+        self._asleep = True
+
+    async def wake(self) -> None:
+        """Skip the events of the meantime, which resuming streams read from the history."""
+        if self._asleep:
+            await self._read()
+            self._asleep = False
+            self._jobs.resume()
+
+    def _on_notify(self, payload: str) -> None:
+        if payload == NODE_JOINED:
+            getattr(self._sink, "on_node_joined", tuple)()
+        elif self._channels:
+            self._read_soon()
+
+    def _on_lost(self) -> None:
+        if self._asleep:
+            getattr(self._sink, "on_connection_lost", tuple)()
+        self._read_soon()
+
+    def _choose_pause(self) -> float:
+        if self._listener.serves(self._subscription) or not self._channels:
+            return _ONLY_WHEN_WOKEN
+        self._poll = min(self._poll * 1.1, _MAX_POLL)
+        return self._poll if monotonic() < self._active_until else _QUIET_POLL
+
+    async def _check(self) -> None:
+        """Look for events whose notification was lost, and for a change of server."""
+        with suppress(BrokerUnavailable):  # the read reports it
+            ((last, server, *_),) = await self._pool.call("tail", 0, 0, check=True)
+            if (last, server) == (self._cursor, self._server):
+                return
+        self._read_soon()
+
+    async def _read(self) -> None:
+        try:
+            await self._read_page(0 if self._asleep or not self._channels else _PAGE)
+        except Exception:
+            self._disconnect()
+            raise
 
     def _disconnect(self) -> None:
         if self._connected:
             self._connected = False
             self._sink.on_disconnected()
 
-    async def _read(self) -> bool:
-        limit = _PAGE if self._channels else 0
+    async def _read_page(self, limit: int) -> None:
         (last, server, *_), *rows = await self._pool.call("tail", self._cursor, limit)
         if server != self._server or last < self._cursor:  # a pooler hides reconnects
             self._server, self._cursor = server, min(self._cursor, last)
@@ -105,14 +158,15 @@ class Tail:
             if size >= PAGE_BYTES or row is rows[-1]:
                 await self._deliver(wanted)
                 self._cursor, wanted, size = row[0], [], 0
-        if not self._channels:
+        if rows:
+            self._poll, self._active_until = _MIN_POLL, monotonic() + _ACTIVE_SECONDS
+        if self._asleep or not self._channels:
             self._cursor = last
         if len(rows) == _PAGE:
-            self._wakeup.set()
+            self._read_soon()
         if not self._connected:
             self._connected = True
             self._sink.on_reconnected()
-        return bool(rows)
 
     async def _deliver(self, rows: list[Any]) -> None:
         numbers = [row[0] for row in rows if row[-1] is None]

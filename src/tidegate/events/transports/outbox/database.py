@@ -1,0 +1,97 @@
+"""The outbox's database, which shares its PostgreSQL connections while the transport runs."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from tidegate.backends import sql
+from tidegate.backends.postgres_shared import SharedPostgres
+from tidegate.events.sql.database import BackgroundDatabase
+from tidegate.tasks import is_periodic
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    import sqlalchemy as sa
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+    from tidegate.errors import DatabaseUnavailable, SchemaMismatch
+
+
+class OutboxDatabase(BackgroundDatabase):
+    """Has a pool of its own, except on PostgreSQL from `share` until `close`."""
+
+    shared: SharedPostgres | None = None
+
+    def __init__(self, url: str, schema: str | None) -> None:
+        super().__init__(url, schema)
+        self._compiled: dict[sa.Executable, Any] = {}
+
+    @property
+    def engine(self) -> AsyncEngine:
+        """See `Database.engine`."""
+        return super().engine if self.shared is None else self.shared.engine
+
+    def share(self) -> None:
+        """Use the event loop's shared connections, if this is PostgreSQL."""
+        if self.dialect == "postgresql" and self.shared is None:
+            self.shared = SharedPostgres.acquire(self, self)
+
+    def set_awake(self, *, awake: bool) -> None:
+        """See `SharedPostgres.set_awake`."""
+        if self.shared is not None:
+            self.shared.set_awake(self, awake=awake)
+
+    async def close(self) -> None:
+        """Also stop sharing."""
+        shared, self.shared = self.shared, None
+        self._compiled.clear()
+        try:
+            if shared is not None:
+                await shared.release(self)
+        finally:
+            await super().close()
+
+    def take_turn(self) -> AbstractAsyncContextManager[None]:
+        """See `Database.take_turn`."""
+        return super().take_turn() if self.shared is None else self.shared.take_turn()
+
+    def translate(self, error: Exception) -> SchemaMismatch | DatabaseUnavailable:
+        """See `Database.translate`."""
+        if self.shared is not None:
+            self.shared.translate(error)  # which replaces the connections to a read-only server
+        return super().translate(error)
+
+    def compile(self, statement: Any, values: dict[str, Any]) -> tuple[str, list[object]]:
+        """Return the SQL and arguments for asyncpg. The caller reuses the statement object."""
+        if statement not in self._compiled:
+            self._compiled[statement] = statement.compile(dialect=self.engine.dialect)
+        compiled = self._compiled[statement]
+        values = compiled.params | values
+        return compiled.string, [values[name] for name in compiled.positiontup]
+
+    async def fetch(self, statement: sa.Executable, **values: Any) -> Sequence[Any]:
+        """Return the rows, as tuples, of an idempotent statement that needs no transaction.
+
+        In a periodic job on PostgreSQL, it is sent together with the process's other checks.
+
+        Raises:
+            SchemaMismatch: a table is missing.
+            DatabaseUnavailable: connecting or the statement failed.
+        """
+        if (shared := self.shared) is None:
+            return await self.run(self._select(statement, values))
+        text, arguments = self.compile(statement, values)
+        if is_periodic.get() and (rows := await shared.listener.fetch(text, arguments)) is not None:
+            return rows
+        try:
+            async with asyncio.timeout(sql.TIMEOUT), shared.session() as session:
+                return list(await session.fetch(text, arguments))
+        except Exception as error:
+            raise self.translate(error) from error
+
+    async def _select(self, statement: sa.Executable, values: dict[str, Any]) -> Sequence[Any]:
+        async with self.connect() as connection:
+            return (await connection.execute(statement, values)).all()

@@ -1,0 +1,51 @@
+"""Deletes the events that have left the history, and expired idempotency keys."""
+
+from __future__ import annotations
+
+import logging
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from tidegate.tasks import Jobs
+
+if TYPE_CHECKING:
+    from tidegate.gateway.brokers.postgres.pool import Pool
+
+
+_MAX_BACKOFF: Final = 60
+_SWEEP: Final = "SELECT @sweep($1, $2), @expire_keys()"
+
+
+class Sweeper:
+    """Any process's pass covers all channels, so only one that stores events keeps the interval."""
+
+    def __init__(self, pool: Pool, interval: float) -> None:
+        self.jobs = Jobs(logging.getLogger("tidegate.gateway"))
+        self._pool = pool
+        self._interval = interval
+        self._backoff = _MAX_BACKOFF  # intervals; doubles with each pass since the last append
+        self._due = 0.0
+
+    def start(self) -> None:
+        """Start the passes."""
+        self.jobs.repeat("Deleting old events", self._sweep, self._interval, wait_first=True)
+
+    def note_append(self) -> None:
+        """Return to the usual interval."""
+        if self._backoff > 1:
+            self._backoff, self._due = 1, 0.0
+
+    async def _sweep(self) -> None:
+        started, interval = monotonic(), self._interval
+        if started < self._due:
+            return
+        name: str | None = ""
+        more_keys = False
+        while name is not None:
+            ((name, more_keys),) = await self._pool.fetch(_SWEEP, name, 3 * interval, reuse=True)
+        while more_keys:
+            ((more_keys,),) = await self._pool.call("expire_keys")
+        # A pass reads every channel, so it runs less often if there are very many.
+        cost = min(20 * (monotonic() - started), 5 * interval)
+        self._due = started + max(self._backoff * interval, cost)
+        self._backoff = min(2 * self._backoff, _MAX_BACKOFF)
