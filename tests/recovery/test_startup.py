@@ -16,7 +16,7 @@ from tidegate import EventBus, Gateway
 from tidegate.backends.startup import start_when_reachable
 from tidegate.errors import TidegateError
 from tidegate.events.sql import upgrade
-from tidegate.events.transports import OutboxTransport
+from tidegate.events.transports import JetStreamTransport, LiveTransport, OutboxTransport
 
 WORKER = """
 from tidegate import EventBus
@@ -84,6 +84,14 @@ def test_sigterm_ends_the_wait(tmp_path, name, closed_address):
     assert COMMANDS[name][1] not in read_log()
 
 
+def build_live_bus(url):
+    return EventBus(transports=[LiveTransport(url=url)])
+
+
+def build_jetstream_bus(url):
+    return EventBus(transports=[JetStreamTransport(url)])
+
+
 def build_bus(url):
     return EventBus(transports=[OutboxTransport(url)])
 
@@ -94,6 +102,8 @@ def build_bus(url):
         (Gateway, "redis://:hunter2@{}"),
         (Gateway, "nats://app:hunter2@{}"),
         (Gateway, "postgresql://app:hunter2@{}/shop"),
+        (build_live_bus, "redis://:hunter2@{}"),
+        (build_jetstream_bus, "nats://app:hunter2@{}"),
         (build_bus, "postgresql://app:hunter2@{}/shop"),
         pytest.param(build_bus, "mysql://app:hunter2@{}/shop", marks=pytest.mark.backends),
     ],
