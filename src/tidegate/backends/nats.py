@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra
-from tidegate.tasks import TaskOwner
+from tidegate.tasks import Jobs
 
 try:
     from nats import errors
@@ -259,7 +259,7 @@ def _build_incompatibility(names: list[str]) -> ConfigError:
     )
 
 
-class Connection(TaskOwner):
+class Connection(Jobs):
     """Reconnects and resubscribes. Unlike nats-py's reconnect, it never resends a message.
 
     Errors after `open` omit the address, because they can reach clients. The log has it.
@@ -270,7 +270,7 @@ class Connection(TaskOwner):
     """
 
     def __init__(self, url: NatsUrl, timeout: float) -> None:
-        super().__init__("tidegate nats")
+        super().__init__(_log)
         self.url = url
         self.timeout = timeout
         self.generation = 0

@@ -28,12 +28,11 @@ from tidegate.server.event_routes import build_event_routes
 from tidegate.server.events import ServerEvents
 from tidegate.server.fast_path import DirectStreams, FastPath
 from tidegate.server.guard import COOKIE, METRICS_PATH, Guard, TokenCheck, may_call
-from tidegate.server.logs import DIGEST_SECONDS, EvictionDigest
+from tidegate.server.logs import EvictionDigest
 from tidegate.server.pages import index_page, login_page
 from tidegate.server.session_access import may_see
 from tidegate.server.worker_metrics import WorkerMetrics
 from tidegate.sessions import Sessions
-from tidegate.sessions.periodic import PeriodicTask
 from tidegate.stream import EXPOSED_HEADERS, STATE_KEY
 from tidegate.stream.cursor import MAX_QUEUED_RANGE
 from tidegate.stream.requests import (
@@ -133,7 +132,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         scrapes = nullcontext() if all_metrics is None else all_metrics.serve(app.state.worker)
         # Order matters: streams must close before the sessions and the broker stop.
         async with (
-            PeriodicTask(digest, DIGEST_SECONDS),
+            digest.run(),
             sessions if settings.workers == 1 else nullcontext(),
             events.run(gateway, app.state.is_stopping),
             dashboard.run(),

@@ -10,11 +10,14 @@ import json
 import logging
 import time
 from collections import Counter
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Literal, TextIO
 
+from tidegate.tasks import Jobs
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import AsyncIterator, Callable, Mapping
 
 
 LogFormat = Literal["text", "json"]
@@ -148,6 +151,20 @@ class EvictionDigest:
     def __init__(self, *evictions: Callable[[], Mapping[str, int]]) -> None:
         self._evictions = evictions
         self._reported: Counter[str] = Counter()
+
+    @asynccontextmanager
+    async def run(self) -> AsyncIterator[None]:
+        """Log a summary every minute."""
+
+        async def report() -> None:
+            self()
+
+        jobs = Jobs(_log)
+        jobs.repeat("eviction summary", report, DIGEST_SECONDS, wait_first=True)
+        try:
+            yield
+        finally:
+            await jobs.cancel_tasks()
 
     def __call__(self) -> None:
         """Log the evictions since the last call, if there were any."""

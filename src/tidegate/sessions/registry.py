@@ -14,9 +14,9 @@ from tidegate.channel.names import SESSION_CLOSED
 from tidegate.channel.options import checked_integer
 from tidegate.errors import InvalidSessionId, SessionLimitExceeded, SessionNotFound
 from tidegate.sessions.counts import SessionCounts
-from tidegate.sessions.periodic import PeriodicTask
 from tidegate.sessions.run import Run, Runs
 from tidegate.sessions.session import Loaded, Session, Snapshot, is_session_id, load
+from tidegate.tasks import Jobs
 from tidegate.workers import warn_if_several_workers
 
 if TYPE_CHECKING:
@@ -92,9 +92,14 @@ class SessionRegistry:
                 await stack.enter_async_context(self.drain)
             if self._idle_seconds is not None:
                 pause = min(self._idle_seconds / 4, _MAX_PAUSE)
-                await stack.enter_async_context(PeriodicTask(self.sweep, pause))
+                jobs = Jobs(_log)
+                stack.push_async_callback(jobs.cancel_tasks)
+                jobs.repeat("session expiry", self._expire, pause, wait_first=True)
             self._stack = stack.pop_all()
         return self
+
+    async def _expire(self) -> None:
+        self.sweep()
 
     async def __aexit__(self, *_: object) -> None:
         self._closed = True

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 
 from tidegate.backends.sql import Database
-from tidegate.errors import DatabaseUnavailable, SchemaMismatch
 from tidegate.events.inbox.lease import LeaseInbox
 from tidegate.events.inbox.store import Store
 from tidegate.events.inbox.transactional import TransactionalInbox
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.migrations import check_schema
+from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -51,15 +51,19 @@ class Inbox:
         )
         self._leases: dict[str, LeaseInbox] = {}
         self._writers: list[asyncio.Task[None]] = []
-        self._cleanup: asyncio.Task[None] | None = None
+        self._jobs = Jobs(_LOG)
+        # The first cleanup is early, for processes that never live as long as the interval.
+        self._cleanup_delay = min(60.0, self._config.cleanup_interval)
         self._stopped = threading.Event()
 
     async def start(self) -> None:
         """Check the table and start the cleanup. Idempotent."""
-        if self._cleanup is None:
+        if not self._jobs.running:
             await self._check_table()
-        if self._cleanup is None:
-            self._cleanup = asyncio.create_task(self._clean_up(), name="tidegate inbox cleanup")
+        if not self._jobs.running:
+            self._jobs.repeat(
+                "inbox cleanup", self._clean_up, lambda: self._cleanup_delay, wait_first=True
+            )
 
     def lease(self, group: str) -> LeaseInbox:
         """Return the middleware that deduplicates for a group."""
@@ -80,7 +84,7 @@ class Inbox:
             if self._writers:
                 await asyncio.wait(self._writers, timeout=_FLUSH_TIMEOUT)
         finally:
-            if tasks := [one for one in (*self._writers, self._cleanup) if one and one.cancel()]:
+            if tasks := [one for one in self._writers if one.cancel()] + self._jobs.cancel():
                 await asyncio.wait(tasks, timeout=_FLUSH_TIMEOUT)
             await asyncio.gather(self.transactional.close(), self._database.close())
 
@@ -105,16 +109,9 @@ class Inbox:
             _LOG.warning("The inbox could not renew its leases. %s", error)
 
     async def _clean_up(self) -> None:
-        # The first run is early, for processes that never live as long as the interval.
-        delay = min(60.0, self._config.cleanup_interval)
-        while not self._stopped.is_set():
-            await asyncio.sleep(delay)
-            delay = self._config.cleanup_interval
-            try:
-                if await self._delete_old_rows():
-                    delay = 0.01
-            except (DatabaseUnavailable, SchemaMismatch) as error:
-                _LOG.warning("The inbox cleanup failed. %s", error)
+        self._cleanup_delay = self._config.cleanup_interval
+        if await self._delete_old_rows():  # more may be left
+            self._cleanup_delay = 0.01
 
     @unit_of_work
     async def _delete_old_rows(self) -> bool:

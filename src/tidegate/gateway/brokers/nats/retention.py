@@ -5,7 +5,6 @@ Records have no server-side TTL, because NATS keeps the timer of a purged messag
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from contextlib import suppress
@@ -51,6 +50,8 @@ class Retention:
     def __init__(self, store: ChannelStore) -> None:
         self._store = store
         self._stream = store.stream
+        self._tried_at = time.time()  # the last attempt to take the hourly lease
+        self._pause = _CHECK_INTERVAL  # grows with the duration of the last check
 
     async def start(self) -> None:
         """Start sweeping. A node needs to write when it starts, so free a full store first."""
@@ -59,25 +60,21 @@ class Retention:
                 await self._stream.check_space()
             except StoreFull:
                 await self._sweep()
-        self._store.connection.spawn(self._run())
+        connection = self._store.connection
+        connection.repeat("NATS retention", self._check, lambda: self._pause, wait_first=True)
 
-    async def _run(self) -> None:
-        lease = Outgoing(
-            f"{self._stream.root}.sweep", b"", expire_after(_SWEEP_INTERVAL) | {EXPECTED: "0"}
-        )
-        tried_at, pause = time.time(), _CHECK_INTERVAL
-        while True:
-            await asyncio.sleep(pause)
-            started = time.monotonic()
-            with suppress(BrokerUnavailable):
-                if self._store.connection.full:
-                    await self._sweep()
-                elif abs(time.time() - tried_at) > _LEASE_INTERVAL:
-                    tried_at = time.time()
-                    if not await self._stream.is_nearly_full():
-                        await self._stream.write(lease)
-                    await self._sweep()
-            pause = min(_CHECK_INTERVAL + time.monotonic() - started, _LEASE_INTERVAL / 2)
+    async def _check(self) -> None:
+        started = time.monotonic()
+        with suppress(BrokerUnavailable):  # also if another node has the lease
+            if self._store.connection.full:
+                await self._sweep()
+            elif abs(time.time() - self._tried_at) > _LEASE_INTERVAL:
+                self._tried_at = time.time()
+                if not await self._stream.is_nearly_full():
+                    headers = expire_after(_SWEEP_INTERVAL) | {EXPECTED: "0"}
+                    await self._stream.write(Outgoing(f"{self._stream.root}.sweep", b"", headers))
+                await self._sweep()
+        self._pause = min(_CHECK_INTERVAL + time.monotonic() - started, _LEASE_INTERVAL / 2)
 
     async def _sweep(self) -> None:
         async for page in self._stream.page_subjects(f"{self._stream.root}.log.*"):

@@ -80,7 +80,9 @@ class ChannelStore:
         await self.connection.subscribe(self._contention_subject, self._on_contention)
         await self.stream.open()
         await self.checkpoints.open()
-        self.connection.spawn(self._sweep())
+        self.connection.repeat(
+            "NATS history cleanup", self._sweep, _SWEEP_INTERVAL, wait_first=True
+        )
 
     def subject(self, kind: str, channel: str) -> str:
         """Return one of a channel's subjects."""
@@ -279,16 +281,14 @@ class ChannelStore:
 
     async def _sweep(self) -> None:
         """Free expired histories early. `Retention` covers channels that are not cached."""
-        while True:
-            await asyncio.sleep(_SWEEP_INTERVAL)
-            self._contended.clear()
-            then = time.time() - _IDLE
-            expired = [
-                channel
-                for channel, (_, _, state) in self._cache.items()
-                if state.written < then and state.has_expired(then)
-            ]
-            with suppress(BrokerUnavailable):
-                for channel in expired:
-                    await self.load_and_renew(channel)
-                    self._cache.pop(channel, None)
+        self._contended.clear()
+        then = time.time() - _IDLE
+        expired = [
+            channel
+            for channel, (_, _, state) in self._cache.items()
+            if state.written < then and state.has_expired(then)
+        ]
+        with suppress(BrokerUnavailable):
+            for channel in expired:
+                await self.load_and_renew(channel)
+                self._cache.pop(channel, None)
