@@ -31,7 +31,8 @@ NAVIGATION = {
     """,
     "Operations": """
         operations/deploy operations/brokers operations/history operations/postgres
-        operations/cluster operations/nats operations/databases operations/metrics
+        operations/cluster operations/nats operations/databases operations/sleep
+        operations/metrics
         operations/dashboard operations/doctor
     """,
     "Reference": """
