@@ -120,4 +120,10 @@ async def stop(chat_id: str, user: User, message_id: str | None = None) -> Respo
     return await ai_sdk.stop(runs, chat_id, user=user, message_id=message_id)
 
 
+@app.delete("/api/chat/{chat_id}", status_code=204)
+async def delete(chat_id: str, user: User) -> None:
+    await runs.discard(chat_id, user=user)  # Otherwise `resume` would replay the last answer.
+    await query("DELETE FROM chats WHERE user = ? AND id = ?", user, chat_id)
+
+
 app.mount("/", StaticFiles(directory=HERE / "page", html=True))

@@ -14,8 +14,7 @@ function Chat({ id, saved }) {
 
   // chat.stop() only closes the connection. The request cancels the model.
   async function stop() {
-    const last = chat.messages.at(-1);
-    const query = new URLSearchParams(last.role === "assistant" ? { message_id: last.id } : {});
+    const query = new URLSearchParams({ message_id: chat.messages.at(-1).id });
     chat.stop();
     await fetch(`/api/chat/${encodeURIComponent(id)}/stop?${query}`, { method: "POST" });
   }

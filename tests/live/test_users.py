@@ -110,6 +110,7 @@ def test_a_full_worker_keeps_room_for_others(engine, models, monkeypatch, named)
             return stack.enter_context(stream).status_code
 
         assert [connect("ada", page) for page in range(20)] == [200] * 18 + [429] * 2
+        assert http.get(f"{url}/live?user=ada").headers["connection"] == "close"
         assert connect("bob") == 200
         assert len(live.gateway.open_streams) == 19
         stack.close()

@@ -38,7 +38,7 @@ from tidegate.live.outbox import MIGRATION_ADVICE
 from tidegate.live.shares import ShareSlot, StreamShares
 from tidegate.namespace import Namespace
 from tidegate.stream import EventStream, refuse
-from tidegate.stream.opening import OpeningDenied
+from tidegate.stream.opening import OpeningDenied, OpeningRefused
 from tidegate.stream.responses import deny
 from tidegate.web import build_client_routes
 
@@ -246,6 +246,10 @@ class LiveService:
             return refuse(request.scope, "broker_unavailable", standby)
         place = self.gateway.place_of(request, grant, () if names == _IDLE_CHANNELS else names)
         holder = hash(frozenset(names)) if grant.user is None else grant.user
+        try:
+            self._shares.check(holder)
+        except OpeningRefused as refused:
+            return self._refuse_and_close(request, refused)
         source = self.gateway.subscribe(*names, tags=grant.tags)
         source.place = place
         headers = {
@@ -273,6 +277,14 @@ class LiveService:
             _LOG.warning("%s", problem)
             raise OpeningDenied(400, "bad_request", problem)
         return names or _IDLE_CHANNELS
+
+    def _refuse_and_close(self, request: Request, refused: OpeningRefused) -> Response:
+        """Refuse a stream and free its socket, which would otherwise use up the remaining ones."""
+        form = self._stream_options.get("refusal", "auto")
+        response = refuse(request.scope, refused.kind, refused.error, form=form)
+        if request.scope.get("http_version") == "1.1":  # HTTP/2 and WSGI forbid the header
+            response.headers["Connection"] = "close"
+        return response
 
     def _create_runs(self, options: Mapping[str, Any]) -> Runs:
         from tidegate.runs import Runs  # noqa: PLC0415 - most applications have none

@@ -37,8 +37,8 @@ class StreamShares:
         self._held: Counter[Hashable] = Counter()
         self._total = 0
 
-    def take(self, holder: Hashable) -> None:
-        """Count a new stream, or raise `OpeningRefused`."""
+    def check(self, holder: Hashable) -> None:
+        """Raise `OpeningRefused` if a holder has its share."""
         if (held := self._held[holder]) and (left := self._left()) is not None:
             free = left - RESERVE
             if free < _NEAR_LIMIT * (self._total + free) and held >= _MAX_SHARE * free:
@@ -47,6 +47,10 @@ class StreamShares:
                     f"the server is nearly full, and this client has {held} streams already; "
                     "close one or retry later",
                 )
+
+    def take(self, holder: Hashable) -> None:
+        """Count a new stream, or raise as `check` does."""
+        self.check(holder)
         self._held[holder] += 1
         self._total += 1
 
