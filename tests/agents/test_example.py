@@ -80,4 +80,8 @@ async def test_a_chat_moves_between_workers(page, workers):
     await page.goto(f"{b}/?chat=1")
     await expect(answers).to_have_text([" ".join(numbers), result, "You said: hi"], **SLOW)
     await expect(page.get_by_role("alert")).to_have_count(0)
+    async with httpx.AsyncClient(base_url=str(a), timeout=30, trust_env=False) as http:
+        assert (await http.delete("/api/chat/1")).status_code == 204
+        assert (await http.get(f"{b}/api/chat/1/stream")).status_code == 204
+        assert (await http.get("/api/chat/1")).json() == []
     assert "Traceback" not in a.output + b.output

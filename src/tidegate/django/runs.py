@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from tidegate.django.runtime import get_runtime
-from tidegate.integrations.django import check_can_defer
-
 if TYPE_CHECKING:
     from django.http import HttpRequest
 
@@ -23,5 +20,9 @@ async def get_runs(request: HttpRequest) -> Runs:
         ImproperlyConfigured: the server does not run `tidegate.django.asgi.get_asgi_application`.
         TidegateError: the database or the broker is unusable.
     """
+    # Imported here, because every management command imports the views that import this module.
+    from tidegate.django.runtime import get_runtime  # noqa: PLC0415
+    from tidegate.integrations.django import check_can_defer  # noqa: PLC0415
+
     check_can_defer(request)
     return await get_runtime(asyncio.get_running_loop()).service.get_runs()
