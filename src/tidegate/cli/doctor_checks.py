@@ -7,7 +7,7 @@ import secrets
 import time
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, Final, Literal, NamedTuple
 from urllib.parse import quote
 
 import httpx
@@ -34,7 +34,9 @@ _PREREQUISITES: Final = {
     "http2": "connection",
     "idle": "buffering",
 }
-_FIXES: Final = {
+_ACCESS_FIX: Final = "Pass a --token that may subscribe and publish to --channel."
+# By check, and then for the faults that any check can meet.
+FIXES: Final = {
     "connection": "Check the URL, and that the proxy forwards /v1/ to a running node. "
     "For a private CA, pass --cacert.",
     "buffering": 'Disable response buffering and caching for /v1/ (nginx: "proxy_buffering off"; '
@@ -48,8 +50,11 @@ _FIXES: Final = {
     "connectShared().",
     "idle": "Keep gateway.heartbeat below 45 s and below the proxy's idle timeout (nginx: "
     "proxy_read_timeout). Also check gateway.max_age and limits on response duration.",
+    "server": "Check the node's limits, its log and /readyz.",
+    "access": _ACCESS_FIX,
+    "redirect": "Use the final URL.",
+    "request": "Check --channel.",
 }
-_ACCESS_FIX: Final = "Pass a --token that may subscribe and publish to --channel."
 _ERROR_FIXES: Final = {
     "host_not_allowed": "Start the server with --allow-origin and the proxy's public origin.",
     "unknown_namespace": "Pass a --channel in a configured namespace, such as room:doctor.",
@@ -79,12 +84,13 @@ class _HealthReport(msgspec.Struct):
     faults: list[_Fault]
 
 
-class _Failed(Exception):
+class CheckFailed(Exception):
     """The arguments are the detail, and a fix if the check's usual one does not apply."""
 
 
 class _Stream:
-    def __init__(self, response: httpx.Response) -> None:
+    def __init__(self, response: httpx.Response, fixes: dict[str, str]) -> None:
+        self._fixes = fixes
         self.headers = response.headers
         self.chunks = response.aiter_bytes()
         self._decoder = Decoder()
@@ -95,11 +101,13 @@ class _Stream:
                 if event.type == event_type and text in event.data:
                     return event
                 if event.type == "stream_error":
-                    fix = "Check the node's limits, its log and /readyz."
-                    raise _Failed(f"The server closed the stream: {event.data[:200]}", fix)
+                    fix = self._fixes["server"]
+                    raise CheckFailed(f"The server closed the stream: {event.data[:200]}", fix)
                 if event.type == "state_resync_required":
-                    raise _Failed(f"The server lost events: {event.data[:200]}", _FIXES["resume"])
-        raise _Failed("The stream ended early.")
+                    raise CheckFailed(
+                        f"The server lost events: {event.data[:200]}", self._fixes["resume"]
+                    )
+        raise CheckFailed("The stream ended early.")
 
 
 @dataclass
@@ -108,6 +116,7 @@ class DeploymentChecks:
 
     http: httpx.AsyncClient
     tls: ssl.SSLContext
+    stream_url: httpx.URL
     channel: str
     timeout: float
     idle: float
@@ -116,6 +125,9 @@ class DeploymentChecks:
     _cursor: str = ""
     _health: str = "Its health report needs an admin --token and `tidegate serve`."
     names: tuple[str, ...] = tuple(_PREREQUISITES)
+
+    fixes: ClassVar[dict[str, str]] = FIXES
+    error_fixes: ClassVar[dict[str, str]] = _ERROR_FIXES  # by the code of an error response
 
     async def find_faults(self) -> list[Finding]:
         """Return the faults that the server reports. A relay or worker gets no other checks."""
@@ -142,20 +154,20 @@ class DeploymentChecks:
         try:
             async with asyncio.timeout(3 * self.timeout + (self.idle if name == "idle" else 0)):
                 finding: Finding = await getattr(self, f"_check_{name}")()
-        except _Failed as failed:
+        except CheckFailed as failed:
             finding = Finding("fail", *failed.args)
         except (TimeoutError, httpx.TimeoutException):
             finding = Finding("fail", f"The expected data did not arrive in {self.timeout:g} s.")
         except (httpx.HTTPError, OSError) as error:
             finding = Finding("fail", f"{type(error).__name__}: {error}")
         if finding.status in {"warn", "fail"}:
-            return finding._replace(fix=finding.fix or _FIXES[name])
+            return finding._replace(fix=finding.fix or self.fixes[name])
         self._passed.add(name)
         return finding
 
     async def _check_connection(self) -> Finding:
         response = await self.http.get(f"v1/channels/{quote(self.channel, safe='')}")
-        await _check_response(response, "application/json")
+        await self._check_response(response, "application/json")
         detail = f"The server responds and allows access to the channel. {self._health}"
         return Finding("ok", detail.strip())
 
@@ -167,7 +179,7 @@ class DeploymentChecks:
             try:
                 self._cursor = (await stream.read_until("doctor", marker)).id
             except httpx.ReadTimeout:
-                fix = f"Give all nodes the same --broker. {_FIXES['buffering']}"
+                fix = f"Give all nodes the same --broker. {FIXES['buffering']}"
                 return Finding("fail", "The stream opened, but an event did not arrive.", fix)
             elapsed = time.monotonic() - started
         return Finding("ok", f"An event arrived {elapsed * 1000:.0f} ms after it was published.")
@@ -197,19 +209,24 @@ class DeploymentChecks:
             "Access-Control-Request-Method": "GET",
             "Access-Control-Request-Headers": "authorization,last-event-id",
         }
-        request = self.http.build_request("OPTIONS", "v1/stream", headers=headers)
-        request.headers.pop("authorization", None)  # Browsers send preflights without credentials.
+        request = self.http.build_request("OPTIONS", self.stream_url, headers=headers)
+        for name in "authorization", "cookie":  # Browsers send preflights without credentials.
+            request.headers.pop(name, None)
         preflight = await self.http.send(request)
         if not preflight.is_success:
-            raise _Failed(f"The preflight from {self.origin} got HTTP {preflight.status_code}.")
+            raise CheckFailed(f"The preflight from {self.origin} got HTTP {preflight.status_code}.")
         names = preflight.headers.get("access-control-allow-headers", "").lower()
         if "authorization" not in names or not ("last-event-id" in names or "*" in names):
-            raise _Failed("The preflight must allow the Authorization and Last-Event-ID headers.")
+            raise CheckFailed(
+                "The preflight must allow the Authorization and Last-Event-ID headers."
+            )
         async with self._open({"Origin": self.origin}) as stream:
             for received in (preflight.headers, stream.headers):
                 allowed = received.get("access-control-allow-origin", "")
                 if allowed not in {"*", self.origin}:
-                    raise _Failed(f'Access-Control-Allow-Origin is "{allowed}", not {self.origin}.')
+                    raise CheckFailed(
+                        f'Access-Control-Allow-Origin is "{allowed}", not {self.origin}.'
+                    )
         return Finding("ok", f"Pages of {self.origin} can open streams.")
 
     async def _check_http2(self) -> Finding:
@@ -249,40 +266,45 @@ class DeploymentChecks:
         defaults = {"Accept": "text/event-stream", "Accept-Encoding": "identity"}
         async with self.http.stream(
             "GET",
-            "v1/stream",
-            params={"channel": self.channel},
+            self.stream_url,
             headers=defaults | (headers or {}),
             timeout=read_seconds or self.timeout,
         ) as response:
-            await _check_response(response, "text/event-stream")
-            yield _Stream(response)
+            await self._check_response(response, "text/event-stream")
+            yield _Stream(response, self.fixes)
 
     async def _publish(self) -> str:
         marker = secrets.token_hex(8)
         event = {"channel": self.channel, "type": "doctor", "data": marker}
         response = await self.http.post("v1/publish", json=event)
-        await _check_response(response, "application/json")
+        await self._check_response(response, "application/json")
         match _parse_json(response):
             case {"results": [{"error": error, "code": str(code)}]}:
-                raise _Failed(f"Publishing failed: {error}", _ERROR_FIXES.get(code, _ACCESS_FIX))
+                raise CheckFailed(
+                    f"Publishing failed: {error}", _ERROR_FIXES.get(code, _ACCESS_FIX)
+                )
         return marker
 
-
-async def _check_response(response: httpx.Response, media_type: str) -> None:
-    status, received = response.status_code, response.headers.get("content-type", "")
-    if status == 200 and received.startswith(media_type):
-        return
-    detail = f"{response.url.path} returned HTTP {status}"
-    if response.has_redirect_location:
-        raise _Failed(f"{detail} to {response.headers['location']}", "Use the final URL.")
-    fixes = {400: "Check --channel.", 401: _ACCESS_FIX, 403: _ACCESS_FIX}
-    fix = fixes.get(status, _FIXES["connection"])
-    if received.startswith("application/json"):
-        await response.aread()
-        match _parse_json(response):
-            case {"error": str(error), "code": str(code)}:
-                raise _Failed(f"{detail}: {error[:300]}", _ERROR_FIXES.get(code, fix))
-    raise _Failed(f'{detail} with content type "{received}".', fix)
+    async def _check_response(self, response: httpx.Response, media_type: str) -> None:
+        status, received = response.status_code, response.headers.get("content-type", "")
+        if status == 200 and received.startswith(media_type):
+            return
+        detail = f"{response.url.path} returned HTTP {status}"
+        if response.has_redirect_location:
+            raise CheckFailed(f"{detail} to {response.headers['location']}", self.fixes["redirect"])
+        fixes = {
+            400: self.fixes["request"],
+            422: self.fixes["request"],
+            401: self.fixes["access"],
+            403: self.fixes["access"],
+        }
+        fix = fixes.get(status, self.fixes["connection"])
+        if received.startswith("application/json"):
+            await response.aread()
+            match _parse_json(response):
+                case {"error": str(error), "code": str(code)}:
+                    raise CheckFailed(f"{detail}: {error[:300]}", self.error_fixes.get(code, fix))
+        raise CheckFailed(f'{detail} with content type "{received}".', fix)
 
 
 def _parse_json(response: httpx.Response) -> object:
