@@ -1,7 +1,8 @@
 """Run the tests that exercise dependencies on the oldest versions pyproject.toml allows.
 
-Arguments are passed to pytest. Indirect dependencies resolve to their newest compatible versions,
-as they would for a user.
+`Live` accepts an older Starlette than the server does, so each has its own environment. A first
+argument of ``live`` or ``server`` selects one, and the other arguments are passed to pytest.
+Indirect dependencies resolve to their newest compatible versions, as they would for a user.
 """
 
 import subprocess
@@ -21,6 +22,8 @@ INTEGRATIONS = [
     "alembic",
     "django",
     "fastapi",
+    "flask-login",
+    "flask-sqlalchemy",
     "numpy",
     "opentelemetry-sdk",
     "psycopg[binary]",
@@ -28,7 +31,7 @@ INTEGRATIONS = [
     "pymysql",
     "sqlmodel",
 ]
-TESTS = [
+SERVER_TESTS = [
     "tests/backends",
     "tests/cli/test_app.py",
     "tests/client/test_publisher.py",
@@ -38,43 +41,63 @@ TESTS = [
     "tests/gateway/brokers/test_redis.py",
     "tests/gateway/test_payloads.py",
     "tests/gateway/test_routes.py",
-    "tests/live/test_migrations.py",
-    "tests/live/test_routes.py",
-    "tests/live/test_watch.py",
     "tests/server/test_fast_path.py",
     "tests/stream/test_detach.py",
     "tests/stream/test_protocol.py",
     "tests/test_metrics.py",
 ]
+LIVE_TESTS = [
+    "tests/live/test_connection_settings.py",
+    "tests/live/test_flask.py",
+    "tests/live/test_installation.py",
+    "tests/live/test_migrations.py",
+    "tests/live/test_routes.py",
+    "tests/live/test_watch.py",
+]
+LIVE_EXTRAS = {"live", "fastapi", "flask"}
 
 
-def pin_minimums() -> list[str]:
+def pin_minimums(*, live: bool) -> list[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     extras = project["optional-dependencies"]
     del extras["http2"]  # It needs a newer uvicorn, which would hide the server's minimum.
-    pins = []
-    for group in [project["dependencies"], *extras.values()]:
+    groups = [group for name, group in extras.items() if name not in LIVE_EXTRAS]
+    if live:  # last, so that their Starlette replaces the server's
+        groups += [extras[name] for name in LIVE_EXTRAS]
+    pins = {}
+    for group in [project["dependencies"], *groups]:
         for requirement in map(Requirement, group):
             if requirement.name == project["name"]:
                 continue
             if ">=" not in str(requirement.specifier):
                 sys.exit(f"{requirement} has no minimum version. Add one in pyproject.toml.")
-            pins.append(str(requirement).replace(">=", "==", 1))
-    return pins
+            pins[requirement.name] = str(requirement).replace(">=", "==", 1)
+    return list(pins.values())
 
 
-def main() -> int:
-    minimums = pin_minimums()
-    print("Testing with", *minimums, flush=True)
+def run_tests(name: str, arguments: list[str]) -> int:
+    minimums = pin_minimums(live=name == "live")
+    print(f"Testing {name} with", *minimums, flush=True)
     locked = (ROOT / "requirements" / "dev.txt").read_text("utf-8").splitlines()
     tools = [line for line in locked if line.partition("==")[0] in TOOLS]
-    venv.create(VENV, clear=True, symlinks=True)
-    python = str(VENV / "bin" / "python")
+    venv.create(VENV / name, clear=True, symlinks=True)
+    python = str(VENV / name / "bin" / "python")
     install = [sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-compile"]
     subprocess.run([*install, *minimums, *tools, *INTEGRATIONS, "-e", str(ROOT)], check=True)
     # Old releases use APIs that their own dependencies have since deprecated.
-    pytest = [python, "-m", "pytest", "-W", "ignore::DeprecationWarning"]
-    return subprocess.call([*pytest, *TESTS, *sys.argv[1:]], cwd=ROOT)
+    ignored = ["-W", "ignore::DeprecationWarning", "-W", "ignore::PendingDeprecationWarning"]
+    if name == "live":  # an old Starlette's TestClient does not close its own streams
+        ignored += ["-W", "ignore:Unclosed <MemoryObject:ResourceWarning"]
+    tests = LIVE_TESTS if name == "live" else SERVER_TESTS
+    return subprocess.call([python, "-m", "pytest", *ignored, *tests, *arguments], cwd=ROOT)
+
+
+def main() -> int:
+    names, arguments = ["live", "server"], sys.argv[1:]
+    if arguments and arguments[0] in names:
+        names = [arguments.pop(0)]
+    statuses = [run_tests(name, arguments) for name in names]
+    return max(statuses, key=abs)
 
 
 if __name__ == "__main__":

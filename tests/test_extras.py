@@ -30,6 +30,9 @@ def run_without(modules, code, *arguments):
     [
         (OPTIONAL, "from tidegate import Gateway", "starlette", "server"),
         (OPTIONAL, "from tidegate.integrations import ai_sdk", "starlette", "server"),
+        (f"{OPTIONAL} flask", "from tidegate import Live", "sqlalchemy", "fastapi"),
+        (f"{OPTIONAL} flask fastapi", "from tidegate import Live", "sqlalchemy", "live"),
+        ("greenlet", "import flask; from tidegate import Live", "greenlet", "flask"),
         (OPTIONAL, BUS, "uuid-utils", "mysql,redis"),
     ],
     ids=lambda value: value[-20:],

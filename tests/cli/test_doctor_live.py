@@ -7,8 +7,8 @@ import sqlalchemy as sa
 from fastapi import Cookie, FastAPI
 from fastapi.middleware.cors import CORSMiddleware
 
-from tests.django_live.project import Project, log_in
-from tests.servers import serve_app
+from tests.django_live.project import TIMEOUT, Project, find_stream, log_in
+from tests.servers import serve_app, wait_until
 from tidegate import Live
 from tidegate.cli.app import run
 
@@ -92,7 +92,10 @@ def test_a_django_page_supplies_its_signatures(doctor, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     project = Project(f"sqlite:///{tmp_path}/library.db")
     project.set_up()
-    with project.serve("runserver") as url, log_in(url, "ada") as ada:
+    with project.serve("wsgi") as url, log_in(url, "ada") as ada:
         login = "--cookie", f"sessionid={ada.cookies['sessionid']}"
-        assert doctor(str(url), *login)["resume"]["status"] == "ok"
+        wait_until(lambda: "stream_open" in ada.get(find_stream(ada)).text, TIMEOUT)
+        findings = doctor(str(url), *login)
+        assert findings["resume"]["status"] == "ok"
+        assert "WSGI" in findings["buffering"]["detail"]
         assert "{% live %}" in doctor(f"{url}/live", *login)["connection"]["fix"]

@@ -1,0 +1,76 @@
+"""`Live` needs only the packages of its extras, and streams behind Starlette's gzip middleware."""
+
+import subprocess
+import sys
+
+import pytest
+from fastapi import FastAPI
+from fastapi.middleware.gzip import GZipMiddleware
+from sqlalchemy.orm import Session
+
+from tests.live.helpers import next_event, on_sqlite, read_stream
+from tests.servers import serve_app
+
+pytestmark = pytest.mark.slow
+
+UNNEEDED = "cryptography httptools httpx jwt prometheus_client redis rich typer uvicorn uvloop"
+FASTAPI = """
+import asyncio, fastapi, sqlalchemy as sa
+from tidegate import Live
+
+engine, app, metadata = sa.create_engine(sys.argv[1]), fastapi.FastAPI(), sa.MetaData()
+live = Live(engine, metadata=metadata)
+live.channels(app, "/live")(lambda: ["news"])
+metadata.create_all(engine)
+
+async def main():
+    scope = {"type": "http", "method": "GET", "path": "/live", "query_string": b"", "headers": []}
+    sent = asyncio.Queue()
+
+    async def read_until(text):
+        while text not in (await sent.get()).get("body", b""):
+            pass
+
+    async with app.router.lifespan_context(app):
+        request = asyncio.create_task(app(scope, asyncio.Queue().get, sent.put))
+        await read_until(b"stream_open")
+        with engine.begin() as connection:
+            live.publish(connection, "news", "headline")
+        await read_until(b"headline")
+    await request
+
+asyncio.run(main())
+"""
+FLASK = """
+import flask, sqlalchemy as sa, time
+from tidegate import Live
+
+engine, app, metadata = sa.create_engine(sys.argv[1]), flask.Flask("app"), sa.MetaData()
+live = Live(engine, metadata=metadata)
+live.channels(app, "/live")(lambda: ["news"])
+metadata.create_all(engine)
+while b"stream_open" not in app.test_client().get("/live").data:
+    time.sleep(0.1)
+"""
+
+
+@pytest.mark.parametrize("program", [FASTAPI, FLASK], ids=["fastapi", "flask"])
+def test_live_needs_no_server_packages(tmp_path, program):
+    hide = f"import sys; sys.modules.update(dict.fromkeys({UNNEEDED.split()}))"
+    command = [sys.executable, "-c", hide + program, f"sqlite:///{tmp_path}/app.db"]
+    subprocess.run(command, check=True, timeout=100)
+
+
+@on_sqlite
+@pytest.mark.parametrize("detached", [False, True])
+def test_events_pass_gzip_middleware(live, engine, detached):
+    app = FastAPI()
+    app.add_middleware(GZipMiddleware, minimum_size=1)
+    live.channels(app, "/live")(lambda: ["news"])
+    with (
+        serve_app(app, **{} if detached else {"http": "h11"}) as url,
+        read_stream(f"{url}/live", headers={"Accept-Encoding": "gzip"}) as frames,
+    ):
+        with Session(engine) as session, session.begin():
+            live.publish(session, "news", "headline", 1)
+        assert next_event(frames) == ("news", "headline", 1)
