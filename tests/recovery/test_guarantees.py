@@ -179,7 +179,7 @@ async def test_an_unrecorded_batch_is_not_taken_for_a_restore(url, gateway, chan
             await until_history(gateway, list(range(number + 1)), channel)
             if number:
                 await send(bus, 2)
-            await bus.stop(1)
+            await bus.stop(2)
     assert "the database was restored" not in caplog.text
 
 
