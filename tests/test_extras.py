@@ -33,6 +33,7 @@ def run_without(modules, code, *arguments):
         (f"{OPTIONAL} flask", "from tidegate import Live", "sqlalchemy", "fastapi"),
         (f"{OPTIONAL} flask fastapi", "from tidegate import Live", "sqlalchemy", "live"),
         ("greenlet", "import flask; from tidegate import Live", "greenlet", "flask"),
+        ("greenlet", "import tidegate.events.sql", "greenlet", "sql"),
         (OPTIONAL, BUS, "uuid-utils", "mysql,redis"),
     ],
     ids=lambda value: value[-20:],

@@ -19,13 +19,16 @@ from urllib.parse import unquote
 
 from tidegate.backends.missing_tables import EventTablesMissing
 from tidegate.errors import DatabaseUnavailable, InvalidConfig, MissingExtra, SchemaMismatch
+from tidegate.extras import require_modules
 
 try:
+    import greenlet  # noqa: F401 - without it, SQLAlchemy 2.0 would fail only at the first query
     import sqlalchemy as sa
     from sqlalchemy.dialects import postgresql
     from sqlalchemy.ext.asyncio import create_async_engine
-except ImportError as error:
-    raise MissingExtra("sqlalchemy", "sql") from error
+except ImportError:
+    require_modules("sql", "sqlalchemy", "greenlet")
+    raise
 
 from tidegate.backends.sql_drivers import (
     CONNECT_TIMEOUT,
