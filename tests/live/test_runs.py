@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 from tests.live.helpers import on_sqlite
 from tests.live.test_routes import add_stream, serve
 from tests.runs.test_runs import script
+from tests.servers import wait_until
 from tidegate import Live
 from tidegate.integrations import ai_sdk
 from tidegate.runs import Runs
@@ -126,3 +127,22 @@ def test_a_login_holds_no_connection_during_an_answer(engine, models):
         list(threads.map(lambda chat: httpx.post(f"{url}/ask/{chat}", timeout=60), range(5)))
     small.dispose()
     assert saved == ["finished"] * 5
+
+
+@on_sqlite
+@pytest.mark.slow
+def test_a_run_wakes_the_process_and_keeps_it_awake(engine, models, monkeypatch):
+    monkeypatch.setattr("tidegate.activity.SLEEP_AFTER", 0.05)
+    live, states = build_live(engine, models), []
+
+    async def answer():
+        for _ in range(25):
+            states.append(live.gateway.node.activity.awake)
+            await asyncio.sleep(0.1)
+        yield "done"
+
+    with serve(add_stream(live, FastAPI())) as url:
+        wait_until(lambda: not live.gateway.node.activity.awake, 60)
+        url.call(lambda: live.runs.start("chat", answer(), user=1))
+        wait_until(lambda: not live.gateway.node.activity.awake, 60)
+        assert states == [True] * 25

@@ -7,7 +7,9 @@ import pytest
 from starlette.requests import Request
 
 from tests.runs.test_runs import broker, first_event, key, node, nodes, read, script  # noqa: F401
+from tidegate import Gateway
 from tidegate.integrations import ag_ui, ai_sdk
+from tidegate.runs import Runs
 
 # ruff: noqa: F811 - the fixtures are imported
 
@@ -124,3 +126,26 @@ async def test_discard_removes_only_the_users_finished_run():
             await runs.discard("k", user=1)
         assert await runs.get("k", user=1) is None
         assert await read(await runs.get("k", user=2)) == (["x"], None)
+
+
+async def test_a_producer_that_writes_during_a_discard_saves_and_leaves_nothing(monkeypatch):
+    async with Gateway() as gateway, Runs(gateway) as a, Runs(gateway) as b:
+        calls, proceed, broker = [], asyncio.Event(), gateway.node.broker
+
+        async def answer():
+            yield "first"
+            await proceed.wait()
+            yield "secret"
+            await asyncio.Event().wait()
+
+        async def remove_slowly(channel):
+            monkeypatch.undo()
+            await broker.remove_history(channel)
+            proceed.set()
+            assert await run.wait() == "stopped"
+
+        run = await a.start("k", answer(), user=1, on_end=record(calls))
+        await first_event(run)
+        monkeypatch.setattr(broker, "remove_history", remove_slowly)
+        await b.discard("k", user=1)
+        assert (calls, await read(run)) == ([], ([], "stopped"))

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.backends.missing_tables import TablesMissing
-from tidegate.backends.sql import DIALECTS, Database
+from tidegate.backends.sql import DIALECTS
 from tidegate.backends.sql_drivers import parse_url
 from tidegate.config import load_config
 from tidegate.config.events import OutboxTransportConfig
@@ -135,12 +135,15 @@ class LiveService:
     @cached_property
     def bus(self) -> EventBus:
         """The bus. Raises `InvalidConfig` for an in-memory database, which no relay can read."""
-        outbox = OutboxTransport(self._url, schema=self._schema, **self.outbox_settings)
-        own = outbox, LiveTransport(self.gateway)
+        own = self._outbox, LiveTransport(self.gateway)
         bus = EventBus(routes=self._routes, transports=[*own, *self._transports])
         # Keys must outlast the retries, and no option sets them for the default namespaces.
-        self.gateway.namespaces.extend_default_keys(outbox.retry_window + 60)
+        self.gateway.namespaces.extend_default_keys(self._outbox.retry_window + 60)
         return bus
+
+    @cached_property
+    def _outbox(self) -> OutboxTransport:
+        return OutboxTransport(self._url, schema=self._schema, **self.outbox_settings)
 
     @cached_property
     def runs(self) -> Runs:
@@ -167,7 +170,8 @@ class LiveService:
             self._task = task
         elif task.get_loop() is not loop:
             raise BusNotStarted("live updates run in another event loop; use one client at a time")
-        await asyncio.wait([task, self._started], return_when=asyncio.FIRST_COMPLETED)
+        if not self._started.done():
+            await asyncio.wait([task, self._started], return_when=asyncio.FIRST_COMPLETED)
         if task.done():
             task.result()
 
@@ -313,14 +317,10 @@ class LiveService:
 
     async def _check(self) -> None:
         if self.check_database is not None:
-            database = Database(self._url)
             try:
-                async with database.connect() as connection:
-                    await connection.run_sync(self.check_database)
+                await self._outbox.run_sync(self.check_database)
             except TidegateError as error:  # live updates work without it
                 _LOG.warning("The watched models could not be checked: %s", error)
-            finally:
-                await database.close()
 
     async def _retry(self) -> None:
         while True:

@@ -50,6 +50,7 @@ class Pointer(msgspec.Struct, frozen=True):
         request_ids: those of `Runs.start`, hashed.
         early_stops: the request id and expiry, in Unix milliseconds, of each stop that found no
             run. One without a request id applies to any run.
+        discarded: the id of the key's last discarded run, which tells its producer not to save.
     """
 
     id: str = ""
@@ -57,6 +58,7 @@ class Pointer(msgspec.Struct, frozen=True):
     saves: bool = False
     request_ids: tuple[str, ...] = ()
     early_stops: tuple[tuple[str | None, int], ...] = ()
+    discarded: str = ""
 
 
 class RunState(msgspec.Struct, frozen=True):
@@ -72,7 +74,6 @@ class RunState(msgspec.Struct, frozen=True):
     version: int
     code: str | None = None
     saved: bool = False
-    discarded: bool = False
 
 
 class RunLog:
@@ -116,6 +117,11 @@ class RunLog:
         await self.gateway.node.broker.remove_history(channel)
         await self.append(final)  # Keeps a producer that has not noticed yet fenced off.
 
+    async def is_discarded(self, channel: str) -> bool:
+        """Return whether a run was discarded. Its records cannot tell while they are deleted."""
+        parent, _, run_id = channel.rpartition(":")
+        return (await self.read_pointer(parent))[0].discarded == run_id
+
     async def mark_saved(self, channel: str, *, saved: bool) -> None:
         """Record that ``on_end`` has returned, and whether it succeeded."""
         await self.append(self.encode(channel, None, HEARTBEAT, saved))
@@ -143,7 +149,7 @@ class RunLog:
             return None  # The caller was told to retry.
         if status == "finished" and verify and not await self.is_complete(channel, outcome["last"]):
             status, code = "failed", "history_lost"
-        return RunState(status, version, code, saved, outcome.get("discarded", False))
+        return RunState(status, version, code, saved)
 
     async def is_complete(self, channel: str, last: int) -> bool:
         """Return whether all records up to a version are stored."""

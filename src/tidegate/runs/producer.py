@@ -206,10 +206,13 @@ class Producer:
                     await step()
 
     async def _read_outcome(self) -> None:
+        if await self._log.is_discarded(self._channel):
+            self.discard()
+            self.status = "stopped"
+            await self._log.discard(self._channel)  # It may have written since the deletion.
+            return
         if (state := await self._log.read_state(self._channel)) is None:
             return
-        if state.discarded:
-            self.discard()
         if state.status != "running":
             self.status = state.status
         if state.code != "history_lost":

@@ -298,9 +298,15 @@ class Runs:
             if not await self._log.may_exist(channel):
                 return
             pointer, revision = await self._log.read_pointer(channel)
-            if not pointer.id:
+            while pointer.id:
+                empty = Pointer(early_stops=pointer.early_stops, discarded=pointer.id)
+                if await self._log.swap_pointer(channel, revision, empty):
+                    pointer = empty
+                else:
+                    pointer, revision = await self._log.read_pointer(channel)
+            if not pointer.discarded:
                 return
-            records = Run(self, channel, pointer)._channel
+            records = f"{channel}:{pointer.discarded}"
             if (producer := self._producers.get(records)) is not None:
                 producer.discard()
                 # Its last events should be written before they are deleted.
@@ -309,17 +315,13 @@ class Runs:
                 reader.end(stop_failure())
                 reader()
             await self._log.discard(records)
-            # This drops the metadata. If a new run was first, that has replaced it.
-            await self._log.swap_pointer(
-                channel, revision, Pointer(early_stops=pointer.early_stops)
-            )
 
     async def _find(self, channel: str, pointer: Pointer, *, verify: bool) -> Run | None:
         run = Run(self, channel, pointer)
         if not pointer.id or not await self._log.may_exist(run._channel):
             return None
         state = await self._log.read_state(run._channel, verify=verify)
-        if state is None or state.discarded:
+        if state is None:
             return None
         run.status, run.unsaved = state.status, pointer.saves and not state.saved
         return run
@@ -336,7 +338,7 @@ class Runs:
             now = self._log.gateway.node.now_ms()
             stops = [(name, expiry) for name, expiry in latest.early_stops if expiry > now]
             others = tuple(stop for stop in stops if stop[0] not in (None, *pointer.request_ids))
-            pointer = replace_fields(pointer, early_stops=others)
+            pointer = replace_fields(pointer, early_stops=others, discarded=latest.discarded)
             if previous is not None and previous.status == "running":
                 await previous.stop()
             # Write record 0 first, so that the pointer never leads to an empty channel.
