@@ -58,6 +58,7 @@ class Activity:
 
     Attributes:
         awake: whether streams may be admitted.
+        problem: why the last attempt to wake failed, until one succeeds.
         parts: the gateway's, in the order in which they wake.
         relays: they wake last, and fall asleep first. Without one, the process never sleeps.
         uses: functions that return whether something, such as a stream, is using the process.
@@ -79,7 +80,7 @@ class Activity:
         self._task: asyncio.Task[None] | None = None
         self._used = asyncio.Event()  # set by any use since the task started
         self._attempted = asyncio.Event()  # set and replaced after each attempt to wake
-        self._problem: str | None = None  # why the last attempt failed
+        self.problem: str | None = None
         self.touch()
         if not self.relays:
             self.awake = True
@@ -101,7 +102,7 @@ class Activity:
         if not self.awake:
             await wait_for_event(self._attempted, _WAKE_TIMEOUT)
         if not self.awake:
-            raise BrokerUnavailable(self._problem or "the broker did not respond in time")
+            raise BrokerUnavailable(self.problem or "the broker did not respond in time")
 
     @contextmanager
     def keep_awake(self) -> Iterator[None]:
@@ -116,22 +117,23 @@ class Activity:
 
     def check(self) -> None:
         """Try to sleep if the last use is long enough ago. Call it every second."""
-        if self._is_used():
+        if self.is_used():
             self.touch()
         running = self._task is not None and not self._task.done()
         if self.relays and not running and monotonic() >= self._sleep_at:
             self._used.clear()
             self._task = self._start_task(self._sleep_until_used, "sleep")
 
-    def _is_used(self) -> bool:
+    def is_used(self) -> bool:
+        """Return whether a lasting use, such as a stream, is going on."""
         return any(use() for use in self.uses)
 
     async def _sleep_until_used(self) -> None:
         seconds = await self._plan_sleep()
-        if seconds < _ASK_AGAIN or self._used.is_set() or self._is_used():
+        if seconds < _ASK_AGAIN or self._used.is_set() or self.is_used():
             self._sleep_at = max(self._sleep_at, monotonic() + min(_ASK_AGAIN, SLEEP_AFTER))
             return
-        self.awake, self._problem = False, None
+        self.awake = False
         try:
             for part in reversed(self.parts + self.relays):
                 await part.sleep()
@@ -163,12 +165,12 @@ class Activity:
             for part in self.parts + self.relays:
                 if part in self.parts + self.relays:  # it may have stopped meanwhile
                     await part.wake()
-            self.awake = True
+            self.awake, self.problem = True, None
         except Exception as error:  # noqa: BLE001 - tried again
-            if self._problem is None:
+            if self.problem is None:
                 trace = not isinstance(error, TidegateError)
                 _LOG.warning("Cannot catch up after sleeping, retrying: %s", error, exc_info=trace)
-            self._problem = describe_problem(error)
+            self.problem = describe_problem(error)
         attempted, self._attempted = self._attempted, asyncio.Event()
         attempted.set()
         return self.awake

@@ -269,3 +269,28 @@ async def test_relay_wakes_when_its_gateway_restarts(live, database_url, engine)
         async with gateway, gateway.subscribe("user:1") as events, asyncio.timeout(60):
             await write_elsewhere(database_url, "a")
             assert await anext(one.data async for one in events if one.id) == "a"
+
+
+@on_postgres
+async def test_gateway_with_another_broker_cannot_displace_a_sleeper(start, monkeypatch):
+    first = await start()
+    await read(first, None, 0)
+    await until_asleep(first)
+    with monkeypatch.context() as patch:
+        patch.setattr("tidegate.activity.SLEEP_AFTER", 60)
+        patch.setattr("tidegate.events.transports.outbox.relay._SLEEPERS_TURN", 4.0)
+        second = await start(broker="memory:")
+    await read(first, None, 0)
+    await asyncio.sleep(2.5)  # the first would have gone back to sleep
+    assert second.gateway.node.standby is not None
+    await read(first, None, 0)
+
+
+@on_sqlite
+async def test_new_stream_does_not_get_the_rows_of_the_sleep(start, database_url):
+    service = await start()
+    await until_asleep(service)
+    await write_elsewhere(database_url, "old")
+    async with service.gateway.subscribe("user:1") as events, asyncio.timeout(60):
+        await service.gateway.publish("user:1", "said", "new")
+        assert await anext(one.data async for one in events if one.id) == "new"

@@ -54,7 +54,9 @@ class SharedPostgres(Database):
     def acquire(database: Database, user: object) -> SharedPostgres:
         """Return the running event loop's connections to the same URL as ``database``."""
         database.follow_test_database()
-        url = database.url.set(drivername="postgresql").difference_update_query(["listen_url"])
+        url = database.url.difference_update_query(["listen_url"])
+        if not url.drivername.endswith(("+asyncpg", "+pg8000")):  # those ignore some PG* variables
+            url = url.set(drivername="postgresql")
         key = asyncio.get_running_loop(), url.render_as_string(hide_password=False)
         if key not in _open:
             _open[key] = SharedPostgres(key[1])

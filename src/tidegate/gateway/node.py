@@ -196,6 +196,7 @@ class Node:
         return (
             self.standby is None
             and self._available
+            and self.activity.problem is None
             and getattr(self.broker, "writable", True) is not False
         )
 
@@ -206,7 +207,7 @@ class Node:
         self._write_error.record(error)
 
     def _find_problems(self) -> Problems:
-        problem = self._write_error.problem
+        problem = self.activity.problem or self._write_error.problem
         if not self._available:
             problem = self._outage or problem or "The broker is disconnected."
         elif self.standby is not None:

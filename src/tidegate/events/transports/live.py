@@ -186,13 +186,13 @@ class LiveTransport(RelayTarget):
         return appender.store if isinstance(appender, Appender) else None
 
     @property
-    def activity(self) -> Activity | None:
-        """See `RelayTarget.activity`."""
+    def gateway_activity(self) -> Activity | None:
+        """See `RelayTarget.gateway_activity`."""
         return None if self._gateway is None else self._gateway.node.activity
 
     @property
-    def is_shared(self) -> bool:
-        """See `RelayTarget.is_shared`."""
+    def has_shared_broker(self) -> bool:
+        """See `RelayTarget.has_shared_broker`."""
         return self._gateway is None or self._gateway.node.broker.capabilities.shared
 
     async def identify(self) -> str:

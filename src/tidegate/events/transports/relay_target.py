@@ -43,12 +43,12 @@ class RelayTarget(CheckpointStore[Entry, BaseException | None]):
         return None
 
     @property
-    def activity(self) -> Activity | None:
+    def gateway_activity(self) -> Activity | None:
         """That of the gateway in this process that `append` writes to, if any."""
         return None
 
     @property
-    def is_shared(self) -> bool:
+    def has_shared_broker(self) -> bool:
         """Whether the clients also get the events that other processes append."""
         return True
 

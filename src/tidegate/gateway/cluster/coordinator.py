@@ -155,13 +155,10 @@ class Coordinator(Sleeper):
 
     async def plan_sleep(self) -> float:
         """Stay awake while another node needs this one's relay, or its cleanup after a crash."""
-        needed = any(
-            not node.relay or (node.streams and self._tracker.reports_departures)
-            for node in self._nodes
-            if node.id != self._id
-        )
         idle = self._node.can_sleep and self._tracker.settled and not self._timers.problem
-        return math.inf if idle and not needed else 0.0
+        if idle and not self._is_needed():
+            self._nodes = await self._register()  # the last heartbeat may be long ago
+        return math.inf if idle and not self._is_needed() else 0.0
 
     async def sleep(self) -> None:
         """Leave the cluster. Credentials are then not checked until revocations are reloaded."""
@@ -173,6 +170,9 @@ class Coordinator(Sleeper):
         """Join the cluster again."""
         if self._asleep:
             await self._join()
+            wake_others = getattr(self.stores.controller, "wake_others", None)
+            if wake_others is not None and self._tracker.reports_departures:
+                await wake_others()  # they remove this node's streams if it crashes
             self._asleep, self._access.prepare = False, None
             self._timers.resume()
             self._node.losses.suspect()
@@ -241,6 +241,13 @@ class Coordinator(Sleeper):
         self, jobs: Jobs, pause: float, what: str, job: Callable[[], Awaitable[None]]
     ) -> None:
         jobs.repeat(what, job, pause, wait_first=True, retry=_RETRY_SECONDS, periodic=pause > 0)
+
+    def _is_needed(self) -> bool:
+        return any(
+            not node.relay or (node.streams and self._tracker.reports_departures)
+            for node in self._nodes
+            if node.id != self._id
+        )
 
     def _find_problems(self) -> Problems:
         errors = self._timers.recent_error, self._tasks.recent_error

@@ -73,9 +73,13 @@ class PostgresController:
         rows = await self._pool.call("heartbeat", node.id, body, ttl, check=True)
         if not node.relay and monotonic() >= self._registered_until:
             # Its streams depend on the relays of other nodes, which may be sleeping.
-            await self._pool.fetch("SELECT pg_notify($1, $2)", CHANNEL, NODE_JOINED)
+            await self.wake_others()
         self._registered_until = started + ttl
         return [msgspec.json.decode(info, type=NodeInfo) for (info,) in rows]
+
+    async def wake_others(self) -> None:
+        """Wake the sleeping nodes that are listening."""
+        await self._pool.fetch("SELECT pg_notify($1, $2)", CHANNEL, NODE_JOINED)
 
     async def leave(self, node_id: str) -> None:
         """See `Controller.leave`."""

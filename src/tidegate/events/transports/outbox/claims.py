@@ -35,6 +35,7 @@ class Claim:
         after_crash: set when slots of a relay that crashed are taken over. The user clears it.
         destinations: the recent ids of this process's broker, the current one last.
         rival: the id of another broker that gets the events instead; empty if there is none.
+        contested: a relay with another broker waits for this work, and would take it if released.
         resigned_until: until this monotonic time, another relay is preferred.
         leaving: no more work will start, so only the busy slots are kept.
     """
@@ -52,6 +53,7 @@ class Claim:
         self.after_crash = False
         self.destinations: deque[str] = deque(maxlen=16)
         self.rival = ""
+        self.contested = False
         self.resigned_until = 0.0
         self.leaving = False
 
@@ -81,6 +83,7 @@ class Claim:
         # Between two owners, the broker stays the one that the remaining members use.
         leaders = [] if held else [one.destination for one in owners or members]
         self.rival = leaders[0] if leaders and all(map(self.is_foreign, leaders)) else ""
+        self.contested = any(self.is_foreign(one.destination) for one in others)
         if not self.exclusive:
             free = allowed.difference(held, *(one.slots for one in owners))
             share = math.ceil(len(allowed) / (len(members) + 1))

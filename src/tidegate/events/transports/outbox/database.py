@@ -84,8 +84,10 @@ class OutboxDatabase(BackgroundDatabase):
         if (shared := self.shared) is None:
             return await self.run(self._select(statement, values))
         text, arguments = self.compile(statement, values)
-        if is_periodic.get() and (rows := await shared.listener.fetch(text, arguments)) is not None:
-            return rows
+        if is_periodic.get():
+            rows: list[Any] | None = await shared.listener.fetch(text, arguments, combine=True)
+            if rows is not None:
+                return rows
         try:
             async with asyncio.timeout(sql.TIMEOUT), shared.session() as session:
                 return list(await session.fetch(text, arguments))

@@ -83,4 +83,7 @@ class DelayedRows:
             async with self._lease.fenced(lease_id) as connection:
                 await connection.execute(self._writer.copy(outbox, ids, outbox.c.due_at))
                 await connection.execute(self._writer.delete(outbox, ids))
+                # Another relay may have the lane.
+                if self._writer.notifier is not None and connection.sync_connection is not None:
+                    self._writer.notifier.after_release(connection.sync_connection)
         return len(ids)

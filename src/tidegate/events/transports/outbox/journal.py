@@ -141,6 +141,16 @@ class Journal:
             return progress
 
     @unit_of_work
+    async def read_last_store(self) -> str:
+        """Return the id of the broker that was last relayed to, if it keeps checkpoints."""
+        table = self._tables.target
+        for row in await self._fetch(sa.select(table).where(table.c.name == self._name)):
+            first = msgspec.msgpack.decode(row.partitions, type=dict[int, Partition]).get(0)
+            if first is not None and first.store == row.destination:
+                return first.store
+        return ""
+
+    @unit_of_work
     async def save(self, lease_id: str, progress: Progress) -> None:
         """Replace the target's row."""
         async with self._lease.fenced(lease_id) as connection:

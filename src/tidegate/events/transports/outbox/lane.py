@@ -31,7 +31,7 @@ from tidegate.events.transports.outbox.writer import SLOTS, build_row
 from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Sequence
+    from collections.abc import Callable, Hashable, Iterator, Sequence
 
     from tidegate.config.events import OutboxTransportConfig
     from tidegate.events.transports.base import BusContext
@@ -76,7 +76,7 @@ class Lane:
         problem: why the lane makes no progress; ``None`` while it does.
         spare: no route of this process leads to the target.
         busy_at: the monotonic time of the last step that had rows.
-        checked: set once the lane has tried to repair its target since its slots last changed.
+        caught_up: set once the lane has run out of rows, or failed, since its slots last changed.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class Lane:
         self.problem: str | None = None
         self.spare = claim.spare
         self.busy_at = -math.inf
-        self.checked = asyncio.Event()
+        self.caught_up = asyncio.Event()
         self._is_notified = is_notified
         self._store = store
         self._sender = sender
@@ -160,13 +160,25 @@ class Lane:
         self._wakeup.set()
 
     async def probe(self) -> int | None:
-        """Make the lane read if it may have work. Return `Store.find_first`."""
-        first, intact = await asyncio.gather(
-            self._store.find_first(), self._sender.is_intact(), return_exceptions=True
-        )
-        if (first is not None or intact is not True) and not self.spare:
-            self.poll()  # after an error too, which the lane then meets and reports
-        return first if isinstance(first, int) else None
+        """Make the lane read if it may have rows. Return `Store.find_first`."""
+        first = None
+        with self._poll_after_error():
+            if (first := await self._store.find_first()) is not None and not self.spare:
+                self.poll()
+        return first
+
+    async def check_target(self) -> None:
+        """Make the lane repair its target if that has lost events."""
+        with self._poll_after_error():
+            if self.has_slots and not self.spare and not await self._sender.is_intact():
+                self.poll()
+
+    @contextlib.contextmanager
+    def _poll_after_error(self) -> Iterator[None]:
+        try:
+            yield
+        except (TidegateError, TimeoutError):  # the lane then meets the error, and reports it
+            self.poll()
 
     def stop(self) -> None:
         """Make `run` return after recording the sends in flight."""
@@ -176,7 +188,7 @@ class Lane:
     async def run(self) -> None:
         """Relay rows until `stop`. Rows stay in the table while anything is unavailable."""
         async with contextlib.AsyncExitStack() as stack:
-            stack.callback(self.checked.set)
+            stack.callback(self.caught_up.set)
             stack.push_async_callback(self._store.aclose)
             while not self._stop.is_set():
                 self._wakeup.clear()
@@ -190,8 +202,9 @@ class Lane:
                 except Exception as error:  # noqa: BLE001 - the lane outlives every failure
                     self._outdated |= not isinstance(error, UNAVAILABLE)
                     self._report_outage(error)
-                    self.checked.set()
                 self._working, self._step_started = frozenset(), math.inf
+                if outcome != "busy" and self._assigned_at <= started:
+                    self.caught_up.set()
                 if outcome in ("busy", "drained"):
                     self.busy_at = started
                     if not (announced or self._announced) or not self._is_notified():
@@ -234,7 +247,7 @@ class Lane:
     def _reassigned(self) -> None:
         self._outdated, self._assigned_at = True, time.monotonic()
         self._announced = True
-        self.checked.clear()
+        self.caught_up.clear()
         self._wakeup.set()
 
     def _may_send(self) -> bool:
@@ -248,12 +261,10 @@ class Lane:
         store, claim = self._store, self._claim
         if not claim.slots:
             self.problem = None
-            self.checked.set()
             return "idle"
         if self._outdated:
             self._outdated = False
-            store.slots, store.lease_id = sorted(claim.slots), self._lease.id
-            store.rewind()
+            store.assign(claim.slots, self._lease.id)
             self._sender.reset(store.lease_id)
             # A legacy relay would never release rows that are blocked for their channel.
             alone = self._lease.upgraded and len(claim.slots) == SLOTS
@@ -264,8 +275,6 @@ class Lane:
         if not self._may_send():
             return "idle"
         await self._sender.verify()
-        if not self._outdated:
-            self.checked.set()
         due = await self._holds.take_due(self._batch_limit(retrying=True))
         busy = await self._process(due, retrying=True)
         limit = self._batch_limit(retrying=False)
@@ -282,7 +291,11 @@ class Lane:
             await self._process(ahead, retrying=False, overtaking=True)
         if progress or busy:
             full = sum(len(row.frame) for row in pending) >= MAX_BATCH_BYTES
-            return "busy" if more or full or not self._is_notified() else "drained"
+            if more or full or not self._is_notified():
+                return "busy"
+            if not self._holds.waiting:
+                self._sender.drained()
+            return "drained"
         return "stalled" if pending else "idle"
 
     def _batch_limit(self, *, retrying: bool) -> int:

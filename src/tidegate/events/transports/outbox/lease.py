@@ -25,7 +25,7 @@ from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.tables import RELAY_VERSION
 from tidegate.events.transports.outbox.claims import Claim, Holder
 from tidegate.events.transports.outbox.liveness import SleepLock, is_running, read_pid_namespace
-from tidegate.events.transports.outbox.notifier import CLAIMS_CHANGED, NOTIFY_CHANNEL, RELAY_STOPPED
+from tidegate.events.transports.outbox.notifier import CLAIMS_CHANNEL, WAKE_UP
 from tidegate.events.transports.outbox.writer import SLOTS
 
 if TYPE_CHECKING:
@@ -200,10 +200,17 @@ class Lease:
     async def release(self) -> None:
         """Free all slots and unregister."""
         try:
-            await self._give_up(None, RELAY_STOPPED)
+            await self._give_up(None, WAKE_UP)
         finally:
             if self._lock is not None:
                 self._lock.release()
+
+    async def wake_others(self) -> bool:
+        """Ask sleeping relays to wake up, and return whether the database can tell them."""
+        if self._notify:
+            async with self._database.begin() as connection:
+                await self._announce(connection, WAKE_UP)
+        return self._notify
 
     async def sleep(self, keep: Claim | None) -> bool:
         """Release all claims but one until the next `rebalance`. No work may be in flight.
@@ -211,7 +218,7 @@ class Lease:
         Without ``keep`` this unregisters. Return whether `renew` has to continue meanwhile.
         """
         self._extended = keep is not None and self._lock is not None and self._lock.acquire()
-        await self._give_up(keep, CLAIMS_CHANGED)
+        await self._give_up(keep, "")
         if keep is None:
             self.id = ""
         return keep is not None and not self._extended
@@ -242,7 +249,7 @@ class Lease:
 
     async def _announce(self, connection: AsyncConnection, payload: str) -> None:
         if self._notify:
-            await connection.execute(sa.select(sa.func.pg_notify(NOTIFY_CHANNEL, payload)))
+            await connection.execute(sa.select(sa.func.pg_notify(CLAIMS_CHANNEL, payload)))
 
     async def _reserve_slots(self, view: _View, share: int) -> None:
         free = [slot for slot, owner in view.owners.items() if owner not in view.live]
@@ -302,7 +309,7 @@ class Lease:
             if rows:
                 await connection.execute(table.insert(), rows)
             if granted:
-                await self._announce(connection, CLAIMS_CHANGED)
+                await self._announce(connection, "")
         return granted
 
     @unit_of_work

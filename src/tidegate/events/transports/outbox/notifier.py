@@ -22,10 +22,13 @@ if TYPE_CHECKING:
 
 
 NOTIFY_CHANNEL: Final = "tidegate_outbox"
-# Payloads. With any other, which earlier releases sent too, more commits may follow unannounced.
 SINGLE_COMMIT: Final = "single"
-CLAIMS_CHANGED: Final = "claims"
-RELAY_STOPPED: Final = "stopped"
+"""After any other payload, such as that of earlier releases, commits may follow unannounced."""
+
+CLAIMS_CHANNEL: Final = "tidegate_claims"
+"""Notified when a relay has changed its claims, with `WAKE_UP` if sleeping relays should know."""
+
+WAKE_UP: Final = "wake"
 
 QUIET_SECONDS: Final = 0.004
 """How long a notifier may stay silent. A relay then reads again, which covers those commits."""

@@ -15,6 +15,7 @@ from tidegate.events.transports.outbox.journal import JournalWrite
 from tidegate.events.transports.outbox.lease import LeaseLost
 from tidegate.events.transports.outbox.row import Row
 from tidegate.events.transports.outbox.store import SAMPLE_ROWS, Store
+from tidegate.events.transports.outbox.writer import SLOTS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -182,8 +183,11 @@ class PostgresStore(Store):
         return sa.tuple_(*self._outbox.c["status", "id"]) <= _pending_at(last)
 
     def _in_slots(self) -> sa.ColumnElement[bool]:
-        slots = sa.bindparam("slots", type_=ARRAY(sa.SmallInteger))
-        return sa.func.array_position(slots, self._outbox.c.slot).is_not(None)
+        slots = sa.bindparam("slots", type_=sa.LargeBinary)
+        return sa.func.get_byte(slots, self._outbox.c.slot, type_=sa.Integer) == 1
+
+    def _encode_slots(self, slots: frozenset[int]) -> object:
+        return bytes(slot in slots for slot in range(SLOTS))  # asyncpg is slow to encode an array
 
     def _is_one_of(self, column: sa.ColumnElement[Any], name: str) -> sa.ColumnElement[bool]:
         # IS TRUE makes the planner hash the values instead of joining them.

@@ -42,8 +42,9 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _NEIGHBOR_INTERVAL: Final = 0.5
-_IDENTIFY_INTERVAL: Final = 1.0
+_TARGET_INTERVAL: Final = 1.0
 _CATCH_UP_TIMEOUT: Final = 5.0
+_SLEEPERS_TURN: Final = 2.0
 _MAX_APPEND_ROWS: Final = 1000
 _JOURNAL_MARGIN: Final = 3600.0
 _UNSENT: Final = ("pending", "failed", "blocked")
@@ -174,6 +175,7 @@ class Relay(activity.Sleeper):
         for claim in self._gateways:
             await self._identify(claim)
         with contextlib.suppress(DatabaseUnavailable):  # the periodic job repeats and reports it
+            await self._yield_to_sleepers()
             await self._rebalance()
 
     def start(self) -> None:
@@ -195,6 +197,7 @@ class Relay(activity.Sleeper):
         self._lease_jobs.repeat("The process check", self._check_neighbors, _NEIGHBOR_INTERVAL)
         for name, lane in self.lanes.items():
             self._tasks.append(asyncio.create_task(lane.run(), name=f"tidegate relay to {name}"))
+            repeat(f"The check of {name}", lane.check_target, _TARGET_INTERVAL, periodic=True)
         scan = partial(self._delayed.scan, wakeups.wake_lanes)
         self._delayed.claim.changed = repeat(
             "The outbox scan for delayed rows", scan, self._poll_interval, periodic=True
@@ -203,13 +206,12 @@ class Relay(activity.Sleeper):
         repeat("The outbox journal cleanup", self._prune_journals, self._config.cleanup_interval)
         for claim, transport in self._gateways.items():
             identify = partial(self._identify, claim)
-            repeat(
-                "The gateway check", identify, _IDENTIFY_INTERVAL, wait_first=True, periodic=True
-            )
-            if transport.activity is not None:
-                transport.activity.relays.append(self)
-                self._activities.append(transport.activity)
-                wakeups.on_write = transport.activity.touch
+            repeat("The gateway check", identify, _TARGET_INTERVAL, wait_first=True, periodic=True)
+            if transport.gateway_activity is not None:
+                transport.gateway_activity.relays.append(self)
+                self._activities.append(transport.gateway_activity)
+                wakeups.on_write = transport.gateway_activity.touch
+        wakeups.may_sleep = lambda: any(not one.is_used() for one in self._activities)
         self._database.set_awake(awake=True)  # its predecessor may have stopped in its sleep
         wakeups.start(notify=self._config.notify == "on")
 
@@ -230,17 +232,24 @@ class Relay(activity.Sleeper):
     async def plan_sleep(self) -> float:
         """Sleep only if the gateway is the one target, and until the next delayed row is due."""
         lanes, quiet_since = self.lanes.values(), time.monotonic() - activity.SLEEP_AFTER
-        has_handlers = any(
-            isinstance(one, MemoryTransport) and one.dispatchers
-            for one in self._context.transports.values()
-        )
+        # Every bus has a memory transport, which is a target only if it has a route or handlers.
+        transports = self._context.transports
+        targets = [
+            name
+            for name, lane in self.lanes.items()
+            if not (lane.spare and isinstance(one := transports[name], MemoryTransport))
+            or one.dispatchers
+        ]
         if (
             not self._may_sleep
-            or has_handlers
-            or sum(not lane.spare for lane in lanes) > 1
+            or len(targets) > 1
             or any(lane.busy_at > quiet_since for lane in lanes)
             or any(self.find_problems().values())
+            or any(
+                claim.contested and one.has_shared_broker for claim, one in self._gateways.items()
+            )
             or self._upkeep.busy
+            or not self._wakeups.would_wake()
             or await self._database.fetch(self._unsent)
         ):
             return 0.0
@@ -258,19 +267,22 @@ class Relay(activity.Sleeper):
         for claim in self._claims:
             claim.assign(frozenset())
         for lane in self.lanes.values():
-            await lane.checked.wait()  # it has ended its step; each of those has a timeout
+            await lane.caught_up.wait()  # it has ended its step; each of those has a timeout
         await self._renewal.pause()
         if not self._activities:  # it was stopped meanwhile
             self._renewal.resume()
             return
         ((claim, transport),) = self._gateways.items()
-        if await self.lease.sleep(None if transport.is_shared else claim):
+        if await self.lease.sleep(None if transport.has_shared_broker else claim):
             self._renewal.resume()
         elif self._activities:
             self._database.set_awake(awake=False)
 
     async def wake(self) -> None:
-        """Take claims again, and give the lanes time to repair what the broker has lost."""
+        """Take claims again, and let the lanes repair the broker and empty the outbox.
+
+        Otherwise a new stream would get the rows of the whole sleep as if they were new.
+        """
         if not self._asleep:
             return
         self._asleep = self._wakeups.asleep = False
@@ -284,7 +296,7 @@ class Relay(activity.Sleeper):
         await wait_for_event(self._rebalanced, _CATCH_UP_TIMEOUT)
         for lane in self.lanes.values():
             if lane.has_slots and not lane.spare:
-                await wait_for_event(lane.checked, deadline - time.monotonic())
+                await wait_for_event(lane.caught_up, deadline - time.monotonic())
 
     async def stop_lanes(self, timeout: float) -> None:  # noqa: ASYNC109
         """Finish the sends in flight. Unsent rows stay in the table for another relay."""
@@ -317,9 +329,18 @@ class Relay(activity.Sleeper):
         try:
             with contextlib.suppress(LeaseLost):  # the next call registers again
                 await self.lease.rebalance()
+            self._wakeups.update()
             await self._update_standby()
         finally:
             self._rebalanced.set()
+
+    async def _yield_to_sleepers(self) -> None:
+        """Let sleeping gateways of another shared broker take their claim back first."""
+        for claim, transport in self._gateways.items():
+            for journal in (journal for journal, target in self._journals if target is transport):
+                store = await journal.read_last_store()
+                if claim.is_foreign(store) and await self.lease.wake_others():
+                    await asyncio.sleep(_SLEEPERS_TURN)
 
     async def _check_neighbors(self) -> None:
         if self.lease.has_exited_neighbor():

@@ -56,8 +56,10 @@ class StagingAppender(Appender):
         partitions = self._partitions
         if self._journal is None or not self._verified:
             return True  # the lane is verifying, or is about to
+        if not all(partitions.checkpoints):
+            return False  # a silent partition makes each read slow, so leave them to `verify`
         found = await partitions.read()
-        if found != partitions.checkpoints or not all(found):
+        if found != partitions.checkpoints:
             self._verify_at = 0.0
             return False
         if found and self._verify_at:

@@ -60,8 +60,7 @@ class Store:
     """Reads and updates a target's rows. Writes raise `LeaseLost` after a takeover.
 
     Attributes:
-        slots: the slots to read.
-        lease_id: the registration under which they are held.
+        lease_id: the registration under which its slots are held.
         active_poll: the most seconds between reads while there have been rows lately.
     """
 
@@ -78,7 +77,7 @@ class Store:
         history: bool,
     ) -> None:
         self.target = target
-        self.slots: list[int] = []
+        self._slots = self._encode_slots(frozenset())
         self.lease_id = ""
         self._database = database
         self._tables = tables
@@ -120,6 +119,11 @@ class Store:
     def lagging(self) -> bool:
         """Whether the floor may move without a new row, so that reads have to continue."""
         return self._seen - self._settled > SAMPLE_ROWS
+
+    def assign(self, slots: frozenset[int], lease_id: str) -> None:
+        """Set the slots to read, and `rewind`."""
+        self._slots, self.lease_id = self._encode_slots(slots), lease_id
+        self.rewind()
 
     def rewind(self) -> None:
         """Start the next read at the beginning of the index."""
@@ -177,12 +181,12 @@ class Store:
         """Return as many of some failed rows as fit in a batch."""
         failed = self._own & has_status(self._outbox, self.target, "failed")
         query = self._select_batch(self._outbox.c.id.in_(ids) & failed, "PRIMARY")
-        return [Row(*row) for row in await self._query(query, limit=len(ids), slots=self.slots)]
+        return [Row(*row) for row in await self._query(query, limit=len(ids), slots=self._slots)]
 
     async def read_aside(self, after: int, *, blocked: bool) -> tuple[list[Row], float]:
         """Return a page of failed (and blocked) rows without payloads, and the database's time."""
         query = self._aside if blocked else self._failed
-        found = await self._query(query, after=after, key=mixed_key(after), slots=self.slots)
+        found = await self._query(query, after=after, key=mixed_key(after), slots=self._slots)
         return [Row(*row[1:]) for row in found], as_utc(found[0][0]).timestamp() if found else 0.0
 
     @unit_of_work
@@ -258,7 +262,7 @@ class Store:
 
     def _scope(self) -> dict[str, Any]:
         """Return the parameters of `_in_slots` and `_above_floor`."""
-        return {"slots": self.slots, "floor": self._floor}
+        return {"slots": self._slots, "floor": self._floor}
 
     def _sample_interval(self) -> float:
         """Return the seconds between calls of `_settle` while the floor is not far behind."""
@@ -279,7 +283,7 @@ class Store:
                 await connection.execution_options(isolation_level="READ UNCOMMITTED")
                 query = sa.select(outbox.c.id).where(outbox.c.id > self._settled, self._own_pending)
                 query = query.with_hint(outbox, "FORCE INDEX (PRIMARY)").order_by("id").limit(1)
-                first = await connection.scalar(query, {"slots": self.slots})
+                first = await connection.scalar(query, {"slots": self._slots})
                 self._settled = candidate[0] if first is None else min(candidate[0], first - 1)
             last = await connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
         self._seen, self._candidate = last, None
@@ -304,6 +308,10 @@ class Store:
 
     def _in_slots(self) -> sa.ColumnElement[bool]:
         return self._is_one_of(self._outbox.c.slot, "slots")
+
+    def _encode_slots(self, slots: frozenset[int]) -> object:
+        """Return the parameter of `_in_slots`."""
+        return sorted(slots)
 
     def _is_one_of(self, column: sa.ColumnElement[Any], name: str) -> sa.ColumnElement[bool]:
         return column.in_(sa.bindparam(name, expanding=True))

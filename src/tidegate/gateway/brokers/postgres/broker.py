@@ -139,7 +139,7 @@ class PostgresBroker(
         direct = SharedPostgres.acquire(self._listen_database, self)
         pool = Pool(shared, direct.listener, 2, self._timeout)
         # Its own allowance, so that delivery never waits for history reads or blocked appends.
-        tail_pool = Pool(shared, direct.listener, 1, self._timeout)
+        tail_pool = Pool(shared, direct.listener, 1, self._timeout, prefers_listener=True)
         self._state = state = _Running(
             sink,
             {shared, direct},

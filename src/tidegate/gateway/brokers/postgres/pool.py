@@ -27,17 +27,26 @@ def was_not_executed(error: BrokerUnavailable) -> bool:
 class Pool:
     """Uses at most ``size`` connections at a time. Every failure raises `BrokerUnavailable`.
 
+    With ``prefers_listener``, every ``check`` runs on the listening connection if it can.
+
     Attributes:
         schema: the quoted schema of the broker's tables.
     """
 
     def __init__(
-        self, database: SharedPostgres, listener: Listener, size: int, timeout: float
+        self,
+        database: SharedPostgres,
+        listener: Listener,
+        size: int,
+        timeout: float,
+        *,
+        prefers_listener: bool = False,
     ) -> None:
         self.schema = ""
         self._database = database
         self._listener = listener
         self._timeout = timeout
+        self._prefers_listener = prefers_listener
         self._free = asyncio.Semaphore(size)
         self._calls: set[asyncio.Task[Any]] = set()
         self._fail_until = 0.0
@@ -63,9 +72,11 @@ class Pool:
             check: it is quick and idempotent, so in a periodic job it can be sent with others.
         """
         statement = statement.replace("@", f"{self.schema}.tidegate_broker_")
-        combine = check and is_periodic.get()
-        if combine and (rows := await self._listener.fetch(statement, arguments)) is not None:
-            return rows
+        combine = is_periodic.get()
+        if check and (combine or self._prefers_listener):
+            rows = await self._listener.fetch(statement, arguments, combine=combine)
+            if rows is not None:
+                return rows
         try:
             async with asyncio.timeout(self._timeout):
                 await self._free.acquire()

@@ -146,7 +146,7 @@ class Tail:
             self._sink.on_disconnected()
 
     async def _read_page(self, limit: int) -> None:
-        (last, server, *_), *rows = await self._pool.call("tail", self._cursor, limit)
+        (last, server, *_), *rows = await self._pool.call("tail", self._cursor, limit, check=True)
         if server != self._server or last < self._cursor:  # a pooler hides reconnects
             self._server, self._cursor = server, min(self._cursor, last)
             self._disconnect()
