@@ -7,6 +7,7 @@ from __future__ import annotations
 import statistics
 import sys
 import time
+from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -20,11 +21,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-_ROUNDS = 9
+_ROUNDS = 15
 
 
-def set_up_django(url: str) -> tuple[Any, str, str]:
-    """Return an application with persistent connections, a login's cookie and the poll's query."""
+def set_up_django(url: str, max_age: int | None = None) -> tuple[Any, str, str]:
+    """Return an application, a login's cookie and the poll's query."""
     import django
     from django.conf import settings
 
@@ -41,7 +42,7 @@ def set_up_django(url: str) -> tuple[Any, str, str]:
             "django.contrib.sessions.middleware.SessionMiddleware",
             "django.contrib.auth.middleware.AuthenticationMiddleware",
         ],
-        DATABASES={"default": database | {"CONN_MAX_AGE": None}},
+        DATABASES={"default": database | {"CONN_MAX_AGE": max_age}},
     )
     django.setup()
     from django.contrib.auth.decorators import login_required
@@ -122,8 +123,12 @@ def measure(set_up: Callable[[str], tuple[Any, str, str]], url: str, count: int)
 def _run(options: Options) -> Report:
     rows: list[list[Any]] = []
     with postgres_server() as server:
-        for name, set_up in ("Django", set_up_django), ("Flask", set_up_flask):
-            url, count = server.create_database(), options.size(200, 2)
+        for name, set_up in (
+            ("Django", partial(set_up_django, max_age=0)),
+            ("Django, persistent connections", set_up_django),
+            ("Flask", set_up_flask),
+        ):
+            url, count = server.create_database(), options.size(50, 2)
             rows.append([name, *in_new_process(measure, set_up, url, count).values()])
     columns = ["", "empty view, µs", "poll, µs", "ratio"]
     return Report([Table("The worker's CPU per request, on PostgreSQL", columns, rows)])

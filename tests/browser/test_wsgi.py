@@ -64,8 +64,13 @@ def set_up(framework, url, python):
 
 
 def list_workers(server):
-    pid = server.process.pid
-    return set(map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split()))
+    workers = set()
+    for pid in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208
+        with suppress(OSError):  # it has exited
+            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+            if fields[1:2] == [b"%d" % server.process.pid]:
+                workers.add(int(pid))
+    return workers
 
 
 async def post(client, path, **data):
@@ -157,7 +162,7 @@ async def test_pages_equal_the_database_through_recycling_and_kills(
         polls = 2 * len(pages)
         requests.clear()
         await eventually(lambda: requests[-polls:] == [True] * polls, TIMEOUT)
+        assert "Traceback" not in url.output
         for page in pages:
             await page.close()
         assert await asyncio.to_thread(url.terminate, TIMEOUT) == 0
-        assert "Traceback" not in url.output

@@ -169,8 +169,9 @@ def test_the_uwsgi_recipes_serve_sqlite(create_project, recipe):
                 post(ada, "/lend", title="Emma", to="ada")
                 read_until(stream, b'{"id":1}', TIMEOUT)
         else:
-            wait_until(lambda: ada.get(path).status_code == 200, TIMEOUT)
-            cursor = {"Last-Event-ID": ada.get(path).headers["Last-Event-ID"]}
+            polls = []
+            wait_until(lambda: polls.append(ada.get(path)) or polls[-1].is_success, TIMEOUT)
+            cursor = {"Last-Event-ID": polls[-1].headers["Last-Event-ID"]}
             post(ada, "/lend", title="Emma", to="ada")
             wait_until(lambda: '{"id":1}' in ada.get(path, headers=cursor).text, TIMEOUT)
         assert url.terminate(TIMEOUT) == 0

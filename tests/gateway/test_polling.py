@@ -25,7 +25,8 @@ def decode(frames):
 async def poll(h, *channels, **options):
     deadline = asyncio.get_running_loop().time() + 2
     request = StreamRequest(channels=channels, **options)
-    return await poll_channels(h.node, request, deadline=deadline)
+    async with asyncio.timeout(3):
+        return await poll_channels(h.node, request, deadline=deadline)
 
 
 def group_by_channel(envelopes):
@@ -44,10 +45,10 @@ async def test_polls_equal_resumed_streams(seed):
         Namespace(name="latest", recovery="latest"),
         Namespace(name="state", history_size=3, snapshot=lambda channel: {"of": channel}),
     )
-    names, cursor = ["short:1", "latest:1", "state:1", "unknown:1"], None
+    names, cursor = ["short:1", "latest:1", "state:1", "unknown:1"][: 3 + seed % 2], None
     async with hub(*namespaces) as h:
         for step in range(10):
-            for name in names[:3]:
+            for name in names[:3] if step % 3 else ():
                 await h.publish(name, *range(rng.choice([0, 0, 1, 2, 5])), tags={"k": "v"})
                 if (luck := rng.random()) < 0.1:
                     await h.broker.remove_history(name)

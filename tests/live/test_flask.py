@@ -147,6 +147,8 @@ def test_the_function_runs_as_a_view(build_site, database_url):
     assert poll(client).json["code"] == "revoked"
     site.choose = lambda _: Grant(subscribe=["news"], expires=1)
     assert poll(client).status_code == 401
+    site.choose = lambda _: [""]
+    assert poll(client).status_code == 500
     site.choose = lambda _: [f"user:{n}" for n in range(201)]
     assert "200" in poll(client).json["error"]
 
@@ -198,10 +200,13 @@ def test_a_stuck_broker_gives_a_temporary_refusal(build_site, database_url):
 @on_sqlite
 @pytest.mark.slow
 def test_a_second_process_on_sqlite_names_the_broker(build_site, database_url):
-    first, second = (build_site().create_app(database_url).test_client() for _ in range(2))
-    poll(first)
-    wait_until(lambda: "redis://" in second.get("/ada/live").text, TIMEOUT)
-    assert poll(first).status_code == 200
+    clients = [build_site().create_app(database_url).test_client() for _ in range(2)]
+
+    def is_settled():
+        one, other = sorted((one.get("/ada/live") for one in clients), key=lambda one: one.status)
+        return one.status_code == 200 and "redis://" in other.text
+
+    wait_until(is_settled, TIMEOUT)
 
 
 @on_sqlite

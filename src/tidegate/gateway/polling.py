@@ -11,10 +11,11 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tidegate.channel.names import STREAM_OPEN
 from tidegate.errors import StreamDenied
 from tidegate.gateway.consumer import ChannelConsumer, StartMode
-from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
-from tidegate.gateway.frames import ControlFrame
+from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash, parse_cursor
+from tidegate.gateway.frames import ControlFrame, replay_complete
 from tidegate.gateway.local import UNKNOWN_EPOCH, LocalChannel
 from tidegate.gateway.subscription import Subscription
 
@@ -67,9 +68,12 @@ class _Poll(Subscription):
     __slots__ = ()
 
     def _open(self) -> ControlFrame:
-        frame = super()._open()
-        data = frame.data | {"poll": True}  # tells clients that the end is no failure
-        return ControlFrame(frame.type, data, self.now_ms(), moves_cursor=True)
+        return _build_opening(super()._open().data, self.now_ms())
+
+
+def _build_opening(data: dict[str, Any], now_ms: int) -> ControlFrame:
+    """Build a ``stream_open`` that tells clients that the response's end is no failure."""
+    return ControlFrame(STREAM_OPEN, data | {"poll": True}, now_ms, moves_cursor=True)
 
 
 async def poll_channels(node: Node, request: StreamRequest, *, deadline: float) -> Polled:
@@ -78,7 +82,8 @@ async def poll_channels(node: Node, request: StreamRequest, *, deadline: float) 
     Args:
         node: a running node.
         request: valid and distinct channels, the cursor as the client sent it, and any tags.
-        deadline: in the event loop's time. A poll that has made progress by then is incomplete.
+        deadline: in the event loop's time, for reading history. A poll that has made progress by
+            then is incomplete. The caller must cancel one that still waits for the heads.
 
     Raises:
         BrokerUnavailable: the broker is unreachable.
@@ -89,9 +94,11 @@ async def poll_channels(node: Node, request: StreamRequest, *, deadline: float) 
     allowed = [name for name in request.channels if name not in denied]
     if not allowed:
         raise StreamDenied(denied)
-    async with asyncio.timeout_at(deadline):
-        heads = await node.broker.heads(allowed)
-    poll = _start_poll(node, request, {name: heads[name] for name in allowed}, denied)
+    heads = await node.broker.heads(allowed)
+    heads = {name: heads[name] for name in allowed}
+    if not (denied or request.tags) and request.cursor == (cursor := _encode_heads(heads)):
+        return Polled(_encode_quiet_poll(node, heads, cursor), cursor, complete=True)
+    poll = _start_poll(node, request, heads, denied)
     ready = asyncio.Event()
     poll.on_ready = ready.set
     frames: list[bytes] = []
@@ -114,6 +121,31 @@ async def poll_channels(node: Node, request: StreamRequest, *, deadline: float) 
         return Polled(b"".join(frames), start, complete=False)
     finally:
         poll.abort()
+
+
+def _encode_heads(heads: dict[str, Head]) -> str:
+    slots = [
+        make_slot(name_hash(name), epoch_hash(head.epoch), head.position)
+        for name, head in heads.items()
+    ]
+    return CursorWriter(slots).text()
+
+
+def _encode_quiet_poll(node: Node, heads: dict[str, Head], cursor: str) -> bytes:
+    """Return what consumers would for a cursor at the heads, at a fraction of their cost."""
+    now = node.now_ms()
+    starts = {
+        name: {
+            "epoch": head.epoch,
+            "position": head.position,
+            "recovered": True,
+            "linked": node.namespaces.of(name).linked,
+        }
+        for name, head in heads.items()
+    }
+    data = {"streamId": node.new_stream_id(), "node": node.name, "channels": starts, "denied": {}}
+    ends = [replay_complete(now, channel=name, replayed=0, last="").sse for name in heads]
+    return b"".join([b"id: %b\n" % cursor.encode(), _build_opening(data, now).sse, *ends])
 
 
 def _start_poll(

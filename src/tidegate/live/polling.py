@@ -21,7 +21,7 @@ from tidegate.serialization import dump_json
 from tidegate.stream.cursor import given_cursor, read_query_cursor
 from tidegate.stream.frames import control_bytes, retry_bytes
 from tidegate.stream.opening import OpeningDenied
-from tidegate.stream.responses import REVOKED, SSE_HEADERS, accepts_event_stream
+from tidegate.stream.responses import REVOKED, accepts_event_stream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -34,10 +34,11 @@ _LOG: Final = logging.getLogger("tidegate.live")
 
 _INTERVAL_MS: Final = 2000
 _TIMEOUT: Final = 2.0
-_MARGIN: Final = 0.25
-"""How much longer the worker waits for an event loop that is too busy to report its timeout."""
+_READ_SECONDS: Final = 1.75
+"""A slow replay then returns what it has, before the worker stops waiting."""
 
 _NO_STORE: Final = {"cache-control": "private, no-store, no-transform", **NO_CACHE_HEADERS}
+_EVENT_HEADERS: Final = {"content-type": "text/event-stream", **_NO_STORE}
 
 
 class PollResponse(NamedTuple):
@@ -70,9 +71,14 @@ def respond_to_poll(
     if problem := _find_thread_problem():
         return _refuse(environ, _log_once(problem))
     runtime = get_runtime()
-    polling = runtime.submit(_poll(runtime.service, environ, grant, standby_advice))
     try:
-        response = polling.result(_TIMEOUT + _MARGIN)
+        names = runtime.service.encode_channels(grant.subscribe)
+    except OpeningDenied as denied:
+        return build_denial(denied.status, denied.code, denied.error)
+    request = StreamRequest(channels=names, cursor=_read_cursor(environ), tags=grant.tags)
+    polling = runtime.submit(_poll(runtime.service, environ, request, grant, standby_advice))
+    try:
+        response = polling.result(_TIMEOUT)
     except TimeoutError:
         polling.cancel()
         return _refuse(environ, f"live updates did not respond within {_TIMEOUT:g} s")
@@ -89,18 +95,15 @@ def build_denial(status: int, code: str, error: str) -> PollResponse:
 async def _poll(
     service: LiveService,
     environ: Mapping[str, Any],
+    request: StreamRequest,
     grant: Grant,
     standby_advice: str,
 ) -> PollResponse:
     gateway = service.gateway
-    deadline = asyncio.get_running_loop().time() + _TIMEOUT
+    deadline = asyncio.get_running_loop().time() + _READ_SECONDS
     try:
-        names = service.encode_channels(grant.subscribe)
-        request = StreamRequest(channels=names, cursor=_read_cursor(environ), tags=grant.tags)
-        # A start that takes longer continues, and serves a later poll.
-        async with asyncio.timeout_at(deadline):
-            await service.start()
-            await gateway.node.wake()
+        await service.start()  # if this poll is cancelled, it continues for a later one
+        await gateway.node.wake()
         if gateway.node.standby is not None:
             problem = f"Another process receives this database's events. {standby_advice}"
             return _refuse(environ, _log_once(problem))
@@ -112,14 +115,12 @@ async def _poll(
     except StreamDenied as denied:
         refusal = denial(denied)
         return build_denial(403, "unknown_namespace", refusal.error)
-    except OpeningDenied as denied:
-        return build_denial(denied.status, denied.code, denied.error)
     except BrokerUnavailable:
         return _refuse(environ, "the broker is unavailable")
     except TidegateError:
         return _refuse(environ, "live updates could not start; see the server's log")
     retry = retry_bytes(_INTERVAL_MS if polled.complete else 0)
-    headers = {**SSE_HEADERS, **_NO_STORE, "last-event-id": polled.start}
+    headers = {**_EVENT_HEADERS, "last-event-id": polled.start}
     return PollResponse(retry + polled.frames, 200, headers)
 
 
@@ -138,7 +139,7 @@ def _refuse(environ: Mapping[str, Any], problem: str) -> PollResponse:
     if _is_event_source(environ):
         frame = stream_error(int(time.time() * 1000), kind="broker_unavailable", error=problem)
         body = retry_bytes(_INTERVAL_MS) + control_bytes(frame)
-        return PollResponse(body, 200, {**SSE_HEADERS, **_NO_STORE})
+        return PollResponse(body, 200, dict(_EVENT_HEADERS))
     response = build_denial(503, "broker_unavailable", problem)
     response.headers["retry-after"] = str(_INTERVAL_MS // 1000)
     return response
