@@ -75,7 +75,6 @@ class Deployment:
         stack.callback(self.engine.dispose)
         self.network = stack.enter_context(Network())
 
-        self.direct = DIRECT
         self._add_services(live)
         self.workers = [worker for group in self.groups.values() for worker in group]
         self.services = [*self.nodes, *self.relays, *self.workers]
@@ -182,7 +181,7 @@ class Deployment:
 
     def set_load(self, *, busy, touch=False):
         """Run or pause the load. ``touch`` first sends to every channel, quiet ones included."""
-        senders = {self.publisher: self.direct} | dict.fromkeys(self.writers, RELAYED)
+        senders = {self.publisher: DIRECT} | dict.fromkeys(self.writers, RELAYED)
         for sender, channels in senders.items():
             once = touch and sender is not self.writers[1]
             sender.send(once=channels if once else [], busy=channels[:-1] if busy else [])

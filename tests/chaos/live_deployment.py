@@ -32,17 +32,16 @@ FOR EACH ROW WHEN (NEW.api = 'trigger') EXECUTE FUNCTION announce()
 
 
 class LiveDeployment(Deployment):
-    """Three workers on PostgreSQL. On SQLite one serves from memory, and a second stands by.
+    """Three workers on PostgreSQL. On SQLite there is one, with the broker in its memory.
 
     Attributes:
         apis: the ways in which a writer can publish on this database.
+        standby: on SQLite, a second worker that runs only during some faults.
     """
 
     def _add_services(self, live):
         self.on_postgres = self.engine.name == "postgresql"
         self.transport, self.apis = None, APIS + SQL_APIS * self.on_postgres
-        if not self.on_postgres:
-            self.direct = []  # The standby would keep them in its own memory.
         ports = {f"site-{n}": free_port() for n in range(2 + self.on_postgres)}
         self.urls = {name: f"http://{HOST}:{port}" for name, port in ports.items()}
         self.nodes, self.relays, self.groups = [], [], {}
@@ -50,6 +49,9 @@ class LiveDeployment(Deployment):
             arguments = ["tests.chaos.programs.site", self.url, str(port)]
             self.nodes.append(self._add(name, arguments, banner="INFO:     Uvicorn running"))
             self._configure(self.nodes[-1], relay=False)  # only for its writer's bus
+        if not self.on_postgres:
+            self.standby = self.nodes.pop()
+            self.processes.remove(self.standby)
 
     def start(self):
         super().start()

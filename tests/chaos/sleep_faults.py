@@ -18,12 +18,17 @@ class SleepFaults(BaseFaults):
     deployment_class = LiveDeployment
 
     def run_round(self, checker, names):
-        # A node must not depend on those that sleep on. SQLite's standby refuses streams.
-        nodes = self._pick_nodes() if self.deployment.on_postgres else None
-        with checker.quiet_round(self._find_loss(names), nodes):
+        # Clients resume on only some nodes, which must not depend on those that sleep on.
+        with checker.quiet_round(self._find_loss(names), self._pick_nodes()):
             for name in names:
                 self.deployment.fall_asleep()
                 getattr(self, name)()
+
+    def resume_on(self, node):
+        """Connect every client to one node, and wait until the outbox is relayed."""
+        self.deployment.set_offline([], nodes=[node])
+        self._wait_for_backlog()
+        self._pause()  # Most clients receive the events.
 
     def _write(self, apis=None):
         """Commit to every channel from processes that do not serve."""
@@ -62,41 +67,34 @@ class SqliteSleepFaults(SleepFaults):
         yield SimpleNamespace(url="memory:")
 
     @fault(1, Loss.ANY)
-    def kill_owner(self):
+    def kill_node(self):
         """Its history is lost with its memory."""
-        with self._killed(self._find_owner()):
+        with self._killed(*self.deployment.nodes):
             self._write()
 
     @fault(1)
-    def restart_standby(self):
-        """The new process must not take over from the owner, which no longer renews its lease."""
-        owner = self._find_owner()
-        with self._killed(*(node for node in self.deployment.nodes if node is not owner)):
-            self._write()
-
-    @fault(1)
-    def outlast_lease(self):
-        """Neither may a standby that clients wake."""
-        owner = self._find_owner()
+    def start_standby(self):
+        """A second process must not take over from one that sleeps, and so renews no lease."""
+        standby = self.deployment.standby
+        start(standby)
         self._write()
-        others = [node for node in self.deployment.nodes if node is not owner]
-        self.deployment.set_offline([], nodes=others)
+        self.deployment.set_offline([], nodes=[standby])
         time.sleep(BEYOND_LEASE)
+        standby.stop()
 
-    def _find_owner(self):
-        if owner := self.deployment.find_active_relay():
-            return owner
-        raise Violation("no owner: a process that sleeps has to keep its claim")
+    @fault(1, Loss.ANY)
+    def replace_node(self):
+        """It has to take over once that process is dead."""
+        standby = self.deployment.standby
+        start(standby)
+        with self._killed(*self.deployment.nodes):
+            self._write()
+            self.resume_on(standby)
+        standby.stop()
 
 
 class PostgresSleepFaults(SleepFaults):
     run_broker = PostgresFaults.run_broker
-
-    def resume_on(self, node):
-        """Connect every client to one node, and wait until the outbox is relayed."""
-        self.deployment.set_offline([], nodes=[node])
-        self._wait_for_backlog()
-        self._pause()  # Most clients receive the events.
 
     def _lose_relayed_rows(self, back_up, restore):
         """Rows are relayed after the backup, and unsent again after the restore."""

@@ -21,6 +21,7 @@ SHORT_RUNS = {
         Round(["restore_backup"], quiet=True),
         Round(["stop_relay", "fail_send", "lose_request"]),
     ],
+    "sleep-postgres": [Round(["kill_backends", "kill_node"]), Round(["restore_backup"])],
 }
 
 
@@ -51,3 +52,15 @@ def test_every_kind_of_fault(leg, tmp_path):
 def test_a_defect_is_found(without, fault, violation, tmp_path):
     with pytest.raises(Violation, match=violation):
         run_rounds("redis", [Round([fault])] * 50, tmp_path, without=without)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("leg", ["sleep-postgres", "sleep-sqlite"])
+@pytest.mark.parametrize(
+    ("without", "violation"), [("sleep", "awake while unused"), ("relay-wake", "silent gap")]
+)
+def test_a_defect_of_sleep_is_found(leg, without, violation, tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.chaos.checker.STALL_SECONDS", 15)
+    monkeypatch.setattr("tests.chaos.live_deployment.SLEEP_TIMEOUT", 15)
+    with pytest.raises(Violation, match=violation):
+        run_rounds(leg, [Round(["write_elsewhere"])], tmp_path, without=without)

@@ -59,6 +59,21 @@ def disable_open_transaction_check():
     return patch("tidegate.events.transports.outbox.postgres._NEW_TRANSACTION_ID", none_is_older)
 
 
+def disable_sleep():
+    from tidegate.activity import Activity
+
+    return patch.object(Activity, "check", lambda _: None)
+
+
+def disable_relay_wake():
+    from tidegate.events.transports.outbox.relay import Relay
+
+    async def wake(relay):
+        pass
+
+    return patch.object(Relay, "wake", wake)
+
+
 DEFECTS = {
     "repair": disable_repair,
     "replay": disable_replay,
@@ -66,6 +81,8 @@ DEFECTS = {
     "retry-after-timeout": disable_retry_after_timeout,
     "channel-holds": disable_channel_holds,
     "open-transaction-check": disable_open_transaction_check,
+    "sleep": disable_sleep,
+    "relay-wake": disable_relay_wake,
 }
 
 
