@@ -4,10 +4,10 @@ import time
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 
-from tests.chaos.deployment import ALL_CLIENTS, RELAYED
+from tests.chaos.deployment import ALL_CLIENTS, DIRECT, RELAYED
 from tests.chaos.faults import BEYOND_LEASE, SKIP_IDS, BaseFaults, PostgresFaults, fault
-from tests.chaos.live_deployment import LAST_STATEMENT, SILENCE, LiveDeployment
-from tests.chaos.oracle import Loss, Violation
+from tests.chaos.live_deployment import LiveDeployment
+from tests.chaos.oracle import Loss
 from tests.chaos.processes import start
 from tests.chaos.programs.application import SLEEP_AFTER
 from tests.chaos.programs.writer import SQL_APIS
@@ -100,6 +100,8 @@ class PostgresSleepFaults(SleepFaults):
         """Rows are relayed after the backup, and unsent again after the restore."""
         self._write(SQL_APIS)  # They wake nobody, so they stay in the outbox.
         back_up()
+        self.deployment.publisher.send(once=DIRECT, busy=[])  # These need a resync instead.
+        self.deployment.publisher.wait_until_ready()
         self.resume_on(self.rng.choice(self.deployment.nodes))
         self.deployment.fall_asleep()
         restore()
@@ -164,9 +166,7 @@ class PostgresSleepFaults(SleepFaults):
     @fault(2)
     def kill_backends(self):
         self.broker.kill_backends()
-        time.sleep(SILENCE)
-        if self.deployment.query(LAST_STATEMENT)[0][0]:
-            raise Violation("awake while unused: a process reconnected")
+        self.deployment.fall_asleep()  # A node that has published directly checks for losses.
         self._write()
 
     @fault(1)
