@@ -46,14 +46,14 @@ LEGS = {
     "sleep-postgres": PostgresSleepFaults,
     "sleep-sqlite": SqliteSleepFaults,
 }
-FULL_SIZE = {
-    "sentinel": 85,
-    "cluster": 85,
-    "nats": 85,
+SLEEP_SIZE = {"sleep-postgres": 24, "sleep-sqlite": 10}
+"""These legs mostly wait, so they run beside the others and do not count as jobs."""
+FULL_SIZE = SLEEP_SIZE | {
+    "sentinel": 100,
+    "cluster": 100,
+    "nats": 100,
     "postgres": 100,
-    "sleep-postgres": 24,
     "sqlite": 30,
-    "sleep-sqlite": 10,
 }
 
 
@@ -142,8 +142,9 @@ def main():
         get_context("fork").Process(target=run_leg, args=(leg, options), name=leg, daemon=True)
         for leg in options.only or FULL_SIZE
     ]
+    jobs = [leg for leg in legs if leg.name not in SLEEP_SIZE]
     for leg in legs:
-        while len(running := [one.sentinel for one in legs if one.is_alive()]) >= options.jobs:
+        while len(running := [one.sentinel for one in jobs if one.is_alive()]) >= options.jobs:
             wait(running)
         leg.start()
     for leg in legs:

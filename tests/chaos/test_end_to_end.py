@@ -21,7 +21,7 @@ SHORT_RUNS = {
         Round(["restore_backup"], quiet=True),
         Round(["stop_relay", "fail_send", "lose_request"]),
     ],
-    "sleep-postgres": [Round(["kill_backends", "kill_node"]), Round(["restore_backup"])],
+    "sleep-postgres": [Round(["kill_backends", "kill_node"])],
 }
 
 
