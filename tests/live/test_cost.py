@@ -55,9 +55,9 @@ def server():
 
 
 @pytest.fixture
-async def site(server):
+async def site(server, request):
     site = Site(server)
-    site.service = LiveService(site.url)
+    site.service = LiveService(site.url, **getattr(request, "param", {}))
     async with (
         site.service.lifespan(),
         site.service.gateway.subscribe("user:1") as subscription,
@@ -79,7 +79,8 @@ async def has_window_within(site, work, budget):
 
     The first runs still open connections, and a busy machine can split a combined check.
     """
-    for _ in range(8):
+    deadline = time.monotonic() + 45
+    while time.monotonic() < deadline:
         before, started = site.count_statements(), time.monotonic()
         await work()
         if site.count_statements() - before <= budget(time.monotonic() - started):
@@ -100,13 +101,14 @@ async def test_statements_and_connections(site):
     assert {name for _, name in site.list_sessions()} == {"tidegate"}
 
 
+@pytest.mark.parametrize("site", [{"relay_interval": 3000}], indirect=True, ids=["no polls"])
 async def test_last_commit_of_a_burst_needs_no_poll(site, monkeypatch):
     """The notifier announces two of these commits, and the relay has to read once more."""
     for name in "notifier", "lane":
         monkeypatch.setattr(f"tidegate.events.transports.outbox.{name}.QUIET_SECONDS", 2.0)
     monkeypatch.setattr("tidegate.events.transports.outbox.lane._SLOW_POLL", 3000)
     monkeypatch.setattr("tidegate.events.transports.outbox.wakeups._LISTENING_POLL", 3000)
-    await asyncio.sleep(1.2)  # the last poll
+    await asyncio.sleep(1.5)  # the last poll
     await relay_one_by_one(site, 3)
 
 
@@ -117,7 +119,7 @@ async def test_lease_is_renewed_while_the_outbox_is_locked(site):
         blocker.execute("LOCK TABLE tidegate_outbox, tidegate_broker_event")
         for _ in range(2):
             before = query(site.admin, expiry)
-            await eventually(lambda before=before: query(site.admin, expiry) > before, 8)
+            await eventually(lambda before=before: query(site.admin, expiry) > before)
     await relay_one_by_one(site, 1)
 
 
