@@ -70,7 +70,7 @@ async def site(server, request):
 async def relay_one_by_one(site, count):
     for number in range(count):
         site.publish(number)
-        assert await anext(site.events) == number
+        assert await asyncio.wait_for(anext(site.events), 40) == number
         await asyncio.sleep(0.01)  # or the notifier would treat them as a burst
 
 

@@ -144,7 +144,7 @@ class Lane:
             now = time.monotonic()
             if now < self._quick_until - _ACTIVE_SECONDS + _NOTIFICATION_LAG:
                 self._quick_until = self._quick_before  # that poll was only faster
-            if False:
+            if again:
                 self._reread_at = now + QUIET_SECONDS
             self._announced = True
             self._wakeup.set()
