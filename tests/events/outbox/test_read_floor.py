@@ -165,6 +165,7 @@ async def test_rows_are_found_after_ids_restart(postgres, sequence, restore, mon
     url, sink = await create_tables(create_owned_database(postgres)), Sink()
     admin = f"postgresql://postgres@{url.partition('@')[2]}"
     monkeypatch.setattr(PostgresStore, "_sample_interval", lambda _: 0.1)
+    monkeypatch.setattr("tidegate.events.transports.outbox.lane._SLOW_POLL", 0.2)
     if sequence == "unreadable":
         query(url, "REVOKE ALL ON SEQUENCE tidegate_outbox_id_seq FROM CURRENT_USER")
         if restore == "rows":  # only a rescan can notice this
