@@ -4,6 +4,7 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 
 import psycopg
+import pytest
 
 from tests.events.outbox.support import (
     Sink,
@@ -15,7 +16,7 @@ from tests.events.outbox.support import (
     until_status,
 )
 from tests.servers import eventually
-from tidegate.events import Permanent, TransportUnavailable
+from tidegate.events import Permanent, RawEvent, Route, TransportUnavailable
 from tidegate.events.transports import RedisStreamTransport
 from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
 from tidegate.events.transports.outbox.replay import Replay
@@ -115,3 +116,52 @@ async def test_replay_and_requeue_notify_relays(url):
             for command in bus.admin.requeue, lambda: bus.admin.replay(LONG_AGO):
                 assert await command() == 1
                 assert list(listener.notifies(timeout=20, stop_after=1))
+
+
+async def share_one_statement(url):
+    for table in "tidegate_outbox", "tidegate_outbox_history":
+        await sql(url, f"UPDATE {table} SET created_at = '2020-01-02 00:00:00.000000'")
+
+
+@sqlite_only
+async def test_the_order_of_requeues_does_not_reorder_another_transport(url):
+    errors = dict.fromkeys(range(2), Permanent("no"))
+    one = Sink("one")
+    async with make_bus(url, one, Sink("two", errors.get)) as bus:
+        await bus.publish_batch(map(item, range(2)), key="k")
+        await until_status(bus, backlog=0, dead=2)
+        await share_one_statement(url)
+        errors.clear()
+        for row in reversed(await bus.admin.records("dead")):
+            await bus.admin.requeue([row.id])
+        await until_status(bus, backlog=0)
+        assert await replay(bus, one, transport="one") == [0, 1]
+
+
+@sqlite_only
+async def test_a_row_that_overtook_does_not_reorder_a_key_with_two_routes(url):
+    errors = {0: TransportUnavailable("down")}
+    one = Sink("one", errors.get)
+    routes = [Route("item", ["outbox", "one"]), Route("both", ["outbox", "one", "two"])]
+    async with make_bus(url, one, Sink("two"), routes=routes) as bus:
+        for event, key in (item(0), "k"), (RawEvent("both", 1), "k"), (item(2), "other"):
+            await bus.publish(event, key=key)
+        await eventually(lambda: one.data == [2], 60)
+        errors.clear()
+        await bus.admin.requeue(status="failed")
+        await until_status(bus, backlog=0)
+        await share_one_statement(url)
+        assert [n for n in await replay(bus, one, transport="one") if n != 2] == [0, 1]
+
+
+@pytest.mark.slow
+@sqlite_only
+async def test_unfinished_delayed_rows_keep_their_order_across_pages(url):
+    one, due = Sink("one"), datetime.now(UTC) + timedelta(hours=1)
+    async with make_bus(url, one, Sink("two", lambda _: Permanent("no"))) as bus:
+        for number in 1, 0:
+            batch = map(item, range(60 * number, 60 * number + 60))
+            await bus.publish_batch(batch, key="k", deliver_at=due + timedelta(seconds=number))
+        await sql(url, "UPDATE tidegate_outbox SET due_at = datetime(due_at, '-2 hours')")
+        await until_status(bus, backlog=0, dead=120)
+        assert await replay(bus, one) == list(range(120))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence  # noqa: TC003 - msgspec reads it
+from contextlib import closing
 from datetime import datetime  # noqa: TC003 - msgspec reads it
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -22,7 +23,8 @@ from tidegate.events.transports.outbox.handlers.registry import addressees
 from tidegate.events.transports.outbox.lease import has_claims
 from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
 from tidegate.events.transports.outbox.replay import Replay
-from tidegate.events.transports.outbox.row import accepted_targets, unescape_error
+from tidegate.events.transports.outbox.replay_plan import Plan
+from tidegate.events.transports.outbox.row import REQUEUED, accepted_targets, unescape_error
 from tidegate.events.transports.outbox.store import CHUNK
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
@@ -270,14 +272,15 @@ class OutboxAdmin:
         Each transport that accepted an event, or only ``transport``, gets it once, in the order of
         its key and channels. That includes rows which another transport has not accepted.
         """
-        replay = Replay(self._database, self._tables, journaled=await self.is_upgraded())
-        await replay.select(as_utc(since), event_type, transport)
         total = 0
-        async for rows, count in replay.read_rows():
-            async with self._database.begin() as connection:
-                await connection.execute(self._writer.insert, rows)
-            await self._notify()
-            total += count
+        with closing(Plan()) as plan:
+            replay = Replay(self._database, self._tables, plan, journaled=await self.is_upgraded())
+            await replay.select(as_utc(since), event_type, transport)
+            async for rows, count in replay.read_rows():
+                async with self._database.begin() as connection:
+                    await connection.execute(self._writer.insert, rows)
+                await self._notify()
+                total += count
         return total
 
     @unit_of_work
@@ -294,7 +297,7 @@ class OutboxAdmin:
         query = sa.select(*outbox.c["id", "targets", "delivered"]).where(outbox.c.id.in_(ids))
         for row in await connection.execute(query):
             if accepted := accepted_targets(row.targets, row.delivered):
-                groups[" ".join(accepted)].append(row.id)
+                groups[" ".join(accepted) + REQUEUED].append(row.id)
         names = [name for name in (*EVENT_COLUMNS, "created_at") if name != "targets"]
         for targets, own in groups.items():
             rows = sa.select(*outbox.c[tuple(names)], sa.literal(targets), self._database.now())

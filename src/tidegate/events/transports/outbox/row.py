@@ -24,6 +24,9 @@ from tidegate.backends.sql import as_utc
 MIXED: Final = b"\xff"
 """Sorts after every event key, because those are UTF-8."""
 
+REQUEUED: Final = " "
+"""Ends the ``targets`` of a history row that a requeue wrote. Every release splits at spaces."""
+
 _PRECEDENCE: Final = ("pending", "failed", "blocked", "dead")
 _NOT_ASCII: Final = re.compile(r"[^\x01-\x7f]")
 _ESCAPE: Final = re.compile(r"\\u\{([0-9a-f]{1,5}|10[0-9a-f]{4})\}")
