@@ -1,5 +1,7 @@
 """An event that a broker will never accept becomes a dead row, and later events pass."""
 
+import re
+
 import httpx
 import pytest
 
@@ -14,9 +16,10 @@ from tests.events.outbox.support import (
     until_status,
 )
 from tests.nats_servers import nats_server
+from tests.redis_servers import redis_server
 from tidegate import Gateway, Namespace
 from tidegate.errors import BrokerUnavailable
-from tidegate.events.transports import JetStreamTransport, LiveTransport
+from tidegate.events.transports import JetStreamTransport, LiveTransport, RedisStreamTransport
 
 LIMITS = pytest.mark.parametrize("limit", [{"max_msg_size": 20_000}, {"max_bytes": 60_000}])
 
@@ -106,3 +109,38 @@ async def test_the_relay_route_rejects_what_the_publish_route_rejects(event_type
         response = await http.post("/v1/relay/append", content=body)
         assert response.status_code == 400 or response.json()[0][0]["code"] == "invalid_event"
         assert await read_history(gateway, "room:1") == []
+
+
+@pytest.mark.slow
+@sqlite_only
+@pytest.mark.parametrize(
+    ("limit", "acl"),
+    [
+        ("proto-max-bulk-len", "+@all"),
+        ("proto-max-bulk-len", "+@all -config"),
+        ("client-query-buffer-limit", "+@all"),
+    ],
+)
+async def test_a_redis_size_limit_stalls_neither_a_channel_nor_a_key(url, limit, acl):
+    with redis_server(f"{limit} 1mb", f"user app on >app ~* &* {acl}") as server:
+        redis_url = server.url.replace("//", "//app:app@")
+        gateway = Gateway(redis_url, drain_seconds=0, max_event_bytes=4_000_000)
+        targets = LiveTransport(gateway), RedisStreamTransport(redis_url)
+        async with gateway, live_bus(url, *targets) as bus:
+            sizes = [
+                10,
+                2**20 - 40,
+                1_000_000,
+            ]  # the second is the largest payload that the bus takes
+            events = [to_channels(n, text="x" * size) for n, size in enumerate(sizes)]
+            await bus.publish_batch(events, key="k")
+            await until_history(gateway, [0, "gap", 2])
+            await until_status(bus, backlog=0, dead=1)
+            (dead,) = await bus.admin.records("dead")
+            assert (dead.attempts, limit in dead.last_error) == (1, True)
+            server.command("CONFIG", "SET", limit, "4mb")
+            await bus.admin.requeue()
+            await until_status(bus, backlog=0, dead=0)
+        entries = server.command("XRANGE", "tidegate:events:item", "-", "+")
+    numbers = [int(one) for one in re.findall(r'"n":(\d)', str(entries))]
+    assert list(dict.fromkeys(numbers)) == [0, 2, 1]  # a stream can have repeats

@@ -14,6 +14,7 @@ from zlib import crc32
 from redis.exceptions import OutOfMemoryError, ResponseError
 
 from tidegate.backends.redis import check_server, describe_failure
+from tidegate.backends.redis_limits import describe_oversize
 from tidegate.backends.redis_router import RedisRouter, slot_of
 from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable, BusStopped, InvalidConfig, TransportUnavailable
@@ -139,6 +140,13 @@ class Store:
             raise
         sizes = {name: int(size) for name, size in re.findall(rb"(\w+):(\d+)", info)}
         return 0 < _MEMORY_PRESSURE * sizes.get(b"maxmemory", 0) < sizes.get(b"used_memory", 0)
+
+    async def describe_oversize(self, size: int) -> str | None:
+        """Return why Redis would refuse an event of this size, if it would."""
+        with self._use() as router:
+            return await router.execute(
+                self._slot, "read", lambda c: describe_oversize(c, self.registry, size)
+            )
 
     async def read_checkpoint(self, source: str) -> Checkpoint:
         """Return a writer's checkpoint, creating the store id if it is missing."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 from msgspec.structs import asdict
 
 from tidegate.backends.redis import RedisUrl
+from tidegate.backends.redis_limits import SAFE_BYTES
 from tidegate.checkpoints import Append, Checkpoint
 from tidegate.config import load_config
 from tidegate.errors import (
@@ -20,6 +21,7 @@ from tidegate.errors import (
     EventBusError,
     GroupRequired,
     InvalidConfig,
+    Permanent,
     TransportUnavailable,
 )
 from tidegate.events.codec import encode
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 _BATCH_EVENTS: Final = 500
 _BATCH_BYTES: Final = 1024 * 1024
+_ENVELOPE_BYTES: Final = 256 * 1024  # more than the largest headers take
 _DISCOVERY_INTERVAL: Final = 0.5
 _LEAVE_TIMEOUT: Final = 2.0
 _WARNING_INTERVAL: Final = 60.0
@@ -126,10 +129,15 @@ class RedisStreamTransport(GroupTransport[Subscription]):
             size = 0
             while queue and len(batch) < _BATCH_EVENTS and size < _BATCH_BYTES:
                 index = queue.popleft()
-                results[index] = rejected.get(frames[index].envelope.key)
-                if results[index] is None:
+                key = frames[index].envelope.key
+                results[index] = refusal = rejected.get(key) or await self._check_size(
+                    frames[index]
+                )
+                if refusal is None:
                     batch.append(index)
                     size += len(frames[index].body)
+                elif key:
+                    rejected[key] = refusal
             fence, following = ("", "", "", ""), None
             if expected is not None:
                 final = expected if any(results) else Checkpoint(expected.store, value)
@@ -189,6 +197,16 @@ class RedisStreamTransport(GroupTransport[Subscription]):
                 await asyncio.wait(tasks)
             self.healthy = False
             await self._store.close()
+
+    async def _check_size(self, frame: Frame) -> EventBusError | None:
+        """Return the error for an event that Redis will never accept, or that cannot be checked."""
+        if len(frame.body) + _ENVELOPE_BYTES <= SAFE_BYTES:
+            return None
+        try:
+            problem = await self._store.describe_oversize(len(encode(frame.envelope, frame.body)))
+        except TransportUnavailable as error:
+            return error
+        return None if problem is None else Permanent(problem)
 
     async def _append(
         self, frames: Sequence[Frame], fence: Sequence[str]

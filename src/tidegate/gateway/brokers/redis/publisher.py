@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from tidegate.backends.redis_limits import SAFE_BYTES, describe_oversize
 from tidegate.backends.redis_router import was_not_executed
 from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable
@@ -151,6 +152,11 @@ class BatchPublisher:
             try:
                 if request.channel in failed:
                     call.set_result(index, build_error(request, _HELD_BACK))
+                elif len(request.payload) > SAFE_BYTES and (
+                    refusal := await self._check_size(partition, request)
+                ):
+                    call.set_result(index, refusal)
+                    failed.add(request.channel)
                 else:
                     queue.append(_prepare(partition, request, call, index))
             except ValueError as error:
@@ -180,6 +186,18 @@ class BatchPublisher:
                 expected = following
             if not queue:
                 break
+
+    async def _check_size(
+        self, partition: Partition, request: PublishRequest
+    ) -> PublishError | None:
+        key, size = partition.checkpoints, len(request.payload)
+        try:
+            problem = await self._router.execute(
+                partition.slot, "read", lambda connection: describe_oversize(connection, key, size)
+            )
+        except BrokerUnavailable as error:
+            return build_error(request, str(error))
+        return None if problem is None else build_error(request, problem, code="event_too_large")
 
     async def _append_batch(
         self, partition: Partition, events: list[_Event], fence: list[str]
