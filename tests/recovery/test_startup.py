@@ -120,11 +120,13 @@ async def test_the_wait_logs_the_address_and_ends_at_its_deadline(
     assert "hunter2" not in caplog.text
 
 
-async def test_a_wrong_database_setting_is_not_waited_for(database_url, caplog):
+async def test_a_wrong_database_setting_is_not_waited_for(database_url, tmp_path, caplog):
     if database_url.startswith("sqlite"):
         wrong = [f"{database_url}/missing/shop.db"]
     else:
         wrong = [f"{database_url}_missing", database_url.replace("@", "_unknown:wrong@")]
+    if database_url.startswith("postgresql"):
+        wrong.append(f"{database_url}?sslmode=verify-full&sslrootcert={tmp_path}/missing.pem")
     for url in database_url, *wrong:  # the first has no tables
         with pytest.raises(TidegateError):
             await start_when_reachable(build_bus(url).start, monotonic() + 20)
