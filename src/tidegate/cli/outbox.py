@@ -53,7 +53,11 @@ def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOpti
         rows = [(r.host, r.pid, r.slots, ", ".join(r.targets)) for r in found.relays]
         print_table(("RELAY", "PID", "SLOTS", "SERVES"), rows)
     else:
-        write_line("No relay is running. Start one with `tidegate serve` or `tidegate relay`.")
+        write_line(
+            "No relay is running. If your application uses Live or the Django app, it may be "
+            "asleep, and relays when it is next used.\n"
+            "Otherwise, start one with `tidegate serve` or `tidegate relay`."
+        )
     if found.handlers:
         write_line("")
         print_table(

@@ -98,7 +98,8 @@ async def test_the_outbox_commands(tmp_path, cli, monkeypatch):
     async with make_bus(url, Sink(reject=lambda n: Permanent("no") if n else None)) as bus:
         await bus.publish_batch(map(item, range(3)), key="\x1b[2J")
         await until_status(bus, dead=2)
-    assert "No relay is running" in await cli("outbox", "status")
+    assert "No relay is running" in (output := await cli("outbox", "status"))
+    assert "may be asleep" in output
     assert r"2   dead    item  \x1b[2J" in await cli("outbox", "list")
     assert "--all" in await cli("outbox", "purge", status=2)
     assert "no dead row" in await cli("outbox", "requeue", "77", status=1)
