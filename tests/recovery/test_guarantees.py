@@ -37,6 +37,7 @@ from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports import LiveTransport, RedisStreamTransport
+from tidegate.metrics import Metrics
 
 
 @pytest.fixture
@@ -74,8 +75,14 @@ async def visit(gateway, last, cursor=None):
         return await read_until(events, last)
 
 
-def read_metric(bus, name):
-    return bus.transports["outbox"].readings().get(f"outbox_{name}")
+def read_metric_names(bus):
+    """Return the names under which Prometheus sees the outbox's metrics that are above zero."""
+    families = Metrics(bus.transports["outbox"].readings).collect()
+    return {one.name for family in families for one in family.samples if one.value > 0}
+
+
+async def until_reported(bus, name):
+    await eventually(lambda: name in read_metric_names(bus), 100)
 
 
 def read_readiness(node):
@@ -97,6 +104,29 @@ async def test_a_restarted_memory_broker_resyncs(url):
             assert seen == expected
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("full", ["broker", "streams"])
+async def test_clients_and_handlers_wait_only_for_their_own_server(url, server, gateway, full):
+    with redis_server() as streams:
+        failing = server if full == "broker" else streams
+        async with live_bus(url, LiveTransport(gateway), RedisStreamTransport(streams.url)) as bus:
+            seen = record(bus)
+            await send(bus, 0)
+            await eventually(lambda: seen, 60)
+            failing.command("CONFIG", "SET", "maxmemory", 1)
+            await bus.publish(to_channels(1))
+            if full == "broker":
+                await eventually(lambda: len(seen) == 2, 60)
+            else:
+                await until_history(gateway, [0, 1])
+            await until_status(bus, backlog=1)
+            await until_reported(bus, "tidegate_outbox_oldest_age_seconds")
+            failing.command("CONFIG", "SET", "maxmemory", 0)
+            await until_history(gateway, [0, 1])
+            await eventually(lambda: len(seen) == 2, 60)
+    assert [one["n"] for one in seen] == [0, 1]
+
+
 async def test_a_restored_broker_is_refilled_with_a_warning(url, server, gateway, caplog):
     async with live_bus(url, LiveTransport(gateway)) as bus:
         await send(bus, 0)
@@ -107,7 +137,7 @@ async def test_a_restored_broker_is_refilled_with_a_warning(url, server, gateway
         server.restart()
         await send(bus, 2)
         await until_history(gateway, [0, 1, 2])
-        assert count(bus, "resent") >= 1
+        await until_reported(bus, "tidegate_outbox_resent_total")
     async with Gateway(server.url, drain_seconds=0) as node:
         assert (await visit(node, 2, behind))[0] == [1, 2]
         assert (await visit(node, 2, ahead))[0] == ["history_rewound", 0, 1, 2]
@@ -121,7 +151,7 @@ async def test_handlers_miss_lost_events_whose_rows_were_deleted(url, server):
         await until_status(bus, backlog=0)
         await bus.admin.purge(status="completed")
         server.restart()
-        await eventually(lambda: count(bus, "unrecoverable"))
+        await until_reported(bus, "tidegate_outbox_unrecoverable_total")
         await bus.publish(item(1))
         seen = record(bus)
         await eventually(lambda: seen)
@@ -134,6 +164,7 @@ async def test_after_an_empty_broker_only_handlers_need_the_replay(url, server, 
         _, cursor = await visit(gateway, 1)
         server.command("FLUSHALL")
         await eventually(lambda: count(bus, "target_resets") == 2)
+        await until_reported(bus, "tidegate_outbox_target_resets_total")
         await eventually(lambda: "clients resync" in caplog.text and "replay" in caplog.text)
         (advice,) = re.findall(r"tidegate (outbox replay .*)", caplog.text)
         assert await asyncio.to_thread(run, [*advice.split(), "--url", url]) == 0
@@ -158,7 +189,7 @@ async def test_a_database_restore_that_loses_one_batch_is_reported(url, gateway,
         async with live_bus(url, LiveTransport(gateway), relay=False) as bus:
             await bus.publish(to_channels(2))
     async with live_bus(url, LiveTransport(gateway)) as bus:
-        await eventually(lambda: count(bus, "database_rewinds"))
+        await until_reported(bus, "tidegate_outbox_database_rewinds_total")
     async with live_bus(url, LiveTransport(gateway)) as bus:
         await send(bus, 3)
         await until_history(gateway, [0, 1, 2, 3] if id_reused else [0, 1, 3])
@@ -200,7 +231,7 @@ async def test_a_rejected_event_is_a_resync_and_a_listed_dead_row(url, gateway, 
     async with live_bus(url, LiveTransport(gateway)) as bus:
         await bus.publish_batch([to_channels(0), to_channels(1, text="x" * 3000), to_channels(2)])
         assert (await visit(gateway, 2))[0] == [0, "event_lost", 2]
-        await eventually(lambda: read_metric(bus, "dead") == 1, 100)
+        await until_reported(bus, "tidegate_outbox_dead")
     assert await asyncio.to_thread(run, ["outbox", "list", "--status", "dead", "--url", url]) == 0
     assert "must be at most 2000 bytes" in capfd.readouterr().out
 
@@ -212,7 +243,7 @@ async def test_the_advice_for_unclaimed_dead_and_replaced_handlers_works(url, ca
 
     async with durable.make_bus(url) as bus:
         await bus.publish(item(0), id="first")
-        await eventually(lambda: read_metric(bus, "unclaimed") == 1, 100)
+        await until_reported(bus, "tidegate_outbox_unclaimed")
     assert "unclaimed  item" in await follow(find_advice(caplog.text, "outbox list"))
     old, new, failing = durable.make_bus(url), durable.make_bus(url), [0]
     before = durable.record(old, "old", fail=failing)
