@@ -63,7 +63,7 @@ async def query(sql: str, *values: str) -> list[Any]:
 
 
 gateway = Gateway(os.environ.get("BROKER_URL", "memory:"))
-runs = Runs(gateway)
+runs = Runs(gateway, release_dependencies=True)  # An answer holds no connection of the login.
 
 
 @asynccontextmanager

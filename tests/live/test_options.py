@@ -40,6 +40,11 @@ def test_a_wrong_option_is_reported_at_once(options, message):
         Live(sa.create_engine("sqlite://"), metadata=sa.MetaData(), **options)
 
 
+def test_an_unknown_option_is_also_a_type_error():
+    with pytest.raises(TypeError, match="colour"):
+        Live(sa.create_engine("sqlite://"), metadata=sa.MetaData(), colour="red")
+
+
 @on_sqlite
 def test_namespaces_leave_other_channels_working(engine, models):
     live = Live(engine, metadata=models.Base.metadata, namespaces=[Namespace(name="room")])

@@ -3,7 +3,9 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 
+import fastapi
 import httpx
 import pytest
 import sqlalchemy as sa
@@ -127,6 +129,38 @@ def test_a_login_holds_no_connection_during_an_answer(engine, models):
         list(threads.map(lambda chat: httpx.post(f"{url}/ask/{chat}", timeout=60), range(5)))
     small.dispose()
     assert saved == ["finished"] * 5
+
+
+@on_sqlite
+@pytest.mark.parametrize("saves", [False, True])
+def test_runs_keep_dependencies_for_the_generator(engine, models, saves):
+    live, steps, variable = build_live(engine, models), [], ContextVar("test")
+    app, runs = add_stream(live, FastAPI()), Runs(live.gateway)
+
+    async def session():
+        token = variable.set(1)
+        yield
+        variable.reset(token)  # fails in another task
+        steps.append("released")
+
+    async def answer():
+        await asyncio.sleep(0.05)
+        steps.append("used")
+        yield "Hello"
+
+    async def save(status, _):
+        steps.append(status)
+
+    @app.post("/ask", dependencies=[Depends(session)])
+    async def ask(request: Request):
+        run = await runs.start("chat", answer(), user=1, on_end=save if saves else None)
+        return run.stream(request)
+
+    with TestClient(app) as client:
+        assert "run_finished" in client.post("/ask").text
+    if tuple(map(int, fastapi.__version__.split(".")[:2])) < (0, 118):
+        steps[:2] = sorted(steps[:2], reverse=True)  # it releases them before any response
+    assert steps == ["used", "released", *["finished"] * saves]
 
 
 @on_sqlite

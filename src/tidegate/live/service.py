@@ -74,6 +74,10 @@ serve_client: Final[Callable[[Request], Response]] = build_client_routes()[0].en
 """A blocking Starlette endpoint that returns the browser client."""
 
 
+class _UnknownOption(ConfigError, TypeError):
+    """Also a `TypeError`, like any unexpected keyword argument."""
+
+
 class LiveService:
     """Relays a database's outbox to a gateway in this process. Creating it does no I/O.
 
@@ -294,7 +298,7 @@ class LiveService:
         from tidegate.runs import Runs  # noqa: PLC0415 - most applications have none
 
         try:
-            return Runs(self.gateway, **options)
+            return Runs(self.gateway, **{"release_dependencies": True, **options})
         except (TypeError, ValueError) as error:
             raise ConfigError(f"The options of the runs are invalid: {error}.") from None
 
@@ -344,7 +348,7 @@ def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     for name in sorted(options.keys() - known):
         similar = difflib.get_close_matches(str(name).lower(), known, 1)
         advice = f"Did you mean {similar[0]}? " if similar else ""
-        raise ConfigError(
+        raise _UnknownOption(
             f"The option {name!r:.80} is unknown. {advice}Use an argument of Gateway, or one of "
             f"the outbox's settings: {', '.join(sorted(_OUTBOX_SETTINGS))}."
         )

@@ -80,6 +80,9 @@ class Producer:
         task: the writer. It owns the generator's task, and finally calls ``on_end``.
         status: the stored outcome once `task` is done; ``failed`` if it is unknown.
         unsaved: see `Run.unsaved`.
+        saving: resolved when ``on_end`` is due.
+        requests: ``on_end`` waits briefly for these. Each is resolved once a request that streams
+            the run has released its dependencies.
     """
 
     def __init__(
@@ -116,6 +119,8 @@ class Producer:
         self._loop = asyncio.get_running_loop()
         self._started_at = self._written_at = self._loop.time()
         self._generator: asyncio.Task[None] | None = None
+        self.saving: asyncio.Future[None] = self._loop.create_future()
+        self.requests: set[asyncio.Future[None]] = set()
         self.task = self._loop.create_task(self._run(source))
 
     def tick(self, now: float, *, timeout: float, producer_timeout: float) -> None:
@@ -190,6 +195,9 @@ class Producer:
                 await self._recover_outcome()
             if self._on_end is not None:
                 await asyncio.wait([generator], timeout=_GRACE_SECONDS)
+                self.saving.set_result(None)
+                if self.requests:
+                    await asyncio.wait(self.requests, timeout=_GRACE_SECONDS)
             if self._on_end is not None:  # It may have been discarded meanwhile.
                 await self._save(self._on_end)
             await asyncio.wait([generator], timeout=deadline.when() - self._loop.time())

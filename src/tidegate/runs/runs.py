@@ -33,6 +33,7 @@ from tidegate.runs.reader import INTERRUPTED, Reader, interruption
 from tidegate.runs.sources import CLEANUP_SECONDS, close_source, to_async
 from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource, RunStream
 from tidegate.stream import Drain, EventStream
+from tidegate.stream.dependencies import holds_dependencies
 from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.signals import chain_of_loop
 
@@ -76,6 +77,9 @@ class Runs:
         shutdown_timeout: seconds that shutdown waits for this node's runs before failing them.
         max_runs: the limit of active runs on this node.
         on_end_timeout: seconds after which an ``on_end`` call is cancelled.
+        release_dependencies: release a FastAPI request's dependencies before streaming, so that it
+            holds no database connection. Otherwise the generator can use them while the client is
+            connected, and they are released before ``on_end``.
 
     Raises:
         ValueError: an option is out of range.
@@ -92,6 +96,7 @@ class Runs:
         shutdown_timeout: float = 20.0,
         max_runs: int = 10_000,
         on_end_timeout: float = 10.0,
+        release_dependencies: bool = False,
     ) -> None:
         if not 0 < producer_timeout < retention < math.inf:
             raise ValueError(
@@ -107,6 +112,7 @@ class Runs:
         self._max_runs = checked_integer("max_runs", max_runs, 1)
         self._timeout = timeout
         self._retention = retention
+        self._release_dependencies = release_dependencies
         self._on_end_timeout = on_end_timeout
         self._producer_timeout = producer_timeout
         self._shutdown_timeout = shutdown_timeout
@@ -498,14 +504,12 @@ class Run:
         request: _HasScope,
         *,
         protocol: RunProtocol | None = None,
-        keep_dependencies: bool = False,
         **options: Any,
     ) -> Response:
         """Stream the run from the request's cursor, or from its start, to its end.
 
         With a `protocol`, it always starts at the first event. `options` go to `EventStream`.
-        `request` is Starlette's or Django's. FastAPI's dependencies are released first, so that the
-        stream holds no database connection, unless `keep_dependencies` is set.
+        `request` is Starlette's or Django's.
         """
         if not isinstance(request, Request):
             request = Request(request.scope)
@@ -514,8 +518,15 @@ class Run:
         elif raw_cursor_of(request) == END_CURSOR:
             return Response(status_code=204)
         open_reader = partial(self._runs._open_reader, self)
-        respond = EventStream if keep_dependencies else RunStream
-        return respond(RunSource(open_reader, protocol, self._runs._streams), request, **options)
+        source = RunSource(open_reader, protocol, self._runs._streams)
+        if self._runs._release_dependencies:
+            return RunStream(source, request, **options)
+        producer = self._runs._producers.get(self._channel)
+        if producer is None or not producer.unsaved or not holds_dependencies(request.scope):
+            return EventStream(source, request, **options)
+        stream = RunStream(source, request, **options)
+        stream.keep_for = producer
+        return stream
 
     async def events(self, cursor: str | None = None) -> AsyncGenerator[GatewayEvent, None]:
         """Yield the run's events, from its start or after an event's ``cursor``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
     from tidegate.channel.frames import EvictionReason
     from tidegate.errors import RunFailed
+    from tidegate.runs.producer import Producer
     from tidegate.runs.reader import Reader
     from tidegate.stream import Drain
 
@@ -43,15 +45,41 @@ class RunProtocol:
 
 
 class RunStream(EventStream):
-    """A stream that holds none of FastAPI's dependencies.
+    """A stream that releases FastAPI's dependencies early.
 
     It ends only after ``on_end``, which would otherwise wait for the connection that it holds.
+
+    Attributes:
+        keep_for: a producer whose generator may use the dependencies. They are then released
+            before its ``on_end`` instead of before the stream.
     """
+
+    keep_for: Producer | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the response."""
-        await release_dependencies(scope)
-        await super().__call__(scope, receive, send)
+        if (producer := self.keep_for) is None:
+            await release_dependencies(scope)
+            await super().__call__(scope, receive, send)
+            return
+        self.keep_for = None  # A slow client must not keep the producer's output in memory.
+        released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        saving, requests = producer.saving, producer.requests
+        del producer
+        requests.add(released)
+        # The stream gets the new task, because a dependency must exit in the task that entered it.
+        streaming = asyncio.create_task(super().__call__(scope, receive, send))
+        try:
+            await asyncio.wait([streaming, saving], return_when=asyncio.FIRST_COMPLETED)
+            if not streaming.done():
+                await release_dependencies(scope)
+        except asyncio.CancelledError:
+            streaming.cancel()
+            raise
+        finally:
+            requests.discard(released)
+            released.set_result(None)
+            await streaming
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,11 @@ _HOLDS_SINCE: Final = (0, 118)
 """Earlier versions of FastAPI exit the dependencies before they send the response."""
 
 
+def holds_dependencies(scope: Scope) -> bool:
+    """Return whether FastAPI keeps a request's dependencies open until its response ends."""
+    return _REQUEST_STACK in scope
+
+
 async def release_dependencies(scope: Scope) -> None:
     """Exit the dependencies with ``yield``, which FastAPI would hold until the response ends.
 
