@@ -63,10 +63,17 @@ def test_a_named_user_is_limited_listed_disconnected_and_revoked(engine, models,
         assert next_event(other) == ("user:2", "said", None)
 
 
-@pytest.mark.parametrize("grant", [Grant(user="1", subscribe="room:*"), Grant(subscribe="u:{sub}")])
-def test_a_grant_must_name_its_channels(grant):
-    with pytest.raises(ValueError, match=r"pattern|needs a user"):
-        to_grant(grant)
+@pytest.mark.parametrize(
+    ("user", "name", "message"),
+    [
+        ("1", "room:*", "pattern"),
+        (None, "u:{sub}", "needs a user"),
+        ("1:bills", "u:{sub}", "colon"),
+    ],
+)
+def test_a_grant_must_name_its_channels(user, name, message):
+    with pytest.raises(ValueError, match=message):
+        to_grant(Grant(user=user, subscribe=name))
 
 
 def test_shares_refuse_the_largest_holders_near_the_limit():

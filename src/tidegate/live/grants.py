@@ -17,7 +17,7 @@ def to_grant(chosen: object) -> Grant:
 
     Raises:
         TypeError: ``chosen`` has another type.
-        ValueError: a grant has a wildcard, or ``{sub}`` and no user.
+        ValueError: a grant has a wildcard, or ``{sub}`` and no user or one with a colon.
     """
     if isinstance(chosen, Grant):
         names = tuple(_fill_user(name, chosen.user) for name in chosen.subscribe)
@@ -40,4 +40,10 @@ def _fill_user(name: Any, user: str | None) -> Any:
         )
     if user is None and "{sub}" in name:
         raise ValueError(f"The channel {name!r:.80} needs a user. Pass user= to Grant.")
+    if "{sub}" in name and ":" in (user or ""):
+        # The user "bob:billing" would read Bob's channel "user:bob:billing".
+        raise ValueError(
+            f"The user id {user!r:.80} contains a colon, so {name!r:.80} could name another "
+            "user's channel. Build the name with tidegate.channel_name instead of {sub}."
+        )
     return name.replace("{sub}", user or "")
