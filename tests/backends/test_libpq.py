@@ -170,6 +170,38 @@ async def test_an_asyncpg_url_ignores_pgoptions(postgres_url, monkeypatch):
     await database.close()
 
 
+@pytest.mark.parametrize(
+    ("variable", "value", "schemas", "expected"),
+    [
+        ("PGOPTIONS", "-c search_path=shop", ["public"], "public"),
+        ("PGOPTIONS", "-c search_path=shop", ["public", "shop"], "shop"),
+        ("PGOPTIONS", "-c search_path=shop", ["other"], "shop"),
+        ("PGOPTIONS", "-c search_path=shop", [], "shop"),
+        ("PGOPTIONS", "-c unknown=1", ["public"], "public"),
+        ("PGSERVICE", "undefined", [], "public"),
+        ("PGSERVICE", "reports", [], "public"),
+    ],
+)
+async def test_variables_for_another_database(
+    postgres_url, home, monkeypatch, variable, value, schemas, expected
+):
+    (home / ".pg_service.conf").write_text("[reports]\nhost=/none\noptions=-c search_path=shop\n")
+    engine = sa.create_engine(postgres_url.replace("postgresql:", "postgresql+psycopg:"))
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA shop; CREATE SCHEMA other")
+        for schema in schemas:
+            connection.exec_driver_sql(f"CREATE TABLE {schema}.tidegate_broker_schema ()")
+    engine.dispose()
+    monkeypatch.setenv(variable, value)
+    database = Database(postgres_url)
+    try:
+        async with database.connect() as first, database.connect() as second:
+            for one in first, second:
+                assert await one.scalar(sa.select(sa.func.current_schema())) == expected
+    finally:
+        await database.close()
+
+
 async def test_database_name_with_a_percent_sign(server):
     server.execute('CREATE DATABASE "a%20b#"')
     url = sa.URL.create("postgresql", "postgres", None, "127.0.0.1", server.port, "a%20b#")

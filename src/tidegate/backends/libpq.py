@@ -55,12 +55,15 @@ _SYSTEM_FOLDERS: Final = (
 _PASSWORD_FIELD: Final = re.compile(r"((?:\\.|[^:\\])*):")
 
 
-def resolve_options(given: Mapping[str, str], *, like_asyncpg: bool = False) -> dict[str, str]:
+def resolve_options(
+    given: Mapping[str, str], *, like_asyncpg: bool = False, own_url: bool = False
+) -> dict[str, str]:
     """Complete options from their service file, and then from the ``PG*`` variables.
 
     Args:
         given: the options of the URL.
         like_asyncpg: skip the variables that an application on asyncpg does not see.
+        own_url: the URL is not that of an engine, so ``PGSERVICE`` may be meant for another server.
 
     Raises:
         ConnectionError: the service is undefined, or its definition is malformed.
@@ -70,6 +73,8 @@ def resolve_options(given: Mapping[str, str], *, like_asyncpg: bool = False) -> 
         defaults = {k: v for k, v in defaults.items() if k not in _UNKNOWN_TO_ASYNCPG}
         if defaults.get("sslrootcert") == "system":
             del defaults["sslrootcert"]
+    if own_url and "host" in given and not _describes_host(defaults, given["host"]):
+        defaults.pop("service", None)
     options = {**defaults, **given}
     if service := options.get("service"):
         options = {**defaults, **_read_service(service, options.get("servicefile")), **given}
@@ -78,6 +83,15 @@ def resolve_options(given: Mapping[str, str], *, like_asyncpg: bool = False) -> 
     if options.get("sslrootcert") == "system" and options.get("sslmode") != "disable":
         options["sslmode"] = "verify-full"  # anyone can get a certificate from a public CA
     return {k: v for k, v in options.items() if v and k not in ("service", "servicefile")}
+
+
+def _describes_host(defaults: Mapping[str, str], host: str) -> bool:
+    """Return whether ``PGSERVICE`` names a valid service that is not on another host."""
+    try:
+        service = _read_service(defaults["service"], defaults.get("servicefile"))
+    except (KeyError, OSError):
+        return False
+    return service.get("host", service.get("hostaddr", host)) == host
 
 
 def _read_service(name: str, file: str | None) -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import logging
 import re
 import ssl
 from contextlib import suppress
@@ -47,6 +48,13 @@ _FOREIGN_OPTIONS: Final = (
 _SEES_TABLES: Final = (
     "SELECT bool_or(pg_table_is_visible(oid)) FROM pg_class WHERE relname = 'tidegate_outbox'"
 )
+_SEES_ANY: Final = (
+    "SELECT bool_or(pg_table_is_visible(oid)) FROM pg_class "
+    "WHERE relname IN ('tidegate_outbox', 'tidegate_broker_schema')"
+)
+# A pooler's refusal of startup options, and a server's of an unknown, invalid or reserved setting.
+_BAD_OPTIONS: Final = ("08P01", "42601", "42704", "22023", "42501", "55P02")
+_LOG: Final = logging.getLogger("tidegate.events")
 _SET: Final = "SELECT set_config($1, $2, false)"
 _UNKNOWN_DATABASE: Final = "3D000"
 _DECODES_NAMES: Final = not sa.__version__.startswith("2.0.")  # as in postgresql:///my%20shop
@@ -103,11 +111,60 @@ class PostgresConnector:
         # The application's search path if only that leads to the tables, "" if ours does, and
         # None while there are no tables.
         self._search_path: str | None = None
+        # Whether `options` from the environment apply, or None until a connection has shown it.
+        self._inherits_options: bool | None = None
 
     async def connect(self) -> Any:
         """Return a connection to the first host that responds and suits the URL."""
         engine = find_engine(self._engine_key)
         options = self._resolve(engine)
+        inherited = "options" in options and not self._options.keys() & {"options", "service"}
+        if inherited and engine is None and self._inherits_options is None:
+            return await self._try_inherited_options(options)
+        return await self._connect(options, engine)
+
+    async def _try_inherited_options(self, options: dict[str, str]) -> Any:
+        """Connect with ``PGOPTIONS``, unless only a connection without it reaches the tables.
+
+        The variable may be meant for another database, and earlier releases did not read it.
+        """
+        without = {name: value for name, value in options.items() if name != "options"}
+        try:
+            connection, sees_tables = await self._connect_and_look(options)
+        except Exception as error:
+            if getattr(error, "sqlstate", None) not in _BAD_OPTIONS:
+                raise
+            if (plain := await self._connect_if_visible(without)) is None:
+                raise
+            return plain
+        if sees_tables is False:
+            connection.terminate()
+            return await self._connect_if_visible(without) or await self._connect(options, None)
+        self._inherits_options = sees_tables
+        return connection
+
+    async def _connect_if_visible(self, options: dict[str, str]) -> Any:
+        connection, sees_tables = await self._connect_and_look(options)
+        if not sees_tables:
+            connection.terminate()
+            return None
+        self._inherits_options = False
+        _LOG.warning(
+            "Ignored the options in PGOPTIONS or PGSERVICE, because Tidegate's tables can be "
+            "reached only without them. To apply them, put options= or service= in the URL."
+        )
+        return connection
+
+    async def _connect_and_look(self, options: dict[str, str]) -> tuple[Any, bool | None]:
+        """Also return whether the connection sees Tidegate's tables; None if there are none."""
+        connection = await self._connect(options, None)
+        try:
+            return connection, await connection.fetchval(_SEES_ANY, timeout=CONNECT_TIMEOUT)
+        except BaseException:
+            connection.terminate()
+            raise
+
+    async def _connect(self, options: dict[str, str], engine: sa.Engine | None) -> Any:
         servers, first = _list_servers(options), self._first
         # One by one, because asyncpg would spend its whole timeout on a silent first host.
         timeout = CONNECT_TIMEOUT if len(servers) == 1 else CONNECT_TIMEOUT / 3
@@ -148,7 +205,11 @@ class PostgresConnector:
 
     def _resolve(self, engine: sa.Engine | None) -> dict[str, str]:
         driver = self._driver if engine is None else engine.dialect.driver
-        options = libpq.resolve_options(self._options, like_asyncpg=driver in ("asyncpg", "pg8000"))
+        options = libpq.resolve_options(
+            self._options, like_asyncpg=driver in ("asyncpg", "pg8000"), own_url=engine is None
+        )
+        if self._inherits_options is False:
+            options.pop("options", None)
         if "application_name" not in options.get("options", ""):
             options.setdefault("application_name", "tidegate")
         if len(_list_servers(options)) > 1:
