@@ -10,12 +10,15 @@ import asyncio
 import functools
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar, cast
+from contextlib import suppress
+from typing import Any, Final, TypeVar, cast
 
 from tidegate.backends.sql import TIMEOUT, Database
 
 _T = TypeVar("_T")
 _Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+_CANCEL_DELAY: Final = 1.0
 
 
 class BackgroundDatabase(Database):
@@ -31,7 +34,13 @@ class BackgroundDatabase(Database):
             self._loop = asyncio.new_event_loop()
             name = "tidegate sqlite"
             threading.Thread(target=_run_loop, args=[self._loop], name=name, daemon=True).start()
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+        running = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+        try:
+            await asyncio.wait([running])
+        except asyncio.CancelledError:
+            await _finish_or_cancel(running)
+            raise
+        return running.result()
 
     async def close(self) -> None:
         """Close the pool and stop the thread."""
@@ -60,6 +69,20 @@ def unit_of_work(method: _Method) -> _Method:
         return await self._database.run(method(self, *args, **options))
 
     return cast("_Method", run)
+
+
+async def _finish_or_cancel(running: asyncio.Future[Any]) -> None:
+    """Give work a moment to finish, despite further cancellations, and discard its result.
+
+    An interrupted statement can keep SQLite's lock, and an interrupted login its thread.
+    """
+    timer = asyncio.get_running_loop().call_later(_CANCEL_DELAY, running.cancel)
+    while not running.done():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([running])
+    timer.cancel()
+    if not running.cancelled():
+        running.exception()
 
 
 def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
