@@ -228,6 +228,13 @@ def test_a_migration_generated_on_sqlite_runs_on_postgres_and_back(engine, model
         assert (sa.inspect(connection).get_table_names(), connection.scalar(FUNCTIONS)) == ([], 0)
 
 
+@on_postgres
+def test_autogenerate_does_not_announce_removals(live, engine, models, caplog):
+    with caplog.at_level("INFO", "alembic"):
+        compare(engine, models.Base.metadata)
+    assert "removed" not in caplog.text
+
+
 def test_nothing_is_left_to_migrate_after_create_all(live, engine, models):
     assert compare(engine, models.Base.metadata) == []
 

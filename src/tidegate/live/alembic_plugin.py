@@ -42,6 +42,8 @@ class _Plugin(ModuleType):
 
     def setup(self, plugin: Any) -> None:
         plugin.add_autogenerate_comparator(_compare, "schema", **_get_last_priority())
+        first = import_module("alembic.util").DispatchPriority.FIRST
+        plugin.add_autogenerate_comparator(_hide_broker, "schema", priority=first)
 
 
 PLUGIN: Final = _Plugin("tidegate")
@@ -59,6 +61,19 @@ def _get_last_priority() -> dict[str, Any]:
     # Before 1.18 there are no priorities, and the last registration runs last.
     priorities = getattr(import_module("alembic.util"), "DispatchPriority", None)
     return {} if priorities is None else {"priority": priorities.LAST}
+
+
+def _hide_broker(context: Any, _upgrade: object, _schemas: object) -> None:
+    """Keep Alembic from logging that it will remove the tables that no metadata describes.
+
+    This is cosmetic, so the private list may be missing: `_compare` drops those operations anyway.
+    """
+    known = {table.name for table in context.table_key_to_table.values()}
+
+    def include(name: str | None, kind: str, _parents: object) -> bool:
+        return kind != "table" or name in known or not str(name).startswith("tidegate_broker_")
+
+    getattr(context, "_name_filters", []).append(include)
 
 
 def _compare(context: Any, upgrade: Any, _schemas: object) -> None:
