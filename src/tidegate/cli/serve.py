@@ -14,7 +14,7 @@ from tidegate.config.secrets import strip_file_artifacts
 from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra, ServeError
 
 _NOT_STARTED = 3
-_EXTRA_PACKAGES = {"uvicorn", "uvloop", "httptools", "starlette"}
+_EXTRA_PACKAGES = {"uvicorn", "uvloop", "httptools", "starlette", "prometheus_client"}
 
 
 def serve(
