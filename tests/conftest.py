@@ -46,6 +46,16 @@ def pytest_collection_modifyitems(items):
     items.sort(key=lambda item: counts[item.path])
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """Escape lone surrogates in captured output, which would crash a pytest-xdist worker."""
+    report = yield
+    report.sections = [
+        (title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections
+    ]
+    return report
+
+
 @pytest.fixture(scope="session")
 def anyio_backend():
     return "asyncio"
