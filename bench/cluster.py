@@ -18,7 +18,7 @@ from bench.harness import Benchmark, Goal, Options, Report, Summary, Table
 from tests.redis_servers import RedisServer, redis_server
 from tests.servers import ServedProcess, serve_process
 from tidegate import Gateway
-from tidegate.backends.redis import RedisUrl, create_client
+from tidegate.backends.redis.client import RedisUrl, create_client
 from tidegate.gateway.brokers import HistoryPolicy
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.brokers.redis.layout import encode_policy, load_script

@@ -14,7 +14,7 @@ from tests.certificates import make_certificate
 from tests.databases import pgbouncer, postgres_server
 from tests.postgres_servers import query
 from tests.servers import wait_until
-from tidegate.backends.sql import Database
+from tidegate.backends.sql.database import Database
 from tidegate.errors import DatabaseUnavailable
 from tidegate.live.engines import build_engine_url
 

@@ -11,7 +11,7 @@ import pytest
 from tests.certificates import make_certificate
 from tests.nats_servers import nats_server
 from tidegate import Gateway
-from tidegate.backends.nats import Connection, NatsUrl
+from tidegate.backends.nats.connection import Connection, NatsUrl
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.nats import NatsBroker
 

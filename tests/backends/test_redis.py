@@ -8,7 +8,7 @@ import traceback
 import pytest
 
 from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
-from tidegate.backends.redis import RedisUrl, check_server, create_client
+from tidegate.backends.redis.client import RedisUrl, check_server, create_client
 from tidegate.errors import BrokerUnavailable, ConfigError
 
 

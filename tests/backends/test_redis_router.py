@@ -12,8 +12,8 @@ from tests.gateway.brokers.test_redis import running
 from tests.integration.proxy import proxy_to
 from tests.redis_servers import redis_sentinel, redis_server
 from tidegate import Gateway, TidegateError
-from tidegate.backends.redis import RedisUrl
-from tidegate.backends.redis_router import RedisRouter
+from tidegate.backends.redis.client import RedisUrl
+from tidegate.backends.redis.router import RedisRouter
 from tidegate.gateway import Grant
 from tidegate.gateway.brokers.redis import RedisBroker
 

@@ -27,7 +27,7 @@ from tests.events.outbox.support import (
 from tests.events.outbox.test_sessions import Base, Order
 from tests.servers import eventually
 from tidegate import EventBus
-from tidegate.backends.sql import Database
+from tidegate.backends.sql.database import Database
 from tidegate.errors import DatabaseUnavailable, InvalidConfig
 from tidegate.events import RawEvent, Retry
 from tidegate.events.sql import upgrade

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import PublishRequest, PublishResult
 from tidegate.gateway.namespaces import Namespace, Namespaces
-from tidegate.gateway.node import Node
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.node.node import Node
+from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.testing import (
     FaultyStore,
     MessageFaults,

@@ -10,9 +10,9 @@ import random
 import pytest
 
 from tests.chaos.gateway_chaos import KEPT, Chaos, bad_relay
-from tidegate.gateway import local
-from tidegate.gateway.consumer import ChannelConsumer
 from tidegate.gateway.continuity import Chain
+from tidegate.gateway.node import local
+from tidegate.gateway.subscription.consumer import ChannelConsumer
 
 
 def seeds(default):

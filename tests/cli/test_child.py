@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.cli.commands import eventually, gone
-from tidegate.cli.child import Child
+from tidegate.cli.publishing.child import Child
 
 
 def python(source):

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from tidegate.cli.child import Echo
+from tidegate.cli.publishing.child import Echo
 
 
 class Pipes:

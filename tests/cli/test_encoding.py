@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from tidegate.cli.records import RecordReader
+from tidegate.cli.publishing.records import RecordReader
 
 TEXT = '{"type":"a","data":"Zoë"}\r\n{"type":"b","data":"€ \\ud83c"}'
 

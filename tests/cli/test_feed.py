@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from tests.cli.commands import eventually
-from tidegate.cli.feed import Feed, OutputQueue
-from tidegate.cli.publisher import RejectedError, RetryableError
+from tidegate.cli.publishing.feed import Feed, OutputQueue
+from tidegate.cli.publishing.publisher import RejectedError, RetryableError
 
 LAST = {"type": "exit", "data": {"code": 0}}
 AWAY = RetryableError("connection refused")

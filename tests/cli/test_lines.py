@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.cli.lines import MAX_LINE_BYTES, Line, LineSplitter
+from tidegate.cli.publishing.lines import MAX_LINE_BYTES, Line, LineSplitter
 
 
 def split(data, limit=MAX_LINE_BYTES):

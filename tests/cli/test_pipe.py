@@ -16,8 +16,8 @@ from tests.cli.commands import end_of, eventually, gone, nowhere, process, redir
 from tests.integration.support import serve_in_thread
 from tests.redis_servers import free_port
 from tests.servers import serve_app, serve_process
+from tidegate.cli.commands.pipe import PipeSettings, exit_data, exit_status, run_pipe
 from tidegate.cli.names import SessionTarget
-from tidegate.cli.pipe import PipeSettings, exit_data, exit_status, run_pipe
 from tidegate.client import SessionPublisher, connect
 from tidegate.server import ServerSettings, create_app
 
@@ -272,7 +272,7 @@ TALKER = (
 async def test_a_signal_ends_the_wait_for_what_a_process_left_behind_says(
     served, session_id, number, monkeypatch
 ):
-    monkeypatch.setattr("tidegate.cli.pipe._GRACE_SECONDS", 1000.0)
+    monkeypatch.setattr("tidegate.cli.commands.pipe._GRACE_SECONDS", 1000.0)
     async with piping(served.url, session_id, python(TALKER)) as running:
         await eventually(lambda: lines_of(served.pairs(session_id))[-2:] == ["y", "y"])
         assert not running.done()

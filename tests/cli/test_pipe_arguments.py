@@ -2,7 +2,7 @@
 
 import pytest
 
-from tidegate.cli.pipe import options_first
+from tidegate.cli.commands.pipe import options_first
 
 
 @pytest.mark.parametrize(

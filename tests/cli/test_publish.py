@@ -13,9 +13,9 @@ from tests.cli.commands import SECONDS, end_of, nowhere, process, redirected, wa
 from tests.integration.support import serve_in_thread
 from tests.redis_servers import free_port
 from tests.servers import serve_app, serve_process
-from tidegate.cli.publish import publish_input
-from tidegate.cli.publisher import SessionTargetPublisher
-from tidegate.cli.records import RecordReader
+from tidegate.cli.commands.publish import publish_input
+from tidegate.cli.publishing.publisher import SessionTargetPublisher
+from tidegate.cli.publishing.records import RecordReader
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 

@@ -14,7 +14,7 @@ from tests.gateway.access.support import token as signed
 from tests.redis_servers import free_port
 from tests.servers import serve_app
 from tidegate.cli.console import CommandFailed
-from tidegate.cli.publisher import (
+from tidegate.cli.publishing.publisher import (
     ChannelTargetPublisher,
     RejectedError,
     RetryableError,

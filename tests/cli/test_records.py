@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.cli.records import (
+from tidegate.cli.publishing.records import (
     CHANNEL_FIELDS,
     BadRecord,
     RecordReader,

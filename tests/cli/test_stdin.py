@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from tidegate.cli.records import Readable
+from tidegate.cli.publishing.records import Readable
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tidegate.cli.tail import follow_across_restarts
+from tidegate.cli.commands.tail import follow_across_restarts
 from tidegate.errors import StreamRefused
 
 pytestmark = pytest.mark.timeout(60)

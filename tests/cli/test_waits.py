@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.support import serve_in_thread
 from tests.redis_servers import free_port
-from tidegate.cli.waits import build_retry_callback, print_retry
+from tidegate.cli.publishing.waits import build_retry_callback, print_retry
 from tidegate.client import StreamState
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]

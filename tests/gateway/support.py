@@ -13,8 +13,8 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishRequest
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.namespaces import Namespace, Namespaces
-from tidegate.gateway.node import Node
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.node.node import Node
+from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.testing.simulation import SimulatedLoop
 
 simulated = pytest.mark.parametrize(

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import msgspec
 
-from tidegate.gateway.backlog import Entry, ReplayEntry, StreamBacklog
 from tidegate.gateway.brokers.base import Publication
 from tidegate.gateway.frames import EventFrame
 from tidegate.gateway.position import make_position
+from tidegate.gateway.subscription.backlog import Entry, ReplayEntry, StreamBacklog
 
 numbers = itertools.count(1)
 

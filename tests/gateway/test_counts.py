@@ -1,10 +1,10 @@
 import msgspec
 import pytest
 
-from tidegate.gateway.backlog import Entry, ReplayEntry
 from tidegate.gateway.brokers.base import Publication, PublishError, PublishResult
-from tidegate.gateway.counts import NodeCounts
 from tidegate.gateway.frames import ControlFrame, EventFrame
+from tidegate.gateway.subscription.backlog import Entry, ReplayEntry
+from tidegate.gateway.subscription.counts import NodeCounts
 
 MS = 1_800_000_000_000
 

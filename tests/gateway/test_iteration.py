@@ -6,8 +6,8 @@ import pytest
 
 from tests.gateway.support import Namespace, hub, settled, unavailable
 from tidegate.errors import BrokerUnavailable, ConcurrentConsumers, StreamDenied
-from tidegate.gateway.iteration import GatewaySubscription
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.subscription.iteration import GatewaySubscription
+from tidegate.gateway.subscription.subscription import StreamRequest
 
 
 def subscription(h, *channels, **options):

@@ -19,7 +19,7 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.brokers.memory import MemoryStore
 from tidegate.gateway.cursor import CursorWriter
-from tidegate.gateway.local import MAX_UNLINKED
+from tidegate.gateway.node.local import MAX_UNLINKED
 from tidegate.testing import ManualClock
 
 pytestmark = simulated

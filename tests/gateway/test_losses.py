@@ -19,7 +19,7 @@ RESYNC = "state_resync_required"
 @pytest.fixture
 def frequent_checks(monkeypatch):
     """The first check after a restart can fail, and the next would come 5 s later."""
-    monkeypatch.setattr("tidegate.gateway.losses._INTERVAL", 0.1)
+    monkeypatch.setattr("tidegate.gateway.node.losses._INTERVAL", 0.1)
 
 
 def create_gateway(broker, **options):
@@ -95,7 +95,7 @@ async def test_newer_events_do_not_hide_a_loss_and_other_channels_are_not_marked
 
 @pytest.mark.backends
 async def test_a_new_epoch_is_not_marked_where_positions_restart(monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.losses._INTERVAL", 0)
+    monkeypatch.setattr("tidegate.gateway.node.losses._INTERVAL", 0)
     with nats_server() as nats:
         async with create_gateway(nats.url) as gateway:
             for _ in range(3):
@@ -122,8 +122,8 @@ async def test_the_loss_of_a_new_epoch_is_marked_in_the_restored_one():
 
 @pytest.mark.slow
 async def test_a_loss_is_found_without_a_reconnect_and_forgetting_is_reported(monkeypatch, caplog):
-    monkeypatch.setattr("tidegate.gateway.losses.MAX_CHANNELS", 100)
-    monkeypatch.setattr("tidegate.gateway.losses._INTERVAL", 0.1)
+    monkeypatch.setattr("tidegate.gateway.node.losses.MAX_CHANNELS", 100)
+    monkeypatch.setattr("tidegate.gateway.node.losses._INTERVAL", 0.1)
     store, names = FaultyStore(), [f"c{number}" for number in range(103)]
     async with create_gateway(store.broker()) as gateway:
         for name in names:

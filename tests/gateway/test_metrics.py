@@ -1,5 +1,5 @@
 from tests.gateway.support import hub
-from tidegate.gateway.metrics import GatewayMetrics
+from tidegate.gateway.node.metrics import GatewayMetrics
 from tidegate.metrics import METRICS
 from tidegate.stream import Drain
 

@@ -9,7 +9,7 @@ from tests.gateway.support import HeldBroker, Reader, hub, simulated, unavailabl
 from tests.servers import eventually
 from tidegate.gateway import Gateway
 from tidegate.gateway.namespaces import Namespaces
-from tidegate.gateway.node import Node
+from tidegate.gateway.node.node import Node
 
 
 @simulated
@@ -67,7 +67,7 @@ async def test_stopping_ends_all_streams_and_tasks():
     node = Node(broker, Namespaces())
     await node.start()
     before = len(asyncio.all_tasks())
-    from tidegate.gateway.subscription import StreamRequest
+    from tidegate.gateway.subscription.subscription import StreamRequest
 
     streams = [node.subscribe(StreamRequest(channels=("a",))) for _ in range(3)]
     await node.stop()

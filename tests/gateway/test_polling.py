@@ -10,7 +10,7 @@ from tests.gateway.support import Namespace, hub, simulated, unavailable
 from tidegate.errors import StreamDenied
 from tidegate.gateway.gaps import encode_gap
 from tidegate.gateway.polling import poll_channels
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.subscription.subscription import StreamRequest
 
 pytestmark = simulated
 

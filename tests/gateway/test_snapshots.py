@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from tests.gateway.support import Namespace, Reader, hub, settled
 from tests.servers import eventually, serve_app
-from tidegate.gateway.snapshots import fetch_snapshot, strip_line_breaks
+from tidegate.gateway.node.snapshots import fetch_snapshot, strip_line_breaks
 
 
 async def test_without_a_source_there_is_none():

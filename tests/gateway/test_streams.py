@@ -8,9 +8,9 @@ from tests.gateway.support import HeldBroker, Namespace, hub, unavailable
 from tests.servers import eventually
 from tests.stream.driver import Exchange
 from tidegate.gateway.cursor import parse_cursor
-from tidegate.gateway.local import BURST
+from tidegate.gateway.node.local import BURST
 from tidegate.gateway.streams import StreamSubscription
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.sse import Decoder
 from tidegate.stream import Drain, EventStream
 from tidegate.stream.asgi_writer import _BLOCKED_SECONDS

@@ -15,8 +15,8 @@ from tidegate.gateway.brokers.base import PublishRequest
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.sqlite import SqliteBroker
 from tidegate.gateway.namespaces import Namespace, Namespaces
-from tidegate.gateway.node import Node
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.node.node import Node
+from tidegate.gateway.subscription.subscription import StreamRequest
 
 READ_PAUSE = 0.1
 ROOM = "room"

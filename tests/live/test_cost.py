@@ -104,10 +104,10 @@ async def test_statements_and_connections(site):
 @pytest.mark.parametrize("site", [{"relay_interval": 3000}], indirect=True, ids=["no polls"])
 async def test_last_commit_of_a_burst_needs_no_poll(site, monkeypatch):
     """The notifier announces two of these commits, and the relay has to read once more."""
-    for name in "notifier", "lane":
+    for name in "notifier", "relay.lane":
         monkeypatch.setattr(f"tidegate.events.transports.outbox.{name}.QUIET_SECONDS", 2.0)
-    monkeypatch.setattr("tidegate.events.transports.outbox.lane._SLOW_POLL", 3000)
-    monkeypatch.setattr("tidegate.events.transports.outbox.wakeups._LISTENING_POLL", 3000)
+    monkeypatch.setattr("tidegate.events.transports.outbox.relay.lane._SLOW_POLL", 3000)
+    monkeypatch.setattr("tidegate.events.transports.outbox.relay.wakeups._LISTENING_POLL", 3000)
     await asyncio.sleep(1.5)  # the last poll
     await relay_one_by_one(site, 3)
 

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 import tidegate.live.schema
 from tests.live.helpers import item, on_postgres, take_events
 from tidegate import Gateway, Live
-from tidegate.cli.db import db
+from tidegate.cli.commands.db import db
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql import outbox_metadata, upgrade
 

@@ -278,7 +278,7 @@ async def test_gateway_with_another_broker_cannot_displace_a_sleeper(start, monk
     await until_asleep(first)
     with monkeypatch.context() as patch:
         patch.setattr("tidegate.activity.SLEEP_AFTER", 60)
-        patch.setattr("tidegate.events.transports.outbox.relay._SLEEPERS_TURN", 4.0)
+        patch.setattr("tidegate.events.transports.outbox.relay.relay._SLEEPERS_TURN", 4.0)
         second = await start(broker="memory:")
     await read(first, None, 0)
     await asyncio.sleep(2.5)  # the first would have gone back to sleep

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate.cli import (
+from tidegate.cli.commands import (
     config,
     db,
     demo,
@@ -26,6 +26,7 @@ from tidegate.cli import (
     token,
     worker,
 )
+from tidegate.cli.commands.pipe import PassthroughCommand
 from tidegate.cli.console import (
     BROKEN_PIPE,
     CommandFailed,
@@ -33,7 +34,6 @@ from tidegate.cli.console import (
     complain,
     flush_streams,
 )
-from tidegate.cli.pipe import PassthroughCommand
 from tidegate.cli.requirements import add_command_extras
 from tidegate.errors import MissingExtra, TidegateError
 

@@ -17,7 +17,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from tidegate.backends.sql import Database
+from tidegate.backends.sql.database import Database
 from tidegate.demo.orders import CHANNEL, MAX_ORDERS, Orders
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events import EventBus

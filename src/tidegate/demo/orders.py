@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 from starlette.exceptions import HTTPException
 
-from tidegate.backends.sql import Database
+from tidegate.backends.sql.database import Database
 from tidegate.events import event
 from tidegate.events.sql import upgrade
 

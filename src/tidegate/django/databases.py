@@ -10,7 +10,7 @@ from urllib.parse import unquote
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 
-from tidegate.backends import libpq
+from tidegate.backends.sql import libpq
 from tidegate.django.conf import read_settings
 
 IN_MEMORY: Final = ":memory:"
@@ -86,7 +86,7 @@ def find_test_name(dialect: str, name: str) -> str | None:
 
 def build_url(connection: Any) -> str:
     """Return the URL of a connection's current database."""
-    import tidegate.backends.sql  # noqa: F401, PLC0415 - names the extra if SQLAlchemy is missing
+    import tidegate.backends.sql.database  # noqa: F401, PLC0415 - names the extra if SQLAlchemy is missing
 
     # isort: split
     import sqlalchemy as sa  # noqa: PLC0415

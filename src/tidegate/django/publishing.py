@@ -87,7 +87,7 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
 def _get_writer(url: str, *, notify: bool) -> Writer:
     import sqlalchemy as sa  # noqa: PLC0415
 
-    from tidegate.backends.sql import Database  # noqa: PLC0415
+    from tidegate.backends.sql.database import Database  # noqa: PLC0415
     from tidegate.events.sql.tables import Tables  # noqa: PLC0415
     from tidegate.events.transports.outbox.writer import Writer  # noqa: PLC0415
 

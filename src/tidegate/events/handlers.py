@@ -68,14 +68,14 @@ def build_caller(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope
 def _call_in_thread(handler: Handler, envelope: Envelope) -> Any:
     if "django.db" not in sys.modules:
         return handler(envelope)
-    from tidegate.backends.django import guard_handler  # noqa: PLC0415 - needs Django
+    from tidegate.backends.sql.django import guard_handler  # noqa: PLC0415 - needs Django
 
     with guard_handler():
         return handler(envelope)
 
 
 async def _await_with_django(handler: Handler, envelope: Envelope) -> Any:
-    from tidegate.backends.django import guard_async_handler  # noqa: PLC0415 - needs Django
+    from tidegate.backends.sql.django import guard_async_handler  # noqa: PLC0415 - needs Django
 
     async with guard_async_handler():
         return await handler(envelope)

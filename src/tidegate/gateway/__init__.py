@@ -9,12 +9,12 @@ from tidegate.extras import require_modules
 
 if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant
-    from tidegate.gateway.events import GatewayEvent
     from tidegate.gateway.gateway import Gateway
-    from tidegate.gateway.iteration import GatewaySubscription
     from tidegate.gateway.limits import StreamLimits
     from tidegate.gateway.namespaces import Namespace
     from tidegate.gateway.publishing import Publishable, Published
+    from tidegate.gateway.subscription.events import GatewayEvent
+    from tidegate.gateway.subscription.iteration import GatewaySubscription
 
 __all__ = [
     "Gateway",
@@ -29,8 +29,8 @@ __all__ = [
 
 _HOMES: Final = {
     "Gateway": "tidegate.gateway.gateway",
-    "GatewayEvent": "tidegate.gateway.events",
-    "GatewaySubscription": "tidegate.gateway.iteration",
+    "GatewayEvent": "tidegate.gateway.subscription.events",
+    "GatewaySubscription": "tidegate.gateway.subscription.iteration",
     "Grant": "tidegate.gateway.access.grant",
     "Namespace": "tidegate.gateway.namespaces",
     "Publishable": "tidegate.gateway.publishing",

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidegate.channel.names import STREAM_OPEN
 from tidegate.errors import StreamDenied
-from tidegate.gateway.consumer import ChannelConsumer, StartMode
 from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash, parse_cursor
 from tidegate.gateway.frames import ControlFrame, replay_complete
-from tidegate.gateway.local import UNKNOWN_EPOCH, LocalChannel
-from tidegate.gateway.subscription import Subscription
+from tidegate.gateway.node.local import UNKNOWN_EPOCH, LocalChannel
+from tidegate.gateway.subscription.consumer import ChannelConsumer, StartMode
+from tidegate.gateway.subscription.subscription import Subscription
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Head, HistoryPage
-    from tidegate.gateway.node import Node
-    from tidegate.gateway.subscription import StreamRequest
+    from tidegate.gateway.node.node import Node
+    from tidegate.gateway.subscription.subscription import StreamRequest
 
 
 _MAX_BYTES: Final = 1024 * 1024

@@ -21,7 +21,8 @@ from tidegate.gateway.cursor import MAX_SLOTS
 from tidegate.gateway.listings import ChannelState
 from tidegate.gateway.names import checked_name
 from tidegate.gateway.namespaces import Namespaces
-from tidegate.gateway.node import Node
+from tidegate.gateway.node.node import Node
+from tidegate.gateway.node.snapshots import strip_line_breaks
 from tidegate.gateway.publishing import (
     Pacer,
     Publishable,
@@ -31,9 +32,8 @@ from tidegate.gateway.publishing import (
     published,
 )
 from tidegate.gateway.registry import StreamRegistry
-from tidegate.gateway.snapshots import strip_line_breaks
 from tidegate.gateway.streams import StreamSubscription
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.stream import Drain
 from tidegate.stream.engine import engine_of_loop
 from tidegate.workers import warn_if_several_workers
@@ -153,7 +153,7 @@ class GatewayService:
             MissingExtra: prometheus-client is not installed.
         """
         # Lazy, because prometheus-client is optional.
-        from tidegate.gateway.metrics import GatewayMetrics  # noqa: PLC0415
+        from tidegate.gateway.node.metrics import GatewayMetrics  # noqa: PLC0415
         from tidegate.metrics import Metrics  # noqa: PLC0415
 
         return Metrics(GatewayMetrics(self.node, self.drain), *others)

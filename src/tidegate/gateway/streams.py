@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
-from tidegate.gateway.iteration import GatewaySubscription
-from tidegate.gateway.subscription import Subscription, build_share_key
+from tidegate.gateway.subscription.iteration import GatewaySubscription
+from tidegate.gateway.subscription.subscription import Subscription, build_share_key
 from tidegate.stream.engine import engine_of_loop
 from tidegate.stream.opening import Opened, OpeningDenied, OpeningRefused
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from tidegate.gateway.local import LocalChannel
-    from tidegate.gateway.node import Node
+    from tidegate.gateway.node.local import LocalChannel
+    from tidegate.gateway.node.node import Node
     from tidegate.gateway.registry import OpenStream
-    from tidegate.gateway.subscription import StreamRequest
+    from tidegate.gateway.subscription.subscription import StreamRequest
     from tidegate.stream import Drain
 
 

@@ -11,9 +11,13 @@ from urllib.parse import unquote
 
 import sqlalchemy as sa
 
-from tidegate.backends import libpq
-from tidegate.backends.application_engine import ENGINE_OPTION, read_connect_args, register_engine
-from tidegate.backends.sql import DIALECTS
+from tidegate.backends.sql import libpq
+from tidegate.backends.sql.application_engine import (
+    ENGINE_OPTION,
+    read_connect_args,
+    register_engine,
+)
+from tidegate.backends.sql.database import DIALECTS
 
 MEMORY: Final = ":memory:"
 """The database name that `describe_engine` gives every in-memory SQLite database."""

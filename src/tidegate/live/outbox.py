@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
-from tidegate.backends.sql import Database
+from tidegate.backends.sql.database import Database
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.outbox.writer import Writer
 from tidegate.live.engines import MEMORY, describe_engine

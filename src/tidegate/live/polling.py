@@ -15,7 +15,7 @@ from tidegate.channel.frames import stream_error
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
 from tidegate.gateway.polling import poll_channels
 from tidegate.gateway.streams import denial
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.live.service import NO_CACHE_HEADERS
 from tidegate.serialization import dump_json
 from tidegate.stream.cursor import given_cursor, read_query_cursor

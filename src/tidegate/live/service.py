@@ -13,9 +13,9 @@ from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.backends.missing_tables import TablesMissing
-from tidegate.backends.sql import DIALECTS
-from tidegate.backends.sql_drivers import parse_url
+from tidegate.backends.sql.database import DIALECTS
+from tidegate.backends.sql.drivers import parse_url
+from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.config import load_config
 from tidegate.config.events import OutboxTransportConfig
 from tidegate.errors import (

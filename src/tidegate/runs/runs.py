@@ -17,8 +17,8 @@ from starlette.responses import Response
 
 from tidegate.channel.options import checked_integer
 from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused, TidegateError
-from tidegate.gateway.events import GatewayEvent
 from tidegate.gateway.hosted import HostedGateway
+from tidegate.gateway.subscription.events import GatewayEvent
 from tidegate.runs.log import (
     HEARTBEAT,
     Pointer,

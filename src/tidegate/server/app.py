@@ -22,7 +22,7 @@ from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.limits import StreamLimits
-from tidegate.gateway.node import STANDING_BY
+from tidegate.gateway.node.node import STANDING_BY
 from tidegate.server.dashboard import Dashboard
 from tidegate.server.event_routes import build_event_routes
 from tidegate.server.events import ServerEvents

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Self
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishResult
 from tidegate.gateway.namespaces import Namespace, Namespaces
-from tidegate.gateway.node import Node
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.node.node import Node
+from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.testing.broker_harness import requests_for
 from tidegate.testing.relay import BadRelay
 from tidegate.testing.sinks import MessageFaults
@@ -17,7 +17,7 @@ from tidegate.testing.sinks import MessageFaults
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from tidegate.gateway.subscription import Subscription
+    from tidegate.gateway.subscription.subscription import Subscription
     from tidegate.testing.broker_harness import BrokerHarness
     from tidegate.testing.watch import StreamWatch
 

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 
 def disable_repair():
-    from tidegate.events.transports.outbox.appender import Appender
+    from tidegate.events.transports.outbox.relay.appender import Appender
 
     async def resend(*args, **kwargs):
         pass
@@ -15,7 +15,7 @@ def disable_repair():
 
 
 def disable_replay():
-    from tidegate.gateway.consumer import ChannelConsumer
+    from tidegate.gateway.subscription.consumer import ChannelConsumer
 
     def resume(consumer):
         consumer._start_with_resync("history_rewound", consumer.channel.unknown_place())
@@ -36,7 +36,7 @@ def disable_continuity_check():
 
 
 def disable_retry_after_timeout():
-    from tidegate.events.transports.outbox.sender import Sender
+    from tidegate.events.transports.outbox.relay.sender import Sender
 
     publish = Sender._publish
 
@@ -47,7 +47,7 @@ def disable_retry_after_timeout():
 
 
 def disable_channel_holds():
-    from tidegate.events.transports.outbox.holds import Holds
+    from tidegate.events.transports.outbox.relay.holds import Holds
 
     return patch.object(Holds, "_keys", lambda _, row: [hash(row.event_key or row.id)])
 
@@ -56,7 +56,9 @@ def disable_open_transaction_check():
     import sqlalchemy as sa
 
     none_is_older = sa.text("SELECT 0")
-    return patch("tidegate.events.transports.outbox.postgres._NEW_TRANSACTION_ID", none_is_older)
+    return patch(
+        "tidegate.events.transports.outbox.relay.postgres._NEW_TRANSACTION_ID", none_is_older
+    )
 
 
 def disable_sleep():
@@ -66,7 +68,7 @@ def disable_sleep():
 
 
 def disable_relay_wake():
-    from tidegate.events.transports.outbox.relay import Relay
+    from tidegate.events.transports.outbox.relay.relay import Relay
 
     async def wake(relay):
         pass

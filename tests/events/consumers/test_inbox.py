@@ -20,7 +20,7 @@ from tests.events.consumers.support import (
 )
 from tests.events.outbox.support import ASYNC_DRIVERS, by_default_on, sql, sync_engine, with_driver
 from tidegate import EventBus
-from tidegate.backends.sql import Database
+from tidegate.backends.sql.database import Database
 from tidegate.events import (
     DatabaseUnavailable,
     InboxRetentionTooShort,

@@ -96,7 +96,7 @@ async def test_only_unrelated_rows_overtake_a_busy_channel(url):
 
 @by_default_on("postgresql")
 async def test_overtaking_keeps_the_order_of_every_key_and_channel(url, monkeypatch):
-    monkeypatch.setattr("tidegate.events.transports.outbox.lookahead._TIME_SHARE", 1)
+    monkeypatch.setattr("tidegate.events.transports.outbox.relay.lookahead._TIME_SHARE", 1)
     rng, rows = random.Random(1), []
     for n in range(300):
         names = [f"busy{n // 60}" if rng.random() < 0.75 else f"c{rng.randrange(40)}" for _ in "12"]
@@ -217,7 +217,7 @@ async def test_a_relay_without_a_transport_leaves_its_rows_to_one_that_has_it(ur
 
 @sqlite_only
 async def test_a_relay_that_cannot_reach_its_target_hands_it_over(url, monkeypatch):
-    monkeypatch.setattr("tidegate.events.transports.outbox.lane._LONG_OUTAGE", 0.3)
+    monkeypatch.setattr("tidegate.events.transports.outbox.relay.lane._LONG_OUTAGE", 0.3)
     gateway, cut_off = Gateway(), Calls(TransportUnavailable("no route"))
     first = live_bus(url, LiveTransport(gateway), middlewares=[cut_off])
     async with gateway, first, live_bus(url, LiveTransport(gateway)):

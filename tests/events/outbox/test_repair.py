@@ -94,7 +94,9 @@ async def test_a_passing_404_does_not_let_new_events_overtake_a_repair(
     live, reads = LiveTransport(gateway), []
 
     async def absent(source):
-        monkeypatch.setattr("tidegate.events.transports.outbox.appender._VERIFY_INTERVAL", 600)
+        monkeypatch.setattr(
+            "tidegate.events.transports.outbox.relay.appender._VERIFY_INTERVAL", 600
+        )
         reads.append(source)
         return []
 

@@ -68,7 +68,7 @@ async def test_a_frozen_connection_times_out_and_is_replaced(url, statement, mon
     async with FreezingProxy(url) as proxy, make_bus(proxy.url, relay=False) as bus:
         proxy.trigger = statement
         with monkeypatch.context() as patch:
-            patch.setattr("tidegate.backends.sql.TIMEOUT", 0.5)
+            patch.setattr("tidegate.backends.sql.database.TIMEOUT", 0.5)
             with pytest.raises(DatabaseUnavailable):
                 await finish(bus.admin.status())
         proxy.trigger = None

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 
-from tidegate.backends.sql import Database
+from tidegate.backends.sql.database import Database
 from tidegate.events.inbox.lease import LeaseInbox
 from tidegate.events.inbox.store import Store
 from tidegate.events.inbox.transactional import TransactionalInbox

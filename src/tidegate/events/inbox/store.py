@@ -15,7 +15,7 @@ from tidegate.events.sql.tables import Tables
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from tidegate.backends.sql import Database
+    from tidegate.backends.sql.database import Database
 
 
 Claim = Literal["acquired", "completed", "busy"]

@@ -16,9 +16,9 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from tidegate.backends.sql import TIMEOUT, Database, describe_connection, describe_failure
-from tidegate.backends.sql_pool import borrow_connection
-from tidegate.backends.sql_watchdog import SILENT
+from tidegate.backends.sql.database import TIMEOUT, Database, describe_connection, describe_failure
+from tidegate.backends.sql.pool import borrow_connection
+from tidegate.backends.sql.watchdog import SILENT
 from tidegate.errors import EventBusError, InboxInProgress, InvalidConfig
 from tidegate.events.consumer import InboxUnavailable
 from tidegate.events.dlq import deduplication_id

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
-from tidegate.backends.postgres_schema import (
+from tidegate.backends.postgres.schema import (
     BROKER_VERSION,
     build_broker_schema,
     list_broker_functions,
     list_broker_tables,
     quote_name,
 )
-from tidegate.backends.sql import DIALECTS, Database
+from tidegate.backends.sql.database import DIALECTS, Database
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.publish_function import build_publish_function
 from tidegate.events.sql.tables import RELAY_VERSION, SCHEMA_VERSION, Tables

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Final
 
-from tidegate.backends.postgres_schema import quote_name
+from tidegate.backends.postgres.schema import quote_name
 from tidegate.channel.names import RESERVED_TYPES
 from tidegate.events.envelope import DLQ_PREFIX, MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_TYPE
 

@@ -22,8 +22,8 @@ def broker_from_url(url: str) -> Broker:
     - ``sqlite:///PATH``, or ``sqlite:////PATH`` for an absolute path, optionally with
       ``?synchronous=normal``
     - ``postgresql://USER:PASSWORD@HOST/NAME``, with any SQLAlchemy driver name or none
-    - ``redis://HOST:PORT`` and the other forms of `tidegate.backends.redis.RedisUrl.parse`
-    - ``nats://HOST:PORT`` and the other forms of `tidegate.backends.nats.NatsUrl.parse`
+    - ``redis://HOST:PORT`` and the other forms of `tidegate.backends.redis.client.RedisUrl.parse`
+    - ``nats://HOST:PORT`` and the other forms of `tidegate.backends.nats.connection.NatsUrl.parse`
 
     Raises:
         ConfigError: the URL is invalid. The message never contains a password.

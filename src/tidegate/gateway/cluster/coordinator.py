@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Broker
     from tidegate.gateway.cluster.messages import Request
     from tidegate.gateway.cluster.presence import PresenceOptions
-    from tidegate.gateway.node import Node
+    from tidegate.gateway.node.node import Node
     from tidegate.gateway.registry import StreamRegistry
     from tidegate.health import Problems
     from tidegate.stream import Drain

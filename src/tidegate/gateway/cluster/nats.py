@@ -22,14 +22,14 @@ from urllib.parse import unquote
 
 import msgspec
 
-from tidegate.backends.jetstream import (
+from tidegate.backends.nats.connection import Connection, Outgoing
+from tidegate.backends.nats.jetstream import (
     digest,
     escape,
     expire_after,
     map_concurrently,
     open_bucket,
 )
-from tidegate.backends.nats import Connection, Outgoing
 from tidegate.gateway.cluster.base import (
     ClusterStores,
     Member,
@@ -42,8 +42,8 @@ from tidegate.gateway.cluster.base import (
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
-    from tidegate.backends.jetstream import Stored, Stream
-    from tidegate.backends.nats import Incoming, NatsUrl
+    from tidegate.backends.nats.connection import Incoming, NatsUrl
+    from tidegate.backends.nats.jetstream import Stored, Stream
 
 
 _INBOX_BYTES: Final = 64 * 1024 * 1024

@@ -23,7 +23,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from tidegate.backends.redis_router import RedisRouter, slot_of
+from tidegate.backends.redis.router import RedisRouter, slot_of
 from tidegate.gateway.cluster.base import (
     ClusterStores,
     Member,
@@ -36,7 +36,7 @@ from tidegate.gateway.cluster.base import (
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Sequence
 
-    from tidegate.backends.redis import RedisUrl
+    from tidegate.backends.redis.client import RedisUrl
 
 
 _SHARDS: Final = 16

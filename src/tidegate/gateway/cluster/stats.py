@@ -12,7 +12,7 @@ import msgspec
 from tidegate.health import Fault  # noqa: TC001 - msgspec reads the hints
 
 if TYPE_CHECKING:
-    from tidegate.gateway.node import Node
+    from tidegate.gateway.node.node import Node
 
 
 TOP_CHANNELS: Final = 100

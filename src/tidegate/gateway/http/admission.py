@@ -16,7 +16,7 @@ from tidegate.gateway.access.policy import AccessPolicy
 from tidegate.gateway.http.payloads import (
     parse_stream_query,
 )
-from tidegate.gateway.node import STANDING_BY
+from tidegate.gateway.node.node import STANDING_BY
 from tidegate.gateway.registry import OpenStream
 from tidegate.gateway.streams import denial
 from tidegate.stream import EventStream
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant
     from tidegate.gateway.addresses import Proxies
     from tidegate.gateway.service import GatewayService
-    from tidegate.gateway.subscription import StreamRequest
+    from tidegate.gateway.subscription.subscription import StreamRequest
 
 
 class StreamAdmission:

@@ -18,7 +18,7 @@ from tidegate.gateway.cursor import epoch_hash, make_slot, name_hash
 from tidegate.gateway.names import checked_name
 from tidegate.gateway.position import is_position
 from tidegate.gateway.publishing import checked_tags
-from tidegate.gateway.subscription import StreamRequest
+from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.stream.requests import BadInput, check_depth, decoded, is_raw_format, shown
 
 if TYPE_CHECKING:

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.http.admission import StreamAdmission
     from tidegate.gateway.http.payloads import PublishBody
     from tidegate.gateway.service import GatewayService
-    from tidegate.gateway.stream_request import StreamRequest
+    from tidegate.gateway.subscription.stream_request import StreamRequest
 
     Endpoint = Callable[[Request], Awaitable[Response]]
 

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import FromStatement, ORMExecuteState, Session
 from sqlalchemy.sql.lambdas import StatementLambdaElement
 
-from tidegate.backends.sql import DIALECTS
+from tidegate.backends.sql.database import DIALECTS
 from tidegate.events.transports.outbox.sessions import (
     has_delayed,
     listen_everywhere,

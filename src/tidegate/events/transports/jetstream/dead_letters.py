@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.backends.jetstream import MESSAGE_ID, StoreFull, digest
-from tidegate.backends.nats import Outgoing
+from tidegate.backends.nats.connection import Outgoing
+from tidegate.backends.nats.jetstream import MESSAGE_ID, StoreFull, digest
 from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.transports.jetstream.store import ONLY_FOR, translate_errors
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-    from tidegate.backends.jetstream import Stored
+    from tidegate.backends.nats.jetstream import Stored
     from tidegate.events.transports.jetstream.store import Store
 
 

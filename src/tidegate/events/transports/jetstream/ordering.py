@@ -17,7 +17,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from tidegate.backends.jetstream import Stream
+    from tidegate.backends.nats.jetstream import Stream
     from tidegate.events.envelope import Envelope
 
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from tidegate.backends.jetstream import MESSAGE_ID, ApiError, BatchTooLarge, map_concurrently
+from tidegate.backends.nats.jetstream import MESSAGE_ID, ApiError, BatchTooLarge, map_concurrently
 from tidegate.errors import BrokerUnavailable, Permanent, TransportUnavailable
 from tidegate.events.dlq import deduplication_id
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tidegate.backends.jetstream import Stream
-    from tidegate.backends.jetstream_checkpoints import FencedWriter
-    from tidegate.backends.nats import Outgoing
+    from tidegate.backends.nats.checkpoints import FencedWriter
+    from tidegate.backends.nats.connection import Outgoing
+    from tidegate.backends.nats.jetstream import Stream
     from tidegate.events.transports.base import Frame
     from tidegate.events.transports.jetstream.store import Store
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from tidegate.backends.jetstream import StoreFull, map_concurrently
-from tidegate.backends.nats import Outgoing
+from tidegate.backends.nats.connection import Outgoing
+from tidegate.backends.nats.jetstream import StoreFull, map_concurrently
 from tidegate.errors import BrokerUnavailable
 from tidegate.events.transports.jetstream.dead_letters import fill_reserve
 from tidegate.events.transports.jetstream.store import read_floor

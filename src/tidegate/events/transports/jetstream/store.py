@@ -16,16 +16,23 @@ import secrets
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.backends.jetstream import MESSAGE_ID, ApiError, Stream, digest, escape, open_bucket
-from tidegate.backends.jetstream_checkpoints import Checkpoints
-from tidegate.backends.nats import Connection, Outgoing
+from tidegate.backends.nats.checkpoints import Checkpoints
+from tidegate.backends.nats.connection import Connection, Outgoing
+from tidegate.backends.nats.jetstream import (
+    MESSAGE_ID,
+    ApiError,
+    Stream,
+    digest,
+    escape,
+    open_bucket,
+)
 from tidegate.errors import BrokerUnavailable, ConfigError, InvalidConfig, TransportUnavailable
 from tidegate.events.codec import encode
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tidegate.backends.nats import NatsUrl
+    from tidegate.backends.nats.connection import NatsUrl
     from tidegate.events.transports.base import Frame
 
 

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from tidegate.backends.jetstream import (
+from tidegate.backends.nats.connection import Outgoing
+from tidegate.backends.nats.jetstream import (
     MessageTooLarge,
     StoreFull,
     digest,
     expire_after,
     map_concurrently,
 )
-from tidegate.backends.nats import Outgoing
 from tidegate.errors import BrokerUnavailable, UnknownPayload
 from tidegate.events.codec import decode
 from tidegate.events.consumer import Message
@@ -36,7 +36,7 @@ from tidegate.events.transports.jetstream.store import ONLY_FOR, read_floor, tra
 if TYPE_CHECKING:
     from collections import Counter
 
-    from tidegate.backends.nats import Incoming
+    from tidegate.backends.nats.connection import Incoming
     from tidegate.config.events import JetStreamTransportConfig
     from tidegate.events.envelope import Envelope
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from msgspec.structs import asdict
 
-from tidegate.backends.nats import NatsUrl
+from tidegate.backends.nats.connection import NatsUrl
 from tidegate.config import load_config
 from tidegate.errors import (
     BrokerUnavailable,
@@ -44,7 +44,7 @@ class JetStreamTransport(GroupTransport[Subscription]):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
-        url: see `tidegate.backends.nats.NatsUrl.parse`.
+        url: see `tidegate.backends.nats.connection.NatsUrl.parse`.
         name: the name that routes use.
         settings: keys of ``[events.transports.jetstream]``, such as ``claim_idle=10``.
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import msgspec
 import sqlalchemy as sa
 
-from tidegate.backends.sql import as_utc
+from tidegate.backends.sql.database import as_utc
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.migrations import is_upgraded
 from tidegate.events.transports.outbox.handlers.admin import (
@@ -20,12 +20,12 @@ from tidegate.events.transports.outbox.handlers.admin import (
     list_handlers,
 )
 from tidegate.events.transports.outbox.handlers.registry import addressees
-from tidegate.events.transports.outbox.lease import has_claims
 from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
+from tidegate.events.transports.outbox.relay.lease import has_claims
+from tidegate.events.transports.outbox.relay.store import CHUNK
 from tidegate.events.transports.outbox.replay import Replay
 from tidegate.events.transports.outbox.replay_plan import Plan
 from tidegate.events.transports.outbox.row import REQUEUED, accepted_targets, unescape_error
-from tidegate.events.transports.outbox.store import CHUNK
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from tidegate.backends import sql
-from tidegate.backends.postgres_shared import SharedPostgres
+from tidegate.backends.postgres.shared import SharedPostgres
+from tidegate.backends.sql import database as sql
 from tidegate.events.sql.database import BackgroundDatabase
 from tidegate.tasks import is_periodic
 

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import sqlalchemy as sa
 
-from tidegate.backends.sql import as_utc
+from tidegate.backends.sql.database import as_utc
 from tidegate.errors import UnknownPayload
 from tidegate.events.codec import decode
-from tidegate.events.transports.outbox.journal import Batch
+from tidegate.events.transports.outbox.relay.journal import Batch
 from tidegate.events.transports.outbox.replay_plan import Delivery
 from tidegate.events.transports.outbox.row import REQUEUED, accepted_targets
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
@@ -24,7 +24,7 @@ from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
-    from tidegate.backends.sql import Database
+    from tidegate.backends.sql.database import Database
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.outbox.replay_plan import Plan
 

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import sqlalchemy as sa
 
-from tidegate.backends.sql import as_utc
+from tidegate.backends.sql.database import as_utc
 
 MIXED: Final = b"\xff"
 """Sorts after every event key, because those are UTF-8."""

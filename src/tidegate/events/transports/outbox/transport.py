@@ -28,9 +28,9 @@ from tidegate.events.transports.outbox.database import OutboxDatabase
 from tidegate.events.transports.outbox.dead_letters import OutboxDeadLetters
 from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
 from tidegate.events.transports.outbox.handlers.registry import Registry
-from tidegate.events.transports.outbox.lane import retry_policy
 from tidegate.events.transports.outbox.notifier import announce_write
-from tidegate.events.transports.outbox.relay import Relay, lease_seconds
+from tidegate.events.transports.outbox.relay.lane import retry_policy
+from tidegate.events.transports.outbox.relay.relay import Relay, lease_seconds
 from tidegate.events.transports.outbox.writer import Writer, build_row
 from tidegate.health import Monitored, Problems
 from tidegate.tasks import Jobs

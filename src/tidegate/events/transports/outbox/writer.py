@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.util import await_only
 
-from tidegate.backends.sql import DIALECTS, Database, describe_connection, is_missing_table
+from tidegate.backends.sql.database import DIALECTS, Database, describe_connection, is_missing_table
 from tidegate.errors import DatabaseUnavailable, MissingExtra, SchemaMismatch, TxRequired
 from tidegate.events.codec import encode
 from tidegate.events.transports.outbox.notifier import Notifier, announce_write

@@ -13,16 +13,16 @@ from zlib import crc32
 
 from redis.exceptions import OutOfMemoryError, ResponseError
 
-from tidegate.backends.redis import check_server, describe_failure
-from tidegate.backends.redis_limits import describe_oversize
-from tidegate.backends.redis_router import RedisRouter, slot_of
+from tidegate.backends.redis.client import check_server, describe_failure
+from tidegate.backends.redis.limits import describe_oversize
+from tidegate.backends.redis.router import RedisRouter, slot_of
 from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable, BusStopped, InvalidConfig, TransportUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from tidegate.backends.redis import RedisUrl
+    from tidegate.backends.redis.client import RedisUrl
     from tidegate.config.events import RedisStreamTransportConfig
     from tidegate.events.envelope import Envelope
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from msgspec.structs import asdict
 
-from tidegate.backends.redis import RedisUrl
-from tidegate.backends.redis_limits import SAFE_BYTES
+from tidegate.backends.redis.client import RedisUrl
+from tidegate.backends.redis.limits import SAFE_BYTES
 from tidegate.checkpoints import Append, Checkpoint
 from tidegate.config import load_config
 from tidegate.errors import (

@@ -7,8 +7,8 @@ import logging
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
-from tidegate.backends.jetstream import escape, map_concurrently
-from tidegate.backends.nats import Connection, NatsUrl
+from tidegate.backends.nats.connection import Connection, NatsUrl
+from tidegate.backends.nats.jetstream import escape, map_concurrently
 from tidegate.checkpoints import CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.base import (
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from tidegate.backends.nats import Incoming
+    from tidegate.backends.nats.connection import Incoming
     from tidegate.checkpoints import Append, Checkpoint
     from tidegate.gateway.brokers.base import (
         BrokerSink,
@@ -64,7 +64,7 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
     """A broker that any number of nodes share. Needs NATS 2.12 or later with JetStream.
 
     Args:
-        url: see `tidegate.backends.nats.NatsUrl.parse`.
+        url: see `tidegate.backends.nats.connection.NatsUrl.parse`.
         timeout: seconds without a response after which a server is considered unavailable.
 
     Raises:

@@ -9,15 +9,15 @@ import asyncio
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from tidegate.backends.jetstream import Conflict
+from tidegate.backends.nats.jetstream import Conflict
 from tidegate.errors import BrokerUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tidegate.backends.jetstream import Stream
-    from tidegate.backends.jetstream_checkpoints import FencedWriter
-    from tidegate.backends.nats import Outgoing
+    from tidegate.backends.nats.checkpoints import FencedWriter
+    from tidegate.backends.nats.connection import Outgoing
+    from tidegate.backends.nats.jetstream import Stream
 
 
 _MAX_BYTES: Final = 4 * 1024 * 1024

@@ -9,8 +9,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.backends.jetstream import EXPECTED, Conflict, digest, expire_after, map_concurrently
-from tidegate.backends.nats import NotExecuted, Outgoing
+from tidegate.backends.nats.connection import NotExecuted, Outgoing
+from tidegate.backends.nats.jetstream import (
+    EXPECTED,
+    Conflict,
+    digest,
+    expire_after,
+    map_concurrently,
+)
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.nats.group_commit import GroupCommit
@@ -19,8 +25,8 @@ from tidegate.gateway.brokers.nats.records import encode_event, first_sequence
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from tidegate.backends.jetstream import Stored
-    from tidegate.backends.jetstream_checkpoints import FencedWriter
+    from tidegate.backends.nats.checkpoints import FencedWriter
+    from tidegate.backends.nats.jetstream import Stored
     from tidegate.gateway.brokers.base import PublishRequest
     from tidegate.gateway.brokers.nats.store import ChannelStore
 

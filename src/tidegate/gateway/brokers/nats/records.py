@@ -7,7 +7,7 @@ Its subjects, below ``<prefix>.channels``, hold MessagePack:
 - ``key.<channel>.<hash>``: the result of the first publish with an idempotency key.
 - ``snapshot.<channel>``: the stored snapshot.
 - ``sweep``: an empty lease on the hourly cleanup.
-- ``checkpoint.>``: see `tidegate.backends.jetstream_checkpoints`.
+- ``checkpoint.>``: see `tidegate.backends.nats.checkpoints`.
 
 A position's number combines the previous record's stream sequence with the event's index in its
 batch. A read can therefore start at any position without an index.

@@ -11,14 +11,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
-from tidegate.backends.jetstream import (
+from tidegate.backends.nats.connection import NotExecuted, Outgoing
+from tidegate.backends.nats.jetstream import (
     EXPECTED,
     Conflict,
     StoreFull,
     expire_after,
     map_concurrently,
 )
-from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.nats.store import RENEWAL
 

@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from tidegate.backends.jetstream import (
+from tidegate.backends.nats.checkpoints import Checkpoints
+from tidegate.backends.nats.connection import NotExecuted, Outgoing
+from tidegate.backends.nats.jetstream import (
     EXPECTED,
     ROLLUP,
     Conflict,
@@ -22,8 +24,6 @@ from tidegate.backends.jetstream import (
     escape,
     expire_after,
 )
-from tidegate.backends.jetstream_checkpoints import Checkpoints
-from tidegate.backends.nats import NotExecuted, Outgoing
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import Snapshot
 from tidegate.gateway.brokers.nats.records import State, decode_record
@@ -32,7 +32,7 @@ from tidegate.gateway.position import is_position
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from tidegate.backends.nats import Connection, Incoming
+    from tidegate.backends.nats.connection import Connection, Incoming
     from tidegate.gateway.brokers.base import Head, HistoryPolicy
     from tidegate.gateway.brokers.nats.records import Record
 

@@ -1,4 +1,4 @@
-"""The PostgreSQL broker. Its tables and functions are in ``backends/postgres_broker.sql``."""
+"""The PostgreSQL broker. Its tables and functions are in ``backends/postgres/broker.sql``."""
 
 from tidegate.errors import MissingExtra
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import sqlalchemy as sa
 
 from tidegate.activity import Sleeper
-from tidegate.backends.missing_tables import BrokerTablesMissing
-from tidegate.backends.postgres_schema import BROKER_VERSION, quote_name
-from tidegate.backends.postgres_shared import SharedPostgres
-from tidegate.backends.postgres_staging import Stage, StagingStore
-from tidegate.backends.sql import Database
+from tidegate.backends.postgres.schema import BROKER_VERSION, quote_name
+from tidegate.backends.postgres.shared import SharedPostgres
+from tidegate.backends.postgres.staging import Stage, StagingStore
+from tidegate.backends.sql.database import Database
+from tidegate.backends.sql.missing_tables import BrokerTablesMissing
 from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError, SnapshotAhead
 from tidegate.gateway.brokers.base import (

@@ -10,8 +10,8 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.tasks import is_periodic
 
 if TYPE_CHECKING:
-    from tidegate.backends.postgres_listener import Listener
-    from tidegate.backends.postgres_shared import SharedPostgres
+    from tidegate.backends.postgres.listener import Listener
+    from tidegate.backends.postgres.shared import SharedPostgres
 
 
 NOT_RUNNING: Final = "the broker is not running"

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
-from tidegate.backends.postgres_schema import quote_name
-from tidegate.backends.postgres_staging import Stage, StagedCall
+from tidegate.backends.postgres.schema import quote_name
+from tidegate.backends.postgres.staging import Stage, StagedCall
 from tidegate.gateway.brokers.base import PublishResult
 from tidegate.gateway.brokers.postgres.rows import encode_batch
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.backends.postgres_listener import Subscription
+from tidegate.backends.postgres.listener import Subscription
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head
 from tidegate.gateway.brokers.postgres.rows import decode_event
@@ -20,7 +20,7 @@ from tidegate.tasks import Jobs
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from tidegate.backends.postgres_listener import Listener
+    from tidegate.backends.postgres.listener import Listener
     from tidegate.gateway.brokers.base import BrokerSink
     from tidegate.gateway.brokers.postgres.pool import Pool
 

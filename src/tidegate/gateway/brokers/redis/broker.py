@@ -7,7 +7,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidegate.backends.redis import RedisUrl, check_server, is_permission_error
+from tidegate.backends.redis.client import RedisUrl, check_server, is_permission_error
 from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError, SnapshotAhead
 from tidegate.gateway.brokers.base import (
@@ -66,7 +66,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
     """A broker that any number of nodes share. Needs Redis 7.0 or later, or Valkey.
 
     Args:
-        url: see `tidegate.backends.redis.RedisUrl.parse`.
+        url: see `tidegate.backends.redis.client.RedisUrl.parse`.
         timeout: seconds without a response after which a server is considered unavailable.
 
     Raises:

@@ -34,7 +34,7 @@ from tidegate.gateway.position import NONE, pack, unpack
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from tidegate.backends.redis import RedisUrl
+    from tidegate.backends.redis.client import RedisUrl
     from tidegate.gateway.brokers.base import HistoryPolicy
 
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from tidegate.backends.redis_limits import SAFE_BYTES, describe_oversize
-from tidegate.backends.redis_router import was_not_executed
+from tidegate.backends.redis.limits import SAFE_BYTES, describe_oversize
+from tidegate.backends.redis.router import was_not_executed
 from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error

@@ -6,14 +6,14 @@ import asyncio
 import os
 from typing import TYPE_CHECKING, Any
 
-from tidegate.backends.redis_router import RedisRouter
+from tidegate.backends.redis.router import RedisRouter
 from tidegate.gateway.brokers.redis.layout import Layout, load_script
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Iterable, Sequence
 
-    from tidegate.backends.redis import RedisUrl
-    from tidegate.backends.redis_connection import Argument
+    from tidegate.backends.redis.client import RedisUrl
+    from tidegate.backends.redis.connection import Argument
 
 
 async def gather_all(calls: Iterable[Awaitable[object]]) -> None:

@@ -18,7 +18,7 @@ from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from tidegate.backends.redis_connection import PipelinedConnection
+    from tidegate.backends.redis.connection import PipelinedConnection
     from tidegate.gateway.brokers.base import BrokerSink
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.brokers.redis.router import Router

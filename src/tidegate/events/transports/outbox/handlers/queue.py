@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
     from tidegate.events.transports.outbox.handlers.registry import Registry
-    from tidegate.events.transports.outbox.lease import Lease
+    from tidegate.events.transports.outbox.relay.lease import Lease
     from tidegate.events.transports.outbox.row import Row
     from tidegate.events.transports.outbox.writer import Writer
 

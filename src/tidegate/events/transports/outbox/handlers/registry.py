@@ -15,7 +15,7 @@ from uuid import uuid4
 
 import sqlalchemy as sa
 
-from tidegate.backends.sql import TIMEOUT
+from tidegate.backends.sql.database import TIMEOUT
 from tidegate.events.patterns import Pattern
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS, build_row

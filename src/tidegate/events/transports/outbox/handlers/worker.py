@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
-    from tidegate.events.transports.outbox.claims import Claim
     from tidegate.events.transports.outbox.handlers.jobs import Job, JobStore
-    from tidegate.events.transports.outbox.lease import Lease
+    from tidegate.events.transports.outbox.relay.claims import Claim
+    from tidegate.events.transports.outbox.relay.lease import Lease
 
 
 _LOG: Final = logging.getLogger("tidegate.events")

@@ -1,0 +1,1 @@
+"""What the relay, the broker and the cluster state share on PostgreSQL."""

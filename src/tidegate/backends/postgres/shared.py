@@ -1,0 +1,144 @@
+"""The connections that a process's relay, broker and cluster state share to one database."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import asynccontextmanager, suppress
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+from sqlalchemy.util import greenlet_spawn
+
+from tidegate.backends.postgres.listener import Listener
+from tidegate.backends.postgres.session import Session
+from tidegate.backends.sql.database import Database
+from tidegate.tasks import Jobs
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from sqlalchemy.ext.asyncio import AsyncEngine
+    from sqlalchemy.pool import ConnectionPoolEntry
+
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_USUAL_SIZE: Final = 2
+_MAX_SIZE: Final = 20
+_GROW_AFTER: Final = 0.25
+_IDLE_SECONDS: Final = 5.0
+
+_open: Final[dict[tuple[asyncio.AbstractEventLoop, str], SharedPostgres]] = {}
+
+
+class SharedPostgres(Database):
+    """A small pool and a `Listener`. Get it from `acquire`, and give it back with `release`.
+
+    The pool grows past `_USUAL_SIZE` only for a caller that has waited `_GROW_AFTER`. So a burst
+    takes turns, but nobody is stuck behind slow statements. Idle connections close, except for the
+    last one while any user is awake.
+    """
+
+    def __init__(self, url: str) -> None:
+        super().__init__(url, pool_size=_MAX_SIZE, max_overflow=0, pool_use_lifo=True)
+        self.listener = Listener(self)
+        self._key = asyncio.get_running_loop(), url
+        self._users: dict[object, bool] = {}  # whether each is awake
+        self._turns = asyncio.Semaphore(_USUAL_SIZE)
+        self._idle: dict[ConnectionPoolEntry, float] = {}  # since when; the oldest first
+        self._jobs = Jobs(_LOG)
+        self._jobs.repeat("Closing idle connections", self._close_idle, 1.0, periodic=True)
+
+    @staticmethod
+    def acquire(database: Database, user: object) -> SharedPostgres:
+        """Return the running event loop's connections to the same URL as ``database``."""
+        database.follow_test_database()
+        url = database.url.difference_update_query(["listen_url"])
+        if not url.drivername.endswith(("+asyncpg", "+pg8000")):  # those ignore some PG* variables
+            url = url.set(drivername="postgresql")
+        key = asyncio.get_running_loop(), url.render_as_string(hide_password=False)
+        if key not in _open:
+            _open[key] = SharedPostgres(key[1])
+        shared = _open[key]
+        shared._users[user] = True  # noqa: SLF001
+        shared.set_awake(user, awake=True)
+        return shared
+
+    async def release(self, user: object) -> None:
+        """End a use. The last one closes the connections."""
+        if self._users.pop(user, None) is None:
+            return
+        self._update_listener()
+        if not self._users:
+            del _open[self._key]
+            self._jobs.cancel()
+            try:
+                await self.listener.close()
+                await self._jobs.cancel_tasks()
+            finally:
+                await self.close()
+
+    def set_awake(self, user: object, *, awake: bool) -> None:
+        """Record whether a user needs connections."""
+        if user in self._users:
+            self._users[user] = awake
+            self._update_listener()
+
+    @asynccontextmanager
+    async def session(self) -> AsyncIterator[Session]:
+        """Borrow a connection for single statements. The caller sets the timeout."""
+        async with self.take_turn():
+            session = await Session.borrow(self)
+            try:
+                yield session
+            except BaseException as error:
+                if not session.survives(error):
+                    await session.discard(error)
+                raise
+            finally:
+                await session.release()
+
+    @asynccontextmanager
+    async def take_turn(self) -> AsyncIterator[None]:
+        """Wait briefly for a connection to become free, instead of opening another."""
+        has_turn = False
+        if not self._turns.locked():
+            has_turn = await self._turns.acquire()
+        elif not self._idle:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_GROW_AFTER):
+                    has_turn = await self._turns.acquire()
+        try:
+            yield
+        finally:
+            if has_turn:
+                self._turns.release()
+
+    def _update_listener(self) -> None:
+        if any(self._users.values()):
+            self.listener.wanted.set()
+        else:
+            self.listener.wanted.clear()
+
+    def _create_engine(self) -> AsyncEngine:
+        def on_checkout(_connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
+            self._idle.pop(entry, None)
+
+        def on_checkin(connection: Any, entry: ConnectionPoolEntry) -> None:
+            if connection is not None:
+                self._idle[entry] = monotonic()
+
+        engine = super()._create_engine()
+        sa.event.listen(engine.pool, "checkout", on_checkout, insert=True)  # before it is pinged
+        sa.event.listen(engine.pool, "checkin", on_checkin)
+        return engine
+
+    async def _close_idle(self) -> None:
+        awake = any(self._users.values())
+        while len(self._idle) > awake:
+            entry, since = next(iter(self._idle.items()))
+            if awake and monotonic() < since + _IDLE_SECONDS:
+                return
+            del self._idle[entry]
+            await greenlet_spawn(entry.close)  # it does not wait for the server

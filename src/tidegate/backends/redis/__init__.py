@@ -1,0 +1,1 @@
+"""Connections to standalone Redis, Sentinel and Redis Cluster."""

@@ -1,0 +1,1 @@
+"""Connections to PostgreSQL, MariaDB, MySQL and SQLite."""

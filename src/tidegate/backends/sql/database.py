@@ -1,0 +1,409 @@
+"""Connections to PostgreSQL, MariaDB/MySQL and SQLite through SQLAlchemy's async engine.
+
+One policy covers all of Tidegate's SQL connections: those that were closed while idle, have gone
+silent or lead to a read-only server are replaced. `pool` and `watchdog` implement it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import logging
+import sys
+from contextlib import asynccontextmanager, nullcontext
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
+
+from tidegate.backends.sql.missing_tables import EventTablesMissing
+from tidegate.errors import DatabaseUnavailable, InvalidConfig, MissingExtra, SchemaMismatch
+from tidegate.extras import require_modules
+
+try:
+    import greenlet  # noqa: F401 - without it, SQLAlchemy 2.0 would fail only at the first query
+    import sqlalchemy as sa
+    from sqlalchemy.dialects import postgresql
+    from sqlalchemy.ext.asyncio import create_async_engine
+except ImportError:
+    require_modules("sql", "sqlalchemy", "greenlet")
+    raise
+
+from tidegate.backends.sql.drivers import (
+    CONNECT_TIMEOUT,
+    MySqlConnector,
+    PostgresConnector,
+    parse_url,
+)
+from tidegate.backends.sql.pool import is_read_only, watch_connection, watch_engine
+from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, SILENT, Watchdog
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Coroutine, Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+
+
+DIALECTS: Final = {
+    "postgres": "postgresql",
+    "postgresql": "postgresql",
+    **dict.fromkeys(("postgis", "pgsql", "psql", "timescale", "timescalegis"), "postgresql"),
+    "mysqlgis": "mysql",
+    "mysql2": "mysql",
+    "mariadb": "mysql",
+    "mysql": "mysql",
+    "sqlite": "sqlite",
+}
+"""The SQL dialect for each URL scheme."""
+
+IN_MEMORY: Final = ":memory:"
+
+TIMEOUT: Final = 30.0
+"""Seconds allowed for one unit of work, including the wait for a connection."""
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_CANCEL_TIMEOUT: Final = 1.0
+_DRIVERS: Final = {
+    "postgresql": ("asyncpg", "postgres"),
+    "mysql": ("asyncmy", "mysql"),
+    "sqlite": ("aiosqlite", "sqlite"),
+}
+_SYNC_DRIVERS: Final = {
+    "postgresql": {"psycopg": "psycopg", "psycopg2": "psycopg2"},
+    "mysql": {"pymysql": "pymysql", "MySQLdb": "mysqldb"},
+    "sqlite": {"sqlite3": "pysqlite"},
+}
+
+
+class Database:
+    """A database URL and a connection pool that is created on first use.
+
+    Args:
+        url: a database URL with any driver or none; the async driver is chosen here.
+        schema: the PostgreSQL schema of Tidegate's tables; by default the search path decides.
+        allow_memory: accept in-memory SQLite, for a caller that never connects, such as a `Writer`.
+        engine_options: passed to ``create_async_engine``.
+
+    Attributes:
+        dialect: ``postgresql``, ``mysql`` or ``sqlite``.
+        name: the database name, or the absolute path of a SQLite file.
+
+    Raises:
+        InvalidConfig: the URL is malformed or names an unsupported database.
+    """
+
+    migration_advice = "Create them with `tidegate db upgrade`."
+
+    def __init__(
+        self,
+        url: str,
+        schema: str | None = None,
+        *,
+        allow_memory: bool = False,
+        **engine_options: Any,
+    ) -> None:
+        try:
+            self.url = parse_url(url)
+            self.dialect = DIALECTS[self.url.get_backend_name()]
+        except (sa.exc.ArgumentError, KeyError, ValueError):
+            raise InvalidConfig(
+                "The database URL is not valid. Use postgresql://USER:PASSWORD@HOST/NAME, "
+                "mysql://USER:PASSWORD@HOST/NAME or sqlite:///PATH."
+            ) from None
+        if "@" in (self.url.host or ""):
+            raise InvalidConfig("The database password contains '@'. Write it as %40 in the URL.")
+        if schema is not None and self.dialect != "postgresql":
+            raise InvalidConfig("events.database.schema applies to PostgreSQL only. Remove it.")
+        self.schema = schema
+        self.name = self.url.database or ""
+        if self.dialect == "sqlite":
+            if "uri" in self.url.query:
+                self.name = unquote(self.name.removeprefix("file:"))
+            in_memory = self.name in ("", IN_MEMORY) or self.url.query.get("mode") == "memory"
+            if in_memory and not allow_memory:
+                raise InvalidConfig(
+                    "An in-memory SQLite database cannot be shared between connections. "
+                    "Use a file: sqlite:///PATH."
+                )
+            self.name = IN_MEMORY if in_memory else str(Path(self.name).resolve())
+        self._configured_name = self.name
+        self._options = engine_options
+        self._engine: AsyncEngine | None = None
+        self._opening: dict[Any, asyncio.TimerHandle] = {}
+        self._watchdog = Watchdog(
+            str(self), self.dialect, lambda sql: asyncio.run(self._probe(sql))
+        )
+        self._connector = self._build_connector()
+        if self._connector.ignored and self.dialect != "sqlite":
+            _report_ignored(str(self), self._connector.ignored)
+
+    def __str__(self) -> str:
+        if self.dialect == "sqlite":
+            return self.name
+        hosts = ",".join(self.url.normalized_query.get("host", ()))
+        return self.url.set(query={}).render_as_string() + (hosts and f"?host={hosts}")
+
+    @property
+    def engine(self) -> AsyncEngine:
+        """The connection pool. Raises `MissingExtra` if the driver is not installed."""
+        if self._engine is None:
+            self._engine = self._create_engine()
+        return self._engine
+
+    def follow_test_database(self) -> None:
+        """Switch to Django's test database if ``tidegate.django`` is installed and tests run."""
+        app = sys.modules.get("tidegate.django.databases")
+        name = app and app.find_test_name(self.dialect, self._configured_name)
+        if name and name != self.name:
+            self.name, self.url = name, self.url.set(database=name)
+            self._connector = self._build_connector()
+
+    async def close(self) -> None:
+        """Close the pool. The next use creates a new one."""
+        engine, self._engine = self._engine, None
+        if engine is not None:
+            await engine.dispose()
+        for driver in list(self._opening):
+            self._drop_opening(driver)
+        self._watchdog.close()
+
+    def create_sync_engine(self) -> sa.Engine:
+        """Return a new pool for threads, with the database's default isolation level."""
+        self.follow_test_database()
+        drivers = _SYNC_DRIVERS[self.dialect]
+        module = next(filter(importlib.util.find_spec, drivers), None)
+        if module is None:
+            raise InvalidConfig(
+                "A plain function that takes tx needs a synchronous database driver. "
+                f"Install {next(iter(drivers))}, or make the handler an async def."
+            )
+        options: dict[str, Any] = {"pool_size": 16, "max_overflow": -1, "hide_parameters": True}
+        if self.dialect == "sqlite":
+            return sa.create_engine(self.url.set(drivername="sqlite"), **options)
+        url, arguments = self._connector.describe_sync(drivers[module])
+        engine = sa.create_engine(url, connect_args=arguments, **options)
+        watch_engine(engine, self._watchdog)
+        return engine
+
+    def watch(self, connection: sa.Connection) -> None:
+        """Apply the policy to the application's connection until it returns to its pool."""
+        if self.dialect != "sqlite":
+            watch_connection(connection, self._watchdog)
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[AsyncConnection]:
+        """Borrow a connection for at most `TIMEOUT` seconds.
+
+        Raises:
+            SchemaMismatch: a table is missing.
+            DatabaseUnavailable: connecting or a statement failed.
+        """
+        engine, watchdog = self.engine, None
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + TIMEOUT
+        try:
+            async with (
+                asyncio.timeout_at(deadline),
+                self.take_turn(),
+                _borrow(engine) as connection,
+            ):
+                # The final rollback is shielded from cancellation, and so from the timeout.
+                raw = (await connection.get_raw_connection()).dbapi_connection
+                watchdog = loop.call_at(deadline + _CANCEL_TIMEOUT, self._abort, raw)
+                yield connection
+        except Exception as error:
+            # SQLAlchemy does not wrap all of the drivers' errors.
+            from_driver = type(error).__module__.startswith(("asyncpg.", "asyncmy."))
+            failed = from_driver or isinstance(error, sa.exc.DBAPIError | OSError)
+            if watchdog is not None and not failed and describe_failure(error) != SILENT:
+                raise
+            raise self.translate(error) from error
+        finally:
+            if watchdog is not None:
+                watchdog.cancel()
+
+    def take_turn(self) -> AbstractAsyncContextManager[None]:
+        """Return the context around each use of a connection, in which a subclass limits them."""
+        return nullcontext()
+
+    def translate(self, error: Exception) -> SchemaMismatch | DatabaseUnavailable:
+        """Return the Tidegate error for a driver's error."""
+        if is_missing_table(error):
+            return self.missing_tables()
+        if is_read_only(error):  # from a driver that was used directly
+            self._watchdog.replace_all()
+        return DatabaseUnavailable(f"Cannot use the database {self}: {describe_failure(error)}")
+
+    @asynccontextmanager
+    async def begin(self) -> AsyncIterator[AsyncConnection]:
+        """Like `connect`, in a write transaction that commits on success."""
+        async with self.connect() as connection, connection.begin():
+            if self.dialect == "sqlite":
+                # Upgrading a read lock later would fail at once instead of waiting.
+                await connection.exec_driver_sql("BEGIN IMMEDIATE")
+            yield connection
+
+    def now(self, offset: float = 0.0) -> sa.ColumnElement[datetime]:
+        """Return an expression for the database's UTC time plus ``offset`` seconds."""
+        time = sa.DateTime(timezone=True)
+        if self.dialect == "postgresql":
+            now = sa.func.statement_timestamp(type_=time)
+            return now + timedelta(seconds=offset) if offset else now
+        if self.dialect == "mysql":
+            return sa.func.timestampadd(
+                sa.text("MICROSECOND"), round(offset * 1e6), sa.text("UTC_TIMESTAMP(6)"), type_=time
+            )
+        return sa.func.strftime("%Y-%m-%d %H:%M:%f000", "now", f"{offset:.3f} seconds", type_=time)
+
+    def insert_new(self, table: sa.Table) -> sa.Insert:
+        """Return an INSERT that skips the rows whose key exists."""
+        if self.dialect == "postgresql":
+            return postgresql.insert(table).on_conflict_do_nothing()
+        return table.insert().prefix_with("IGNORE" if self.dialect == "mysql" else "OR IGNORE")
+
+    def missing_tables(self) -> SchemaMismatch:
+        """Return the error for a database without Tidegate's tables."""
+        return EventTablesMissing(
+            f"Tidegate's tables are missing in {self}.", self.migration_advice
+        )
+
+    def _abort(self, connection: Any) -> None:
+        """Close a DBAPI connection's socket without waiting for the server."""
+        if self.dialect != "sqlite":
+            self._connector.abort(connection.driver_connection)
+
+    async def _open(self, **_: object) -> Any:
+        """Connect, and own the connection until its first checkout.
+
+        SQLAlchemy 2.0 leaks a connection whose setup fails or is cancelled.
+        """
+        driver = await self._connector.connect()
+        loop = asyncio.get_running_loop()
+        self._opening[driver] = loop.call_later(2 * TIMEOUT, self._drop_opening, driver)
+        return driver
+
+    def _on_checkout(self, connection: Any, *_: object) -> None:
+        if timer := self._opening.pop(connection.driver_connection, None):
+            timer.cancel()
+
+    def _drop_opening(self, driver: Any) -> None:
+        self._opening.pop(driver).cancel()
+        self._connector.abort(driver)
+
+    async def _probe(self, statement: str) -> Sequence[Any]:
+        async with asyncio.timeout(PROBE_TIMEOUT):
+            connection = await self._connector.connect()
+            try:
+                return await self._connector.fetch(connection, statement)
+            finally:
+                self._connector.abort(connection)
+
+    def _build_connector(self) -> MySqlConnector | PostgresConnector:
+        is_mysql = self.dialect == "mysql"
+        return MySqlConnector(self.url, 2 * TIMEOUT) if is_mysql else PostgresConnector(self.url)
+
+    def _create_engine(self) -> AsyncEngine:
+        self.follow_test_database()
+        if self.name == IN_MEMORY:
+            raise InvalidConfig(
+                "A started bus cannot share Django's in-memory test database. "
+                'Set DATABASES[...]["TEST"]["NAME"] to a file.'
+            )
+        driver, extra = _DRIVERS[self.dialect]
+        if importlib.util.find_spec(driver) is None:
+            raise MissingExtra(driver, extra)
+        url = sa.URL.create(f"{self.dialect}+{driver}", database=self.name or None)
+        options: dict[str, Any] = {"hide_parameters": True}
+        if self.dialect == "sqlite":
+            options["connect_args"] = {"timeout": CONNECT_TIMEOUT}
+            return create_async_engine(url, **options | self._options)
+        options["isolation_level"] = "READ COMMITTED"
+        options["connect_args"] = {"async_creator_fn": self._open}
+        if self.dialect == "postgresql":
+            # Unnamed statements work through PgBouncer, and no plan made for an empty queue
+            # is reused for a full one.
+            options["connect_args"] |= {
+                "prepared_statement_cache_size": 0,
+                "prepared_statement_name_func": lambda: "",
+            }
+        engine = create_async_engine(url, **options | self._options)
+        sa.event.listen(engine.pool, "checkout", self._on_checkout)
+        watch_engine(engine.sync_engine, self._watchdog)
+        if self.dialect == "postgresql":  # asyncpg would wait for the server, with no timeout
+            sa.event.listen(engine.pool, "close", lambda connection, _: self._abort(connection))
+        return engine
+
+
+@asynccontextmanager
+async def _borrow(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
+    """Like ``engine.connect()``, which in SQLAlchemy 2.0 abandons its close if cancelled."""
+    connection, pool = engine.connect(), engine.pool
+    # A SQLite connection whose setup is cancelled stays open, and opening a file never takes long.
+    opens_file = engine.dialect.name == "sqlite" and (
+        not isinstance(pool, sa.QueuePool) or (not pool.checkedin() and pool.overflow() < 0)
+    )
+    try:
+        await (_complete(connection.start()) if opens_file else connection.start())
+        yield connection
+    finally:
+        if connection.sync_connection is not None:
+            await _complete(connection.close())
+
+
+async def _complete(work: Coroutine[Any, Any, object]) -> None:
+    """Await work to its end. A cancellation is raised only afterwards."""
+    task, cancellation = asyncio.create_task(work), None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    failure = task.exception()
+    if raised := cancellation or failure:
+        raise raised
+
+
+@lru_cache(maxsize=64)  # one process opens several pools for a URL
+def _report_ignored(database: str, options: tuple[str, ...]) -> None:
+    _LOG.warning(
+        "Ignored the URL options %s for the database %s: Tidegate manages its own connections.",
+        ", ".join(options),
+        database,
+    )
+
+
+def as_utc(time: datetime) -> datetime:
+    """Return a stored time in UTC. MySQL and SQLite return it without a zone."""
+    return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
+
+
+def describe_connection(connection: sa.Connection) -> tuple[str, str | None, bool]:
+    """Return the dialect, the database name or SQLite path, and whether statements autocommit."""
+    pooled: Any = connection.connection
+    dialect = DIALECTS.get(connection.dialect.name, connection.dialect.name)
+    autocommit = connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
+    name = connection.engine.url.database
+    if dialect == "sqlite":
+        autocommit = autocommit and not pooled.driver_connection.in_transaction
+        name = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
+    return dialect, name, autocommit
+
+
+def describe_failure(error: BaseException) -> str:
+    """Return the server's or driver's reason, without the statement and its parameters."""
+    cause = getattr(error, "orig", None) or error
+    if SILENT in getattr(cause, "__notes__", ()):
+        return SILENT
+    if isinstance(cause, TimeoutError) and not str(cause):
+        return "timed out waiting for the server. Check the network, and for long-held locks."
+    return str(cause).partition("\n")[0] or type(cause).__name__
+
+
+def is_missing_table(error: BaseException) -> bool:
+    """Return whether an error of any driver reports a missing Tidegate table."""
+    cause = getattr(error, "orig", None) or error.__cause__ or error
+    state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
+    missing = state == "42P01" or cause.args[:1] == (1146,) or "no such table" in str(cause)
+    return missing and "tidegate_" in str(cause)

@@ -1,0 +1,1 @@
+"""Reading input and publishing it, for ``tidegate publish`` and ``tidegate pipe``."""

@@ -1,0 +1,93 @@
+"""Splitting of command output into lines of bounded size."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tidegate.cli.publishing.encoding import Transcoder
+
+MAX_LINE_BYTES = 64 * 1024
+"""Maximum bytes of a line per event."""
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A line of output, or part of an oversized line.
+
+    Attributes:
+        text: the line without its ending. Undecodable bytes are replaced with U+FFFD.
+        partial: the line continues in the next `Line`.
+    """
+
+    text: str
+    partial: bool = False
+
+
+class LineSplitter:
+    """Splits bytes at LF or CRLF, regardless of chunk boundaries.
+
+    Oversized lines are split between characters, and all parts but the last are ``partial``.
+
+    Args:
+        limit: maximum bytes per part and in the buffer; at least 4, the longest character.
+        encoding: used when there is no byte order mark; UTF-8 by default.
+
+    Attributes:
+        first_invalid: the number of the first line with undecodable bytes, if any.
+    """
+
+    __slots__ = ("_limit", "_number", "_rest", "_transcoder", "first_invalid")
+
+    def __init__(self, limit: int = MAX_LINE_BYTES, encoding: str | None = None) -> None:
+        self.first_invalid: int | None = None
+        self._number = 1
+        self._transcoder = Transcoder(encoding)
+        self._limit = limit
+        self._rest = b""
+
+    def feed(self, chunk: bytes) -> list[Line]:
+        """Return the lines that `chunk` completes."""
+        *whole, rest = (self._rest + self._transcode(chunk)).split(b"\n")
+        lines: list[Line] = []
+        for raw in whole:
+            last = self._cut(raw, lines)
+            lines.append(Line(_text(last.removesuffix(b"\r"))))
+        self._rest = self._cut(rest, lines)
+        return lines
+
+    def close(self) -> list[Line]:
+        """Return any unterminated last line and clear the buffer."""
+        lines: list[Line] = []
+        rest = self._cut(self._rest + self._transcode(b"", final=True), lines)
+        self._rest = b""
+        return [*lines, Line(_text(rest))] if rest else lines
+
+    def _transcode(self, chunk: bytes, *, final: bool = False) -> bytes:
+        data = self._transcoder.feed(chunk, final=final)
+        if self.first_invalid is None:
+            valid, invalid, _ = data.partition(b"\xff")
+            self._number += valid.count(b"\n")
+            if invalid:
+                self.first_invalid = self._number
+        return data
+
+    def _cut(self, raw: bytes, lines: list[Line]) -> bytes:
+        """Append parts of an oversized line to `lines`, and return the remainder."""
+        start, limit = 0, self._limit
+        while len(raw) - start > limit:
+            end = _boundary(raw, start + limit)
+            lines.append(Line(_text(raw[start:end]), partial=True))
+            start = end
+        return raw[start:] if start else raw
+
+
+def _boundary(raw: bytes, end: int) -> int:
+    """Step back from ``end`` to the start of a UTF-8 character, at most 3 bytes."""
+    for position in range(end, end - 4, -1):
+        if raw[position] & 0xC0 != 0x80:
+            return position
+    return end  # not UTF-8 at all
+
+
+def _text(raw: bytes) -> str:
+    return raw.decode("utf-8", "replace")

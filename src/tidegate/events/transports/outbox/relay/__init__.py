@@ -1,0 +1,1 @@
+"""The relay, which sends committed outbox rows to their targets."""

@@ -1,0 +1,475 @@
+"""A lane: forwards committed outbox rows to one target, whatever happens to the others."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import random
+import time
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final, Literal
+
+from tidegate.errors import Permanent, TidegateError, UnknownPayload
+from tidegate.events.dlq import dead_letter, format_error, is_dead_letter, scrub
+from tidegate.events.retry import Retry
+from tidegate.events.transports.base import Frame
+from tidegate.events.transports.outbox.notifier import QUIET_SECONDS
+from tidegate.events.transports.outbox.relay.holds import Holds
+from tidegate.events.transports.outbox.relay.lease import LeaseLost
+from tidegate.events.transports.outbox.relay.lookahead import Lookahead
+from tidegate.events.transports.outbox.relay.sender import (
+    UNAVAILABLE,
+    Item,
+    NotSent,
+    decode_row,
+    order_keys,
+)
+from tidegate.events.transports.outbox.relay.store import MAX_BATCH_BYTES
+from tidegate.events.transports.outbox.writer import SLOTS, build_row
+from tidegate.tasks import wait_for_event
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterator, Sequence
+
+    from tidegate.config.events import OutboxTransportConfig
+    from tidegate.events.transports.base import BusContext
+    from tidegate.events.transports.outbox.relay.claims import Claim
+    from tidegate.events.transports.outbox.relay.lease import Lease
+    from tidegate.events.transports.outbox.relay.sender import Results, Sender
+    from tidegate.events.transports.outbox.relay.store import Store
+    from tidegate.events.transports.outbox.row import Row
+
+    _Failure = tuple[Item, Frame | None, BaseException]
+
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_MIN_POLL: Final = 0.005
+_ACTIVE_SECONDS: Final = 10.0
+"""How long a lane polls quickly after a row that came without a notification."""
+
+_NOTIFICATION_LAG: Final = 0.1
+"""A poll can find a row this long before its notification arrives."""
+
+_RETRY_POLL: Final = 0.1
+_FLOOR_POLL: Final = 1.0
+_SLOW_POLL: Final = 15.0
+"""An idle lane still reads this often, which lets its store notice a restored table."""
+
+_NEVER: Final = 3600.0
+_MAX_PAUSE: Final = 2.0
+_STUCK_SECONDS: Final = 60.0
+_LONG_OUTAGE: Final = 10.0
+"""After this many seconds, other rows and other relays get a turn."""
+
+
+def retry_policy(config: OutboxTransportConfig) -> Retry:
+    """Return the relay's backoff: 2, 4, 8 ... seconds with jitter, up to one hour."""
+    return Retry(attempts=config.max_retries, base=2.0, on=BaseException)
+
+
+class Lane:
+    """One task that alternates between reading a batch, sending it and recording the results.
+
+    Attributes:
+        problem: why the lane makes no progress; ``None`` while it does.
+        spare: no route of this process leads to the target.
+        busy_at: the monotonic time of the last step that had rows.
+        caught_up: set once the lane has run out of rows, or failed, since its slots last changed.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        sender: Sender,
+        *,
+        lease: Lease,
+        claim: Claim,
+        context: BusContext,
+        config: OutboxTransportConfig,
+        is_notified: Callable[[], bool],
+    ) -> None:
+        self.problem: str | None = None
+        self.spare = claim.spare
+        self.busy_at = -math.inf
+        self.caught_up = asyncio.Event()
+        self._is_notified = is_notified
+        self._store = store
+        self._sender = sender
+        self._lease = lease
+        self._claim = claim
+        self._context = context
+        self._config = config
+        self._retry = retry_policy(config)
+        self._lookahead = Lookahead(store)
+        self._wakeup = asyncio.Event()
+        self._stop = asyncio.Event()
+        self._poll = _MIN_POLL  # the next quick poll's delay, which doubles while it finds nothing
+        self._quick_until = 0.0
+        self._quick_before = 0.0  # `_quick_until` before the last poll that found rows
+        self._announced = False  # the next step's rows are expected, so they start no quick polls
+        self._reread_at = 0.0  # a read has to start after this time; see `QUIET_SECONDS`
+        self._left_rows = False  # the last batch has rows that must be read again
+        # By whether rows are retried: those of a failing shard must not shrink the others' batches.
+        self._limits = dict.fromkeys((False, True), config.batch_size)
+        self._suspects = 0  # rows still to be sent one by one after a takeover
+        self._failing_since = self._assigned_at = 0.0
+        self._step_started = math.inf
+        self._outdated, self._unrecorded = True, False
+        self._working: frozenset[int] = frozenset()
+        claim.busy = lambda: self._working
+        claim.changed = self._reassigned
+        sender.may_send = self._may_send
+
+    def find_problem(self) -> str | None:
+        """Return `problem`, or report a batch that neither ends nor fails."""
+        if (seconds := time.monotonic() - self._step_started) > _STUCK_SECONDS:
+            return self.problem or f"A batch has been stuck for {seconds:.0f} s. Check for locks."
+        return self.problem
+
+    @property
+    def has_slots(self) -> bool:
+        """Whether this relay does the target's work, or a share of it."""
+        return bool(self._claim.slots)
+
+    @property
+    def floor(self) -> int:
+        """See `Store.floor`."""
+        return self._store.floor
+
+    def wake(self, *, again: bool = False) -> None:
+        """Read the rows of a commit; with ``again``, also those that follow it unannounced."""
+        if self.has_slots and not self.spare:
+            now = time.monotonic()
+            if now < self._quick_until - _ACTIVE_SECONDS + _NOTIFICATION_LAG:
+                self._quick_until = self._quick_before  # that poll was only faster
+            if again:
+                self._reread_at = now + QUIET_SECONDS
+            self._announced = True
+            self._wakeup.set()
+
+    def expect_rows(self) -> None:
+        """Poll quickly for a while, because a commit without a notification is on its way."""
+        if not self.spare:
+            self._poll_quickly()
+            self._wakeup.set()
+
+    def poll(self) -> None:
+        """Read once."""
+        self._wakeup.set()
+
+    async def probe(self) -> int | None:
+        """Make the lane read if it may have rows. Return `Store.find_first`."""
+        first = None
+        with self._poll_after_error():
+            if (first := await self._store.find_first()) is not None and not self.spare:
+                self.poll()
+        return first
+
+    async def check_target(self) -> None:
+        """Make the lane repair its target if that has lost events."""
+        with self._poll_after_error():
+            if self.has_slots and not self.spare and not await self._sender.is_intact():
+                self.poll()
+
+    @contextlib.contextmanager
+    def _poll_after_error(self) -> Iterator[None]:
+        try:
+            yield
+        except (TidegateError, TimeoutError):  # the lane then meets the error, and reports it
+            self.poll()
+
+    def stop(self) -> None:
+        """Make `run` return after recording the sends in flight."""
+        self._stop.set()
+        self._wakeup.set()
+
+    async def run(self) -> None:
+        """Relay rows until `stop`. Rows stay in the table while anything is unavailable."""
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self.caught_up.set)
+            stack.push_async_callback(self._store.aclose)
+            while not self._stop.is_set():
+                self._wakeup.clear()
+                announced, self._announced = self._announced, False
+                started, outcome = time.monotonic(), "stalled"
+                self._working, self._step_started = self._claim.slots, started
+                try:
+                    outcome = await self._step()
+                except LeaseLost:
+                    self._outdated = True
+                except Exception as error:  # noqa: BLE001 - the lane outlives every failure
+                    self._outdated |= not isinstance(error, UNAVAILABLE)
+                    self._report_outage(error)
+                self._working, self._step_started = frozenset(), math.inf
+                if outcome != "busy" and self._assigned_at <= started:
+                    self.caught_up.set()
+                if outcome in ("busy", "drained"):
+                    self.busy_at = started
+                    if not (announced or self._announced) or not self._is_notified():
+                        self._poll_quickly()
+                if outcome in ("busy", "stalled"):
+                    self._announced = True
+                if outcome == "stalled":
+                    pause = min(_MAX_PAUSE, 0.1 + self._outage_seconds() / 2)
+                    await wait_for_event(self._stop, pause)
+                elif outcome != "busy":
+                    await self._wait_for_rows(started)
+
+    async def _wait_for_rows(self, last_read: float) -> None:
+        now = time.monotonic()
+        seconds = self._idle_seconds(now, now - last_read)
+        if last_read < self._reread_at:
+            self._announced, seconds = True, min(seconds, self._reread_at - now)
+        if seconds == _NEVER:
+            await self._store.aclose()
+        await wait_for_event(self._wakeup, seconds)
+
+    def _idle_seconds(self, now: float, cost: float) -> float:
+        """Return how long to wait if nothing wakes the lane."""
+        if not self.has_slots:
+            return _NEVER
+        if now < self._quick_until and not self.spare:
+            delay, self._poll = self._poll, min(self._poll * 2, self._store.active_poll)
+        elif self._outdated or not self._lease.usable or self._holds.waiting:
+            delay = _FLOOR_POLL + 20 * cost if self.spare else _RETRY_POLL
+        elif self._store.lagging:
+            delay = _FLOOR_POLL + 20 * cost
+        else:
+            return _NEVER if self.spare else _SLOW_POLL
+        return min(delay, self._config.relay_interval) * random.uniform(0.8, 1)  # noqa: S311
+
+    def _poll_quickly(self) -> None:
+        self._poll, self._quick_before = _MIN_POLL, self._quick_until
+        self._quick_until = time.monotonic() + _ACTIVE_SECONDS
+
+    def _reassigned(self) -> None:
+        self._outdated, self._assigned_at = True, time.monotonic()
+        self._announced = True
+        self.caught_up.clear()
+        self._wakeup.set()
+
+    def _may_send(self) -> bool:
+        return self._lease.usable and not self._outdated and not self._stop.is_set()
+
+    async def _step(self) -> Literal["busy", "drained", "idle", "stalled"]:
+        """Process a batch of retries and one of pending rows.
+
+        The result is ``drained`` if there were rows, but only a notification can mean more.
+        """
+        store, claim = self._store, self._claim
+        if not claim.slots:
+            self.problem = None
+            return "idle"
+        if self._outdated:
+            self._outdated = False
+            store.assign(claim.slots, self._lease.id)
+            self._sender.reset(store.lease_id)
+            # A legacy relay would never release rows that are blocked for their channel.
+            alone = self._lease.upgraded and len(claim.slots) == SLOTS
+            self._holds = Holds(store, by_channel=self._sender.has_channels and alone)
+        if claim.after_crash:
+            claim.after_crash, self._suspects = False, self._config.batch_size
+            self._lookahead.suspend()  # so that a row that kills relays is among the suspects
+        if not self._may_send():
+            return "idle"
+        await self._sender.verify()
+        due = await self._holds.take_due(self._batch_limit(retrying=True))
+        busy = await self._process(due, retrying=True)
+        limit = self._batch_limit(retrying=False)
+        pending = [] if self._holds.full else await store.read_pending(limit)
+        if not due and not pending:
+            self._suspects = 0
+            if not self._holds.waiting:
+                self._sender.drained()
+                self._report_recovery()
+        progress = await self._process(pending, retrying=False)
+        more = due or self._left_rows or len(pending) >= limit or self.problem
+        if self._sender.has_channels and (progress or not pending):
+            ahead = await self._lookahead.read(pending, limit)
+            await self._process(ahead, retrying=False, overtaking=True)
+        if progress or busy:
+            full = sum(len(row.frame) for row in pending) >= MAX_BATCH_BYTES
+            if more or full or not self._is_notified():
+                return "busy"
+            if not self._holds.waiting:
+                self._sender.drained()
+            return "drained"
+        return "stalled" if pending else "idle"
+
+    def _batch_limit(self, *, retrying: bool) -> int:
+        return 1 if self._suspects else self._limits[retrying]
+
+    async def _process(self, rows: list[Row], *, retrying: bool, overtaking: bool = False) -> bool:
+        """Send rows and record the results; return whether the lane made progress."""
+        if not rows or not self._may_send():
+            return False
+        changed, items, frames = [], [], []
+        dead: list[_Failure] = []
+        for row in rows:
+            item, frame = Item.load(row, self._store.target), None
+            if not retrying and self._holds.blocks(row):
+                item.status = "blocked"
+                changed.append(item)
+                continue
+            try:
+                frame = decode_row(row)
+                if item.attempts < self._config.max_retries:
+                    items.append(item)
+                    frames.append(frame)
+                    continue
+                error: BaseException = Permanent(row.last_error or "no attempts are left")
+            except UnknownPayload as unreadable:
+                error = unreadable
+            if not items:  # otherwise it is read again, so that its gap follows those events
+                dead.append((item, frame, error))
+            break
+        progress = bool(changed or dead)
+        if items:
+            counted = await self._count_suspect(items[0])
+            started = time.monotonic()
+            results = await self._sender.send(items, frames)
+            seconds = time.monotonic() - started
+            # Overtaking rows follow a batch that made progress, so their failure is their own.
+            available = overtaking or self._observe(results, seconds, retrying=retrying)
+            progress |= available
+            dead = self._apply(items, frames, results, available=available)
+            changed += [
+                i for i in items if i.status != "pending" or i.note or i.accepted or counted
+            ]
+        await self._record(changed)
+        self._left_rows = sum(item.status == "completed" for item in changed) < len(rows)
+        if dead:
+            await self._give_up(dead)
+        return progress
+
+    async def _count_suspect(self, item: Item) -> bool:
+        """Count the attempt beforehand if this row may have killed the last relay."""
+        if not self._suspects:
+            return False
+        self._suspects -= 1
+        note = "The relay stopped while it was sending this event."
+        await self._record([Item(item.row, item.status, item.attempts + 1, item.accepted, 0, note)])
+        return True
+
+    def _observe(self, results: Results, seconds: float, *, retrying: bool) -> bool:
+        """Adapt the batch size, and return whether the target is at least partly available."""
+        first, limit = results[0], self._limits[retrying]
+        if first is None or not all(isinstance(one, UNAVAILABLE) for one in results):
+            if seconds < self._context.config.events.publish_timeout / 4:
+                self._limits[retrying] = min(limit * 2, self._config.batch_size)
+            if not self._unrecorded:  # otherwise the database is failing, not the target
+                self._report_recovery()
+            return True
+        if self._sender.partly_available:
+            return True
+        self._limits[retrying] = max(1, limit // 2)  # it may be too slow or full for a whole batch
+        if not isinstance(first, NotSent):
+            self._report_outage(first)
+        return False
+
+    def _apply(
+        self, items: list[Item], frames: list[Frame], results: Results, *, available: bool
+    ) -> list[_Failure]:
+        """Set the state of each item, and return those that have failed for the last time."""
+        dead: list[_Failure] = []
+        held: set[Hashable] = set()
+        for item, frame, error in zip(items, frames, results, strict=True):
+            if error is None:
+                item.status = "completed"
+                continue
+            keys = order_keys(item.row, by_channel=self._sender.has_channels)
+            first = held.isdisjoint(keys) and not isinstance(error, NotSent)
+            held.update(keys)
+            if not first:
+                continue
+            item.note = _describe(error)
+            if isinstance(error, UNAVAILABLE):
+                # During a short outage the queue stays as it is. Otherwise the row steps aside,
+                # so that rows for other shards can pass.
+                if available or self._holds.waiting or self._outage_seconds() > _LONG_OUTAGE:
+                    self._defer(item, min(_LONG_OUTAGE, 0.5 + self._outage_seconds() / 4))
+            elif (delay := self._retry.delay(error, item.attempts + 1, random.random())) is None:  # noqa: S311
+                dead.append((item, frame, error))
+            else:
+                item.attempts += 1
+                self._defer(item, delay)
+        return dead
+
+    def _defer(self, item: Item, delay: float) -> None:
+        item.status, item.delay = "failed", delay
+        self._holds.add_failed(item.row)
+
+    async def _give_up(self, failures: list[_Failure]) -> None:
+        """Mark rows dead. A row keeps holding back its channels until their gaps are stored."""
+        items, letters = [item for item, _, _ in failures], []
+        results = await self._sender.mark_gaps(items)
+        for (item, frame, error), problem in zip(failures, results, strict=True):
+            item.note = _describe(error)
+            if problem is not None and not isinstance(problem, Permanent):
+                self._defer(item, _MAX_PAUSE)
+            elif frame is not None and is_dead_letter(frame.envelope):
+                item.status = "completed"  # the dead row that it reports is still there
+            else:
+                item.status = "dead"
+                item.attempts += item.attempts < self._config.max_retries
+                letters += [] if frame is None else self._dead_letters(item, frame, error)
+                if problem is not None:
+                    _LOG.error("Clients get no resync for dead row %d: %s", item.row.id, problem)
+        await self._record(items, letters)
+        for item, frame, error in failures:
+            if item.status != "dead":
+                continue
+            if frame is None:
+                _LOG.error(
+                    "Outbox row %d is unreadable and was marked dead: %s", item.row.id, error
+                )
+            else:
+                self._context.report(error, frame)
+
+    def _dead_letters(
+        self, item: Item, frame: Frame, error: BaseException
+    ) -> list[dict[str, object]]:
+        """Return the row that notifies subscribers of ``tidegate-dlq.TYPE``, if any can exist."""
+        target = self._context.router.way(frame.envelope.type).subscribe
+        now = datetime.now(UTC)
+        letter = dead_letter(frame.envelope, error, attempts=item.attempts, group=None, now=now)
+        if letter is None or target is None:
+            return []
+        return [build_row(Frame(letter, frame.body), [target]) | {"event_key": None}]
+
+    async def _record(self, items: list[Item], rows: Sequence[dict[str, object]] = ()) -> None:
+        effect = self._sender.take_effect()
+        if items or effect is not None:
+            try:
+                await self._store.record(items, effect, rows)
+            except BaseException:
+                self._outdated = self._unrecorded = True
+                raise
+            self._unrecorded = False
+            self._sender.recorded()
+
+    def _outage_seconds(self) -> float:
+        return 0.0 if self.problem is None else time.monotonic() - self._failing_since
+
+    def _report_outage(self, error: BaseException) -> None:
+        now, problem = time.monotonic(), _describe(error)
+        if self.problem is None:
+            self._failing_since = now
+        if problem != self.problem:
+            trace = None if isinstance(error, (TidegateError, *UNAVAILABLE)) else error
+            target = self._store.target
+            _LOG.warning("Outbox rows are waiting for %s: %s", target, problem, exc_info=trace)
+        self.problem = problem
+        if now - max(self._failing_since, self._assigned_at) > _LONG_OUTAGE:
+            self._claim.resigned_until = now + _MAX_PAUSE
+
+    def _report_recovery(self) -> None:
+        if self.problem is not None:
+            self.problem = None
+            _LOG.info("%s accepts outbox rows again.", self._store.target)
+
+
+def _describe(error: BaseException) -> str:
+    return scrub(format_error(error)).replace("\0", " ")

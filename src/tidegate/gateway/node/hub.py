@@ -1,0 +1,195 @@
+"""The node's active channels and their broker subscriptions."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.node.local import CALL_SECONDS, LocalChannel, Phase
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from tidegate.gateway.namespaces import Namespace
+    from tidegate.gateway.node.local import ChannelHost
+
+
+_log = logging.getLogger("tidegate.gateway")
+
+BATCH: Final = 512
+"""The maximum number of channels per broker call."""
+
+
+class Hub:
+    """Keeps one broker subscription per channel in use.
+
+    Concurrent first subscribers share one subscribe call. If it fails, they all fail and no state
+    remains. A channel is unsubscribed once it has been unused for ``unsubscribe_delay`` seconds on
+    the monotonic ``clock``. It is never subscribed while its unsubscribe is in flight. Each
+    subscribe first awaits ``wake``, so that no stream starts on a node that has not caught up.
+    """
+
+    def __init__(
+        self,
+        host: ChannelHost,
+        *,
+        unsubscribe_delay: float,
+        clock: Callable[[], float],
+        options_of: Callable[[str], Namespace],
+        wake: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._wake = wake
+        self._host = host
+        self._delay = unsubscribe_delay
+        self._clock = clock
+        self._options_of = options_of
+        self._channels: dict[str, LocalChannel] = {}
+        self._vacated: dict[LocalChannel, None] = {}
+        self._wanted: dict[str, LocalChannel] = {}
+        self._unsubscribing: set[LocalChannel] = set()
+        self._flushing = False
+        self._closed = False
+
+    def __len__(self) -> int:
+        return len(self._channels)
+
+    def __iter__(self) -> Iterator[LocalChannel]:
+        return iter(self._channels.values())
+
+    def names(self) -> list[str]:
+        """Return the names of the active channels."""
+        return list(self._channels)
+
+    def get(self, name: str) -> LocalChannel | None:
+        """Return a channel if it is active on this node."""
+        return self._channels.get(name)
+
+    def channel(self, name: str) -> LocalChannel:
+        """Get or create a channel. Call `subscribe_soon` afterwards.
+
+        Raises:
+            UnknownNamespace: the channel's namespace is not configured.
+        """
+        channel = self._channels.get(name)
+        if channel is None:
+            channel = LocalChannel(name, self._options_of(name), self._host, self._clock)
+            self._channels[name] = channel
+            self._wanted[name] = channel
+        elif channel.phase is Phase.LEAVING and channel not in self._unsubscribing:
+            # An unsubscribe failed, so the broker's state is unknown.
+            channel.phase = Phase.SUBSCRIBING
+            self._wanted[name] = channel
+        self._vacated.pop(channel, None)
+        return channel
+
+    def vacated(self, channel: LocalChannel) -> None:
+        """Start the unsubscribe delay of a channel that has no streams left."""
+        channel.vacated_at = self._clock()
+        # Reinsert to keep the dict in deadline order.
+        self._vacated.pop(channel, None)
+        self._vacated[channel] = None
+
+    def close(self) -> None:
+        """Abandon all channels without unsubscribing from the broker."""
+        self._closed = True
+        for channel in self._channels.values():
+            channel.abandon()
+
+    # -- subscribing -----------------------------------------------------------------------
+
+    def subscribe_soon(self) -> None:
+        """Subscribe to all channels requested in this loop iteration together."""
+        if self._wanted and not self._flushing:
+            self._flushing = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        # One task per batch, so a stalled batch does not block the others.
+        self._flushing = False
+        while self._wanted and not self._closed:
+            batch = dict(islice(self._wanted.items(), BATCH))
+            for name in batch:
+                del self._wanted[name]
+            self._host.start_task(partial(self._subscribe, batch), "subscribe")
+
+    async def _subscribe(self, batch: dict[str, LocalChannel]) -> None:
+        try:
+            async with asyncio.timeout(CALL_SECONDS):
+                await self._wake()
+                heads = await self._host.broker.subscribe(batch)
+        except Exception as error:  # noqa: BLE001 - reported to the waiting streams
+            problem = error
+            if not isinstance(error, BrokerUnavailable):
+                _log.warning("subscribe failed: %r", error)
+                problem = BrokerUnavailable("the broker failed to subscribe to the channel")
+            self._fail_batch(batch, problem)
+            return
+        for name, channel in batch.items():
+            channel.ready(heads[name])
+            if not channel.consumers:
+                self.vacated(channel)
+
+    def _fail_batch(self, batch: dict[str, LocalChannel], error: Exception) -> None:
+        # Remove them before notifying streams, so an immediate retry starts clean.
+        for name in batch:
+            del self._channels[name]
+        for channel in batch.values():
+            channel.abandon()
+            channel.failed(error)
+            self._vacated.pop(channel, None)
+        # The subscribe may have partly succeeded.
+        self._host.start_task(partial(self._roll_back_subscribe, list(batch)), "unsubscribe")
+
+    async def _roll_back_subscribe(self, names: list[str]) -> None:
+        names = [name for name in names if name not in self._channels]
+        try:
+            async with asyncio.timeout(CALL_SECONDS):
+                await self._host.broker.unsubscribe(names)
+        except (BrokerUnavailable, TimeoutError):
+            _log.debug("cannot roll back a failed subscribe")
+
+    # -- unsubscribing ---------------------------------------------------------------------
+
+    def unsubscribe_idle(self) -> None:
+        """Unsubscribe from channels whose delay has elapsed."""
+        limit = self._clock() - self._delay
+        leaving: list[LocalChannel] = []
+        for channel in list(self._vacated):
+            if channel.vacated_at > limit:
+                break
+            del self._vacated[channel]
+            busy = channel.phase is Phase.SUBSCRIBING or channel in self._unsubscribing
+            if not channel.consumers and not busy:
+                channel.phase = Phase.LEAVING
+                leaving.append(channel)
+        for start in range(0, len(leaving), BATCH):
+            batch = leaving[start : start + BATCH]
+            self._unsubscribing.update(batch)
+            self._host.start_task(partial(self._unsubscribe, batch), "unsubscribe")
+
+    async def _unsubscribe(self, channels: list[LocalChannel]) -> None:
+        done = False
+        try:
+            async with asyncio.timeout(CALL_SECONDS):
+                await self._host.broker.unsubscribe([channel.name for channel in channels])
+            done = True
+        except Exception as error:  # noqa: BLE001 - retried until it succeeds
+            _log.info("unsubscribe failed and will be retried: %r", error)
+        finally:
+            self._unsubscribing.difference_update(channels)
+        for channel in channels:
+            if channel.consumers:
+                # A stream joined during the unsubscribe.
+                channel.phase = Phase.SUBSCRIBING
+                self._wanted[channel.name] = channel
+            elif done:
+                del self._channels[channel.name]
+                self._vacated.pop(channel, None)
+                channel.abandon()
+            else:
+                self.vacated(channel)
+        self.subscribe_soon()

@@ -1,0 +1,92 @@
+"""Chooses the idle channels whose heads a node polls, to detect a lost last notification."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final
+
+from tidegate.gateway.appending import overrides
+from tidegate.gateway.brokers.base import ChangeLog
+from tidegate.gateway.node.local import CALL_SECONDS, Phase
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from tidegate.gateway.brokers.base import Broker
+    from tidegate.gateway.node.hub import Hub
+    from tidegate.gateway.node.local import LocalChannel
+
+
+_log = logging.getLogger("tidegate.gateway")
+
+_IDLE_SECONDS: Final = 6.0
+_JITTER_SECONDS: Final = 3.0
+_CHANGES_SECONDS: Final = 2.0
+_SAMPLE: Final = 64
+_ROTATION_TICKS: Final = 3 * 3600
+
+
+class IdleChannels:
+    """Selects channels that have been quiet for 6 to 9 seconds.
+
+    With a `ChangeLog`, only changed channels and a rotating sample are candidates, so the cost
+    follows activity. The sample keeps each channel's metadata alive, and finds changes that the
+    log lacks, such as an eviction.
+    """
+
+    def __init__(self, broker: Broker, hub: Hub, rng: Callable[[], float]) -> None:
+        self._changes = _find_change_log(broker)
+        self._hub = hub
+        self._rng = rng
+        self._candidates: set[LocalChannel] = set()
+        self._rotation: list[str] = []
+        self._next_read = float("-inf")
+
+    def select(self, now: float) -> list[LocalChannel]:
+        """Return the channels to poll. They stay candidates until `mark_checked`."""
+        channels: Iterable[LocalChannel] = self._hub
+        if self._changes is not None:
+            self._rotation = self._rotation or self._hub.names()
+            count = max(_SAMPLE, len(self._hub) // _ROTATION_TICKS)
+            self._add(self._rotation[-count:])
+            del self._rotation[-count:]
+            get = self._hub.get
+            channels = self._candidates = {one for one in self._candidates if get(one.name) is one}
+        return [
+            channel
+            for channel in channels
+            if (idle := now - channel.verified - _IDLE_SECONDS) >= 0
+            and channel.phase is Phase.READY
+            and idle >= _JITTER_SECONDS * self._rng()
+        ]
+
+    def mark_checked(self, channels: Iterable[LocalChannel]) -> None:
+        """Note that selected channels were compared with the broker's heads."""
+        self._candidates.difference_update(channels)
+
+    def needs_changes(self, now: float) -> bool:
+        """Return whether `read_changes` has work."""
+        return self._changes is not None and now >= self._next_read and len(self._hub) > 0
+
+    async def read_changes(self, now: float) -> None:
+        """Add the changed channels. Must not run between `select` and `mark_checked`."""
+        if self._changes is not None and self.needs_changes(now):
+            self._next_read = now + _CHANGES_SECONDS
+            try:
+                async with asyncio.timeout(CALL_SECONDS):
+                    self._add(await self._changes.read_changes())
+            except Exception as error:  # noqa: BLE001 - poll them all instead
+                _log.debug("cannot read the broker's changes: %r", error)
+                self._candidates.update(self._hub)
+
+    def _add(self, names: Iterable[str]) -> None:
+        self._candidates.update(filter(None, map(self._hub.get, names)))
+
+
+def _find_change_log(broker: Broker) -> ChangeLog | None:
+    """Ignore an inherited log if the subclass overrides `subscribe`, as it may rename channels."""
+    if not isinstance(broker, ChangeLog):
+        return None
+    owner = next(one for one in type(broker).__mro__ if "read_changes" in vars(one))
+    return None if overrides(broker, owner, "subscribe") else broker

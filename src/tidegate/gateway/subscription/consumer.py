@@ -1,0 +1,714 @@
+"""One stream's state in one channel: start, catch-up, live delivery and resync.
+
+While catching up, a consumer is in pull mode: the stream requests a frame whenever its socket has
+room, and the consumer reads the ring or a history page. It buffers no live events, so it holds one
+page however far behind it is. At the ring's head it switches to push mode, with no suspension
+between the check and the switch.
+"""
+
+from __future__ import annotations
+
+import enum
+from bisect import bisect_right
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, Protocol
+
+from tidegate.gateway.continuity import find
+from tidegate.gateway.frames import channel_snapshot, replay_complete, state_resync_required
+from tidegate.gateway.gaps import GAP
+from tidegate.gateway.subscription.backlog import Entry, ReplayEntry
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from tidegate.channel.frames import ResyncReason
+    from tidegate.gateway.brokers.base import HistoryPage, Snapshot
+    from tidegate.gateway.continuity import Chain
+    from tidegate.gateway.frames import ChannelPosition, EventFrame
+    from tidegate.gateway.namespaces import Namespace
+    from tidegate.gateway.subscription.backlog import StreamBacklog
+    from tidegate.gateway.subscription.counts import NodeCounts
+
+
+_position: Final = attrgetter("position")
+
+
+class StartMode(enum.Enum):
+    """Where a stream starts in a channel."""
+
+    LIVE = "live"
+    TAIL = "tail"
+    BEGINNING = "beginning"
+    RESUME = "resume"
+    INVALID = "invalid"
+
+
+class PendingRead(enum.Enum):
+    """The read that a consumer is waiting for."""
+
+    FRESH = "fresh"
+    """Advance the ring to the broker's head."""
+
+    PAGE = "page"
+    """The events after the consumer's position."""
+
+    BEGINNING = "beginning"
+    """The oldest events."""
+
+    TAIL = "tail"
+    """The newest `ChannelConsumer.count` events."""
+
+    SNAPSHOT = "snapshot"
+    """The channel's snapshot."""
+
+
+class ConsumerSource(Protocol):
+    """The channel that a consumer reads. `LocalChannel` implements and documents it."""
+
+    name: str
+    options: Namespace
+    chain: Chain[EventFrame]
+    sharing: int
+
+    @property
+    def counts(self) -> NodeCounts: ...
+    @property
+    def consumers(self) -> Collection[ChannelConsumer]: ...
+    @property
+    def stale(self) -> bool: ...
+    @property
+    def unconfirmed(self) -> bool: ...
+    @property
+    def epoch_hash(self) -> str: ...
+    def __hash__(self) -> int: ...
+    def place(self, position: str, epoch: str | None = None) -> ChannelPosition: ...
+    def head_place(self) -> ChannelPosition: ...
+    def foreign_place(self, epoch_hash: str, position: str) -> ChannelPosition: ...
+    def unknown_place(self) -> ChannelPosition: ...
+    def cached_page(self, position: str) -> tuple[Sequence[EventFrame], int] | None: ...
+    def add(self, consumer: ChannelConsumer) -> None: ...
+    def join(self, consumer: ChannelConsumer) -> None: ...
+    def leave(self, consumer: ChannelConsumer) -> None: ...
+    def wait(self, consumer: ChannelConsumer) -> None: ...
+    def stop_waiting(self, consumer: ChannelConsumer) -> None: ...
+
+
+class ConsumerSink(Protocol):
+    """The stream that a consumer feeds. `Delivery` implements and documents it."""
+
+    tags: Mapping[str, str] | None
+    backlog: StreamBacklog[ChannelConsumer]
+
+    def now_ms(self) -> int: ...
+    def resumed(self, lost: ResyncReason | None) -> None: ...
+    def decided(self) -> None: ...
+    def fail_join(self, error: Exception) -> None: ...
+    def wants(self, frame: EventFrame) -> bool: ...
+    def offer(self, consumer: ChannelConsumer, frame: EventFrame) -> None: ...
+    def move(self, consumer: ChannelConsumer, place: ChannelPosition) -> None: ...
+    def start_pulling(self, consumer: ChannelConsumer) -> None: ...
+    def claim_page(self, consumer: ChannelConsumer, size: int) -> bool: ...
+    def release_page(self, size: int) -> None: ...
+    def wake(self) -> None: ...
+
+
+class ChannelConsumer:
+    """One stream's state in one channel. Bound to the event loop; never suspends.
+
+    Args:
+        subscription: the stream.
+        channel: the channel.
+        index: the channel's slot in the stream's cursor.
+        start_mode: where to start.
+        count: the tail length.
+        candidates: the cursor's pairs of epoch hash and position for this channel.
+
+    Attributes:
+        queued: the number of its entries in the backlog; ``last_entry`` is the newest.
+        place: the position after the last dequeued frame.
+        start: the start position, until ``stream_open`` is sent.
+        recovered: the stream resumed without a gap.
+        live: it is in push mode.
+        catching_up: it has consumed events since its last read, so the next is not delayed.
+    """
+
+    __slots__ = (
+        "_at_gap",
+        "_candidates",
+        "_client_position",
+        "_controls",
+        "_decided",
+        "_fallback",
+        "_fresh",
+        "_in_initial_replay",
+        "_page",
+        "_page_bytes",
+        "_page_next",
+        "_parked",
+        "_reason",
+        "_replayed",
+        "_seen",
+        "_snapshot",
+        "_start_mode",
+        "catching_up",
+        "channel",
+        "count",
+        "index",
+        "last_entry",
+        "live",
+        "pending_read",
+        "place",
+        "queued",
+        "recovered",
+        "start",
+        "subscription",
+    )
+
+    def __init__(
+        self,
+        subscription: ConsumerSink,
+        channel: ConsumerSource,
+        index: int,
+        start_mode: StartMode,
+        *,
+        count: int = 0,
+        candidates: Sequence[tuple[str, str]] = (),
+    ) -> None:
+        self.subscription = subscription
+        self.channel = channel
+        self.index = index
+        self.count = count
+        self.queued = 0
+        self.last_entry: Entry[ChannelConsumer] | None = None
+        self.place: ChannelPosition | None = None
+        self.start: ChannelPosition | None = None
+        self.recovered = False
+        self.live = False
+        self.catching_up = False
+        self.pending_read: PendingRead | None = None
+        self._start_mode = start_mode
+        self._candidates = candidates
+        self._decided = False
+        self._seen: ChannelPosition | None = None
+        self._client_position = ""
+        self._fresh = False
+        self._at_gap = False
+        self._controls: Sequence[Entry[ChannelConsumer]] = ()
+        self._page: Sequence[EventFrame] = ()
+        self._page_next = 0
+        self._page_bytes = 0
+        self._parked = False
+        self._reason: ResyncReason | None = None
+        self._replayed = 0
+        self._in_initial_replay = start_mode is not StartMode.LIVE
+        # A snapshot to send if history links to it, and the state to restore if not.
+        self._snapshot: Snapshot | None = None
+        self._fallback: tuple[ChannelPosition, Sequence[EventFrame], int] | None = None
+
+    @property
+    def pullable(self) -> bool:
+        """Whether `pull` has something to do."""
+        if self._controls:
+            return True
+        return self._decided and not self.live and self.pending_read is None and not self._parked
+
+    @property
+    def linked(self) -> bool:
+        """Whether every event is delivered, with no filtering or conflation."""
+        return self.channel.options.linked and not self.subscription.tags
+
+    def clone(self, subscription: ConsumerSink) -> ChannelConsumer:
+        """Copy this consumer's position and mode for another stream."""
+        clone = ChannelConsumer(subscription, self.channel, self.index, StartMode.LIVE)
+        clone.place, clone.start, clone.recovered = self.place, self.start, self.recovered
+        clone._seen = self._seen
+        clone._decided = True
+        if self in self.channel.consumers:
+            self.channel.add(clone)
+            clone.live = self.live
+        return clone
+
+    def omit_replay_complete(self) -> None:
+        """Omit ``replay_complete``, for a stream that continues another one."""
+        self._in_initial_replay = False
+
+    # -- starting --------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Resolve the start position once the broker subscription is ready."""
+        channel = self.channel
+        start_mode = self._start_mode
+        if start_mode is StartMode.LIVE:
+            self._start_at(channel.head_place(), recovered=False)
+        elif start_mode is StartMode.INVALID:
+            self._start_with_resync("cursor_invalid", channel.unknown_place())
+        elif start_mode is StartMode.RESUME:
+            self._resume()
+        else:
+            self._request_read(
+                PendingRead.TAIL if start_mode is StartMode.TAIL else PendingRead.BEGINNING
+            )
+
+    def _resume(self) -> None:
+        channel = self.channel
+        if channel.stale:
+            # A stale ring cannot validate a cursor.
+            self._request_read(PendingRead.FRESH)
+            return
+        ours = next((p for e, p in self._candidates if e == channel.epoch_hash), None)
+        if channel.unconfirmed and ours != channel.chain.head:
+            # Replaying a lost event would cost the client a resync and a repeat.
+            self._request_read(PendingRead.FRESH)
+            return
+        if ours is None and not self._fresh:
+            # This node may not have seen the new epoch yet.
+            self._request_read(PendingRead.FRESH)
+            return
+        if ours is None:
+            epoch_hash, self._client_position = self._candidates[0]
+            self._start_with_resync(
+                "epoch_reset", channel.foreign_place(epoch_hash, self._client_position)
+            )
+            return
+        self._client_position = ours
+        self._seen = channel.place(ours)
+        self.start = self.place = self._seen
+        chain = channel.chain
+        if channel.options.recovery == "latest":
+            if ours == chain.head:
+                self._start_in_ring(self._seen)
+            else:
+                self.count = 1
+                self._request_read(PendingRead.TAIL)
+        elif chain.holds(ours) and chain.count_after(ours) <= channel.options.history_size:
+            self._start_in_ring(self._seen)
+        elif ours < chain.base and (cached := self._find_cached_replay(ours)):
+            self._start_in_ring(self._seen)
+            self._set_page(*cached)
+        elif chain.holds(ours) or ours < chain.base:
+            self._request_read(PendingRead.PAGE)
+        else:
+            # This node may be behind, so catch up before rejecting the position.
+            self._request_read(PendingRead.FRESH)
+
+    def _find_cached_replay(self, position: str) -> tuple[Sequence[EventFrame], int] | None:
+        """Return a cached page that leads from `position` to the ring, within `history_size`."""
+        chain, cached = self.channel.chain, self.channel.cached_page(position)
+        if cached is None or not chain.holds(last := cached[0][-1].position):
+            return None
+        missed = len(cached[0]) - cached[1] + chain.count_after(last)
+        return cached if missed <= self.channel.options.history_size else None
+
+    def _start_at(self, place: ChannelPosition, *, recovered: bool) -> None:
+        self._seen = place
+        if self.start is None:
+            self.start = self.place = place
+        self.recovered = recovered
+        self._decide()
+
+    def _start_in_ring(self, place: ChannelPosition) -> None:
+        """Resume from the ring without reading from the broker."""
+        self.channel.counts.ring_reads += 1
+        self._start_at(place, recovered=True)
+
+    def _start_with_resync(self, reason: ResyncReason, place: ChannelPosition) -> None:
+        """Handle an unusable position: send a resync, then all retained events."""
+        # Keep the unusable position, so a client that disconnects right after `stream_open` still
+        # gets the resync when it reconnects.
+        self.start = self.place = place
+        self._seen = place
+        self._decide(reason)
+        self._start_over(reason)
+
+    def _decide(self, lost: ResyncReason | None = None) -> None:
+        """Mark the start position as resolved. ``lost`` is the resync reason, if any."""
+        if not self._decided:
+            self._decided = True
+            if self._in_initial_replay and (
+                self._start_mode is StartMode.RESUME or self._start_mode is StartMode.INVALID
+            ):
+                self.subscription.resumed(lost)
+            self.subscription.decided()
+
+    # -- pull mode -------------------------------------------------------------------------
+
+    def pull(self) -> Entry[ChannelConsumer] | None:
+        """Return the next catch-up frame, or ``None`` if live or waiting for a read."""
+        while not self._controls and self.pullable:
+            frame = self._next()
+            if frame is None:
+                continue
+            if frame.publication.type == GAP:
+                self._seen = self.channel.place(frame.prev, frame.epoch)
+                self._at_gap = True
+                self._resync("event_lost", frame.place, self._page, self._page_next)
+                continue
+            if self.subscription.wants(frame):
+                self._replayed += 1
+                # Only the initial catch-up is a replay; later ones are delivery lag.
+                kind = ReplayEntry if self._in_initial_replay else Entry
+                return kind(self, frame, frame.place)
+            self.subscription.move(self, frame.place)
+        if not self._controls:
+            return None
+        first, *others = self._controls
+        self._controls = others or ()
+        return first
+
+    def _next(self) -> EventFrame | None:
+        """Return the next event from the page or ring; otherwise go live or request a read."""
+        seen = self._seen
+        assert seen is not None  # noqa: S101 - decided
+        if self._page_next < len(self._page):
+            frame = self._page[self._page_next]
+            if frame.prev != seen.position:
+                # A hole in the history itself.
+                start = self.channel.place(frame.prev, frame.epoch)
+                self._resync("ring_evicted", start, self._page, self._page_next)
+                return None
+            self._page_next += 1
+            self.catching_up = True
+            self._seen = frame.place
+            return frame
+        self._set_page((), 0)
+        chain = self.channel.chain
+        ours = seen.epoch == chain.epoch
+        behind = ours and seen.position < chain.base
+        if behind and len(chain) and self._conflates and self.subscription.tags is None:
+            # Events that left the ring are superseded by those in it.
+            seen = self.channel.place(chain.base)
+        if ours and chain.holds(seen.position):
+            following = chain.next_after(seen.position)
+            if following is None:
+                self._go_live()
+            else:
+                if self._conflates:
+                    following = self._newest(following)
+                self._seen = following.place
+            return following
+        # Either the ring is behind and needs a refresh, or it has moved past this consumer.
+        if not behind:
+            self._request_read(PendingRead.FRESH)
+        elif self.channel.options.recovery == "all" and (
+            cached := self.channel.cached_page(seen.position)
+        ):
+            self._set_page(*cached)
+        else:
+            self._request_more()
+        return None
+
+    @property
+    def _conflates(self) -> bool:
+        """Whether to skip to the newest event. The initial replay is never conflated."""
+        return not self._in_initial_replay and self.channel.options.slow == "conflate"
+
+    def _newest(self, frame: EventFrame) -> EventFrame:
+        """Return the ring's newest event that passes the filter, or else its newest event.
+
+        The search ends at a gap mark.
+        """
+        chain, wants = self.channel.chain, self.subscription.wants
+        later = chain.next_after(frame.position)
+        while later is not None and GAP not in (frame.publication.type, later.publication.type):
+            if wants(later) or not wants(frame):
+                frame = later
+            later = chain.next_after(later.position)
+        return frame
+
+    def _request_more(self) -> None:
+        """Request the next page, or only the newest event with ``recovery="latest"``."""
+        if self.channel.options.recovery == "latest" and self._snapshot is None:
+            self.count = 1
+            self._request_read(PendingRead.TAIL)
+        else:
+            self._request_read(PendingRead.PAGE)
+
+    def _go_live(self) -> None:
+        self.live = True
+        if self._in_initial_replay:
+            self._in_initial_replay = False
+            assert self._seen is not None  # noqa: S101 - decided
+            frame = replay_complete(
+                self.subscription.now_ms(),
+                channel=self.channel.name,
+                replayed=self._replayed,
+                last=self._seen.position,
+            )
+            self._queue_control(Entry(self, frame, self._seen))
+
+    def _queue_control(self, entry: Entry[ChannelConsumer]) -> None:
+        # Control frames are rare, and an empty deque would double a consumer's size.
+        self._controls = [*self._controls, entry]
+
+    def switch_to_pull(self, head: ChannelPosition) -> None:
+        """Pull the events after ``head``, because pushing them would overflow the backlog."""
+        if self.live:
+            self.catching_up = True
+            self._leave_live(head)
+            self.subscription.start_pulling(self)
+            self.subscription.wake()
+
+    def _leave_live(self, seen: ChannelPosition) -> None:
+        self.live = False
+        self._seen = seen
+
+    # -- read results ----------------------------------------------------------------------
+
+    def _request_read(self, pending_read: PendingRead) -> None:
+        self.pending_read = pending_read
+        self.channel.wait(self)
+
+    def _finish_read(self) -> None:
+        self.pending_read = None
+        self.catching_up = False
+        self.channel.stop_waiting(self)
+
+    def on_refreshed(self) -> None:
+        """Continue after the ring has reached the broker's head."""
+        chain, seen = self.channel.chain, self._seen
+        self._finish_read()
+        self._fresh = True
+        if seen is None:
+            self._resume()
+        elif self._decided:
+            if seen.epoch != chain.epoch:
+                self._request_read(PendingRead.PAGE)
+            elif not chain.holds(seen.position):
+                self._request_more()
+        elif (
+            seen.epoch == chain.epoch
+            and chain.holds(seen.position)
+            and chain.count_after(seen.position) <= self.channel.options.history_size
+        ):
+            self._start_in_ring(seen)
+        else:
+            self._request_read(PendingRead.PAGE)
+        self.subscription.wake()
+
+    def read_position(self) -> tuple[str, str]:
+        """Return the epoch and position after which to read."""
+        assert self._seen is not None  # noqa: S101 - set before requesting a page
+        return self._seen.epoch, self._seen.position
+
+    def on_page(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
+        """Handle a page read after the request. Keep waiting if it ends too early."""
+        seen = self._seen
+        assert seen is not None  # noqa: S101 - set before requesting a page
+        found = find(page, seen.position) if page.epoch == seen.epoch else "epoch_reset"
+        if found is None:
+            return
+        self._finish_read()
+        if isinstance(found, int):
+            self._linked(frames, found)
+        elif self._fallback is not None:
+            # Discard the snapshot, because history does not link to it.
+            self._seen, page_before, next_before = self._fallback
+            self._set_page(page_before, next_before)
+            self._fallback = self._snapshot = None
+        else:
+            self._decide(found)
+            if found == "ring_evicted":
+                index = bisect_right(frames, seen.position, key=_position)
+                prev = frames[index].prev if index < len(frames) else page.head.position
+                self._resync(found, self.channel.place(prev, page.epoch), frames, index)
+            else:
+                self._start_over(found)
+        self.subscription.wake()
+
+    def _linked(self, frames: Sequence[EventFrame], index: int) -> None:
+        if self._snapshot is not None:
+            self._queue_snapshot(self._snapshot)
+            self._fallback = self._snapshot = None
+        elif not self._decided:
+            self.recovered = True
+            self._decide()
+        self._set_page(frames, index)
+
+    def on_first_page(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
+        """Start or resync from the oldest page."""
+        self._finish_read()
+        prev = frames[0].prev if frames else page.head.position
+        start = self.channel.place(prev, page.epoch)
+        if self._reason is not None:
+            reason, self._reason = self._reason, None
+            self._resync(reason, start, frames, 0)
+        else:
+            self._start_at(start, recovered=False)
+            self._set_page(frames, 0)
+        self.subscription.wake()
+
+    def on_tail(
+        self, page: HistoryPage, frames: Sequence[EventFrame], prevs: Sequence[str]
+    ) -> None:
+        """Start from the newest `count` events, or as many as exist.
+
+        Args:
+            page: the newest page.
+            frames: its events, oldest first.
+            prevs: the ``prev`` of each event read, newest first.
+        """
+        self._finish_read()
+        wanted = min(self.count, len(prevs))
+        # For a tail longer than one page, only the start position is known.
+        frames = frames[len(frames) - wanted :] if wanted <= len(frames) else ()
+        prev = prevs[wanted - 1] if wanted else page.head.position
+        start = self.channel.place(prev, page.epoch)
+        if self._start_mode is StartMode.RESUME or self._decided:
+            self._resume_latest(page, frames, start)
+        else:
+            self._start_at(start, recovered=False)
+            self._set_page(frames, 0)
+        self.subscription.wake()
+
+    def _resume_latest(
+        self, page: HistoryPage, frames: Sequence[EventFrame], start: ChannelPosition
+    ) -> None:
+        seen = self._seen
+        assert seen is not None  # noqa: S101 - resumed
+        newest = page.head.position
+        if page.epoch != seen.epoch or newest < seen.position:
+            reason: ResyncReason = "history_rewound" if page.epoch == seen.epoch else "epoch_reset"
+            self._decide(reason)
+            self._resync(reason, start, frames, 0)
+        elif newest == seen.position:
+            self._start_at(seen, recovered=True)
+        elif frames:
+            self._start_at(start, recovered=True)
+            self._set_page(frames, 0)
+        else:
+            self._decide("ring_evicted")
+            self._resync("ring_evicted", start, frames, 0)
+
+    def _set_page(self, frames: Sequence[EventFrame], index: int) -> None:
+        """Hold a page to read from ``index``, or park until the stream's page budget has room.
+
+        A parked consumer requests the page again. Without the budget, a slow client with a hundred
+        channels would hold a hundred pages.
+        """
+        self.subscription.release_page(self._page_bytes)
+        size = sum(frame.size for frame in frames)
+        if self.subscription.claim_page(self, size):
+            self._page, self._page_next, self._page_bytes = frames, index, size
+        else:
+            self._page, self._page_next, self._page_bytes = (), 0, 0
+            self._parked = True
+
+    def unpark(self) -> None:
+        """Resume now that the stream has room for a page."""
+        self._parked = False
+
+    # -- resync ----------------------------------------------------------------------------
+
+    def _start_over(self, reason: ResyncReason) -> None:
+        self._reason = reason
+        self._request_read(PendingRead.BEGINNING)
+
+    def _resync(
+        self, reason: ResyncReason, start: ChannelPosition, page: Sequence[EventFrame], index: int
+    ) -> None:
+        """Send a resync frame, then the snapshot, if any, and the retained events."""
+        assert self._seen is not None  # noqa: S101 - decided
+        frame = state_resync_required(
+            self.subscription.now_ms(),
+            channel=self.channel.name,
+            reason=reason,
+            last=self._seen.position if reason != "cursor_invalid" else "",
+            earliest=page[index].position if index < len(page) else None,
+            start=start,
+        )
+        self.channel.counts.resyncs[reason] += 1
+        self._queue_control(Entry(self, frame, start))
+        self._seen = start
+        self._set_page(page, index)
+        if self.channel.options.snapshot is not None:
+            self._request_read(PendingRead.SNAPSHOT)
+
+    def resync_live(
+        self, reason: ResyncReason, last: str, head: ChannelPosition, earliest: str | None
+    ) -> None:
+        """Queue a resync frame and continue from the channel's new head."""
+        frame = state_resync_required(
+            self.subscription.now_ms(),
+            channel=self.channel.name,
+            reason=reason,
+            last=last,
+            earliest=earliest,
+            start=head,
+        )
+        self.channel.counts.resyncs[reason] += 1
+        self.subscription.backlog.force(Entry(self, frame, head))
+        if self.channel.options.snapshot is not None:
+            self._leave_live(head)
+            self.subscription.start_pulling(self)
+            self._request_read(PendingRead.SNAPSHOT)
+        self.subscription.wake()
+
+    def frames_dropped(self, place: ChannelPosition) -> Entry[ChannelConsumer]:
+        """Build the resync frame for a dequeued gap marker that ends at ``place``."""
+        assert self.place is not None  # noqa: S101 - live
+        chain = self.channel.chain
+        is_here = place.epoch == chain.epoch and chain.holds(place.position)
+        earliest = chain.next_after(place.position) if is_here else None
+        frame = state_resync_required(
+            self.subscription.now_ms(),
+            channel=self.channel.name,
+            reason="frames_dropped",
+            last=self.place.position,
+            earliest=None if earliest is None else earliest.position,
+            start=place,
+        )
+        self.channel.counts.resyncs["frames_dropped"] += 1
+        if self.channel.options.snapshot is not None and self.live:
+            self.subscription.backlog.purge(self)
+            self._leave_live(place)
+            self.subscription.start_pulling(self)
+            self._request_read(PendingRead.SNAPSHOT)
+        return Entry(self, frame, place)
+
+    def on_snapshot(self, snapshot: Snapshot | None) -> None:
+        """Send the fetched snapshot only if the following events link to it.
+
+        The client treats a snapshot as the end of its resync, so a gap after it would go unnoticed.
+        """
+        self._finish_read()
+        seen, chain = self._seen, self.channel.chain
+        assert seen is not None  # noqa: S101 - resynced
+        self.subscription.wake()
+        at_gap, self._at_gap = self._at_gap, False
+        if snapshot is None or snapshot.epoch != seen.epoch:
+            return
+        if at_gap and snapshot.position < seen.position:
+            return  # it lacks the lost event, and would lead to the same mark again
+        index = bisect_right(self._page, snapshot.position, key=_position)
+        if snapshot.position == seen.position:
+            self._queue_snapshot(snapshot)
+        elif index and self._page[index - 1].position == snapshot.position:
+            self._queue_snapshot(snapshot)
+            self._seen = self._page[index - 1].place
+            self._page_next = index
+        elif chain.epoch == snapshot.epoch and chain.holds(snapshot.position):
+            self._queue_snapshot(snapshot)
+            self._seen = self.channel.place(snapshot.position)
+            self._set_page((), 0)
+        else:
+            self._fallback = (seen, self._page, self._page_next)
+            self._snapshot = snapshot
+            self._seen = self.channel.place(snapshot.position, snapshot.epoch)
+            self._set_page((), 0)
+            self._request_read(PendingRead.PAGE)
+
+    def _queue_snapshot(self, snapshot: Snapshot) -> None:
+        frame = channel_snapshot(
+            self.subscription.now_ms(), channel=self.channel.name, snapshot=snapshot
+        )
+        place = self.channel.place(snapshot.position, snapshot.epoch)
+        self._queue_control(Entry(self, frame, place))
+
+    # -- closing ---------------------------------------------------------------------------
+
+    def end(self) -> None:
+        """Release the buffers and leave the channel."""
+        self.pending_read = None
+        self._controls = ()
+        self._set_page((), 0)
+        self.channel.leave(self)

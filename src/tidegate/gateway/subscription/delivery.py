@@ -1,0 +1,680 @@
+"""Delivery to one multi-channel stream: joining, backlog, cursor and slow-client eviction."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+
+import msgspec
+
+from tidegate.channel.names import CLIENT_EVICTED, SLOW_CLIENT_WARNING
+from tidegate.errors import BrokerUnavailable, StreamDenied
+from tidegate.gateway.cursor import CursorWriter
+from tidegate.gateway.frames import (
+    ControlFrame,
+    EventFrame,
+    StreamOpening,
+    client_evicted,
+    slow_client_warning,
+    stream_cursor,
+    stream_error,
+    stream_open,
+)
+from tidegate.gateway.subscription.backlog import Entry, StreamBacklog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from tidegate.channel.frames import EvictionReason, ResyncReason, StreamErrorKind, Threshold
+    from tidegate.gateway.cursor import Slot
+    from tidegate.gateway.frames import ChannelPosition
+    from tidegate.gateway.subscription.consumer import ChannelConsumer
+    from tidegate.gateway.subscription.counts import NodeCounts
+    from tidegate.gateway.subscription.stream_request import StreamRequest
+
+
+_JOIN_SECONDS: Final = 15.0
+_PAGES_BYTES: Final = 4 * 1024 * 1024
+_NO_DENIALS: Final[dict[str, str]] = {}
+_NO_CONSUMERS: Final[dict[ChannelConsumer, None]] = {}
+"""Read-only placeholders that save 64 bytes per empty dict."""
+_EVICTION_TYPES: Final = frozenset({SLOW_CLIENT_WARNING, CLIENT_EVICTED})
+
+
+class SubscriptionStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """A stream's current counters.
+
+    Attributes:
+        queued_frames: live events in the backlog.
+        queued_bytes: their size.
+        delivered: events dequeued.
+        warned: slow-client warnings issued.
+        evicted: the stream was closed for being too slow.
+    """
+
+    queued_frames: int
+    queued_bytes: int
+    delivered: int
+    warned: int
+    evicted: bool
+
+
+class DeliveryHost(Protocol):
+    """The node operations that `Delivery` uses. It passes itself as ``stream``."""
+
+    name: str
+    counts: NodeCounts
+
+    def now_ms(self) -> int:
+        """Return Unix time in milliseconds."""
+
+    def outage_retry_ms(self) -> int:
+        """Return a jittered reconnect delay for clients while the broker is unavailable."""
+
+    def share(self, streams: int) -> None:
+        """Adjust the number of streams that share a subscription."""
+
+    def forget(self, stream: Any) -> None:
+        """Remove a closed stream."""
+
+    def moved(self, stream: Any) -> None:
+        """Schedule a cursor frame for a stream that skipped events."""
+
+
+_Host = TypeVar("_Host", bound=DeliveryHost)
+
+
+class Delivery(Generic[_Host]):
+    """Merges a stream's channels into one sequence of frames, and tracks its cursor.
+
+    It is the base class of `Subscription` rather than a member, so that a stream is one object.
+
+    The writer takes frames while its socket has room, then waits for `on_ready`. Bound to the
+    node's event loop; only `joined` suspends.
+
+    Attributes:
+        tags: the event filter.
+        denied: error codes of the denied channels.
+        carried: their cursor slots, preserved so that regaining access causes no silent gap.
+        on_ready: called when frames are available after `arm`, and on close. It must be cheap and
+            must not raise or re-enter the subscription.
+        evicted: the stream was too slow, as its last frame reports.
+    """
+
+    __slots__ = (
+        "_aborted",
+        "_caps",
+        "_consumers",
+        "_cursor",
+        "_delivered",
+        "_error",
+        "_is_decided",
+        "_join_waiters",
+        "_moved",
+        "_node",
+        "_opened",
+        "_opening",
+        "_page_bytes",
+        "_parked",
+        "_pull_first",
+        "_pulling",
+        "_quiet",
+        "_request_honoured",
+        "_resumes",
+        "_sharing",
+        "_text",
+        "_undecided",
+        "_warned",
+        "backlog",
+        "carried",
+        "denied",
+        "evicted",
+        "on_ready",
+        "raw",
+        "stream_id",
+        "tags",
+    )
+
+    def __init__(
+        self, node: _Host, request: StreamRequest, stream_id: str, *, quiet: bool = False
+    ) -> None:
+        self._node = node
+        self.stream_id = stream_id
+        self.tags = request.tags
+        self.raw = request.raw
+        self.backlog: StreamBacklog[ChannelConsumer] = StreamBacklog(
+            request.max_queued, request.max_queued_bytes
+        )
+        # The client's own limits; `lead` raises those of the backlog.
+        self._caps = _intern_caps(request.max_queued, request.max_queued_bytes)
+        self.denied: Mapping[str, str] = _NO_DENIALS
+        self.carried: Sequence[Slot] = ()
+        self.on_ready: Callable[[], None] | None = None
+        self.evicted = False
+        self._request_honoured = True
+        self._consumers: Sequence[ChannelConsumer] = ()
+        self._pulling: dict[ChannelConsumer, None] = _NO_CONSUMERS
+        self._pull_first = False
+        self._page_bytes = 0
+        self._parked: dict[ChannelConsumer, None] | None = None
+        self._undecided = 0
+        self._opened = False
+        self._quiet = quiet
+        self._sharing = 0
+        self._cursor: CursorWriter | None = None
+        self._text: str | None = None
+        self._opening: tuple[str, StreamOpening] | None = None
+        self._moved = False
+        self._join_waiters: tuple[asyncio.Future[None], ...] = ()
+        self._is_decided = False
+        self._error: Exception | None = None
+        self._aborted = False
+        self._delivered = 0
+        self._warned = 0
+        self._resumes: tuple[str, ...] = ()
+
+    # -- joining ---------------------------------------------------------------------------
+
+    def deny(self, channel: str, code: str) -> None:
+        """Record a denied channel and its error code."""
+        self.denied = {**self.denied, channel: code}
+
+    def begin(self, consumers: Sequence[ChannelConsumer], *, honoured: bool) -> None:
+        """Attach the consumers before they join their channels.
+
+        Args:
+            consumers: one per allowed channel.
+            honoured: the cursor covers exactly these channels.
+        """
+        self._consumers = tuple(consumers)
+        self._request_honoured = honoured
+        self._undecided = len(self._consumers)
+        self._pulling = dict.fromkeys(self._consumers)
+        if not self._consumers:
+            self._fail_join(StreamDenied(dict(self.denied)))
+
+    def resumed(self, lost: ResyncReason | None) -> None:
+        """Record one consumer's resume outcome for the metrics."""
+        self._resumes += (lost or "",)
+
+    def decided(self) -> None:
+        """Note that one consumer has resolved its start position."""
+        self._undecided -= 1
+        if self._undecided == 0 and not self._is_decided:
+            starts = [consumer.start for consumer in self._consumers]
+            slots = [start.slot for start in starts if start is not None]
+            self._cursor = CursorWriter([*slots, *self.carried])
+            self._text = None
+            if self._resumes:
+                # Count only now: a stream that cannot open synchronously is created a second time.
+                self._node.counts.resumes.update(self._resumes)
+                self._resumes = ()
+            self._decide()
+            self.wake()
+
+    def fail_join(self, error: Exception) -> None:
+        """Fail the stream because the broker could not start one of its channels."""
+        if not self._is_decided:
+            self._fail_join(error)
+        self.fail("broker_unavailable", str(error), self._node.outage_retry_ms())
+
+    def _fail_join(self, error: Exception) -> None:
+        self._error = error
+        self._decide()
+
+    async def joined(self, seconds: float = _JOIN_SECONDS) -> None:
+        """Wait until every channel's start is resolved. Safe to cancel and repeat.
+
+        Raises:
+            BrokerUnavailable: the broker is unreachable.
+            StreamDenied: all channels were denied.
+            TimeoutError: ``seconds`` elapsed.
+        """
+        if not self._is_decided:
+            # A timeout scope around a shielded future would cost three times as much.
+            loop = asyncio.get_running_loop()
+            waiter: asyncio.Future[None] = loop.create_future()
+            self._join_waiters += (waiter,)
+            timer = loop.call_later(seconds, _release, waiter)
+            try:
+                await waiter
+            finally:
+                timer.cancel()
+                self._join_waiters = tuple(one for one in self._join_waiters if one is not waiter)
+        if self.undecided:
+            raise TimeoutError
+        if self._error is not None:
+            raise self._error
+
+    def _decide(self) -> None:
+        self._is_decided = True
+        for waiter in self._join_waiters:
+            _release(waiter)
+
+    @property
+    def undecided(self) -> bool:
+        """Whether a channel's start is still unresolved."""
+        return not self._is_decided
+
+    @property
+    def refused(self) -> bool:
+        """Whether joining failed; `joined` raises the cause."""
+        return self._error is not None
+
+    @property
+    def honoured(self) -> bool:
+        """Whether every channel resumes from the request's cursor without a gap."""
+        return self._request_honoured and all(consumer.recovered for consumer in self._consumers)
+
+    @property
+    def start_cursor(self) -> str:
+        """The cursor, or ``""`` until the stream has joined."""
+        return self.cursor if self._has_joined else ""
+
+    @property
+    def cursor(self) -> str:
+        """The cursor after the last dequeued frame."""
+        if self._text is None:
+            place = self._consumers[0].place if len(self._consumers) == 1 else None
+            if place is not None and self._cursor is None and not self.carried:
+                return place.slot.cursor()
+            self._text = self._writer().text()
+        return self._text
+
+    @property
+    def _has_joined(self) -> bool:
+        """Whether the stream joined successfully."""
+        return self._is_decided and self._error is None
+
+    def _writer(self) -> CursorWriter:
+        if self._cursor is None:
+            places = [consumer.place for consumer in self._consumers]
+            slots = [place.slot for place in places if place is not None]
+            self._cursor = CursorWriter([*slots, *self.carried])
+        return self._cursor
+
+    # -- called by consumers ---------------------------------------------------------------
+
+    def now_ms(self) -> int:
+        """Return Unix time in milliseconds."""
+        return self._node.now_ms()
+
+    def wants(self, frame: EventFrame) -> bool:
+        """Return whether an event passes the tag filter."""
+        return self.tags is None or frame.matches(self.tags)
+
+    def offer(self, consumer: ChannelConsumer, frame: EventFrame) -> None:
+        """Queue a live event, applying the slow-client policy. Never blocks or raises."""
+        if self.tags is not None and not frame.matches(self.tags):
+            self.move(consumer, frame.place)
+            return
+        backlog = self.backlog
+        slow = consumer.channel.options.slow
+        waited = backlog.waiting
+        if backlog.live_count and slow != "conflate" and self._is_burst(frame):
+            consumer.switch_to_pull(consumer.channel.place(frame.prev))
+            return
+        if slow == "conflate" and backlog.has_event(consumer):
+            reason = backlog.replace_last(consumer, frame)
+        else:
+            reason = backlog.push(consumer, frame)
+        while reason is not None:
+            if slow != "drop_oldest":
+                self._evict(reason, frame)
+                return
+            if not backlog.drop_oldest(consumer, frame.place):
+                return
+            reason = backlog.push(consumer, frame)
+        if waited:
+            self.wake()
+        threshold = backlog.due_warning()
+        if threshold is not None:
+            self._warn(threshold, frame)
+
+    def _is_burst(self, frame: EventFrame) -> bool:
+        """Check whether the backlog is about to trigger a warning although the socket has room.
+
+        The client is not slow then, so it reads the rest from the ring and history. In-process
+        subscribers have no socket, and their caps always apply.
+        """
+        backlog = self.backlog
+        nearly_full = (
+            4 * (backlog.live_count + 1) >= 3 * backlog.max_frames
+            or 4 * (backlog.live_bytes + len(frame.sse)) >= 3 * backlog.max_bytes
+        )
+        if not nearly_full or backlog.warned:
+            return False
+        # A stream whose socket fills up leaves its group, so a shared subscription is never full.
+        return self._sharing > 0 or not getattr(self.on_ready, "full", True)
+
+    def move(self, consumer: ChannelConsumer, place: ChannelPosition) -> None:
+        """Advance the cursor past a filtered event, after any frames already queued."""
+        last = consumer.last_entry
+        if last is not None:
+            last.place = place
+            return
+        self._place(consumer, place)
+        if not self._moved:
+            self._moved = True
+            self._node.moved(self)
+
+    def start_pulling(self, consumer: ChannelConsumer) -> None:
+        """Register a consumer that has switched to pull mode."""
+        self._pulling = {**self._pulling, consumer: None}
+
+    def claim_page(self, consumer: ChannelConsumer, size: int) -> bool:
+        """Reserve ``size`` bytes for a history page, or park the consumer and return false.
+
+        A stream's only page is always allowed.
+        """
+        if size and self._page_bytes and self._page_bytes + size > _PAGES_BYTES:
+            if self._parked is None:
+                self._parked = {}
+            self._parked[consumer] = None
+            return False
+        self._page_bytes += size
+        return True
+
+    def release_page(self, size: int) -> None:
+        """Release a page's bytes and wake the consumer that has been parked longest."""
+        self._page_bytes -= size
+        if size and self._parked:
+            consumer = next(iter(self._parked))
+            del self._parked[consumer]
+            consumer.unpark()
+            self.wake()
+
+    def flush_cursor(self) -> bool:
+        """Queue a cursor frame if skipped events have not been reported yet.
+
+        Returns:
+            False to retry later, because a pending frame may carry the cursor anyway.
+        """
+        if not self._moved:
+            return True
+        if not self._opened or len(self.backlog):
+            return False
+        self.backlog.force(Entry(None, stream_cursor(self.now_ms()), None))
+        self.wake()
+        return True
+
+    def _place(self, consumer: ChannelConsumer, place: ChannelPosition) -> None:
+        consumer.place = place
+        if self._cursor is not None:
+            self._cursor.replace(consumer.index, place.slot)
+            self._text = None
+
+    # -- reading ---------------------------------------------------------------------------
+
+    def put_back(self, entries: Sequence[Any]) -> None:
+        """Requeue the unwritten suffix of the last dequeued batch, in order."""
+        for consumer, entry in {one.consumer: one for one in entries}.items():
+            if consumer is not None and consumer.place is not None:
+                # Keep the progress past events that were filtered out since.
+                entry.place = consumer.place
+        for entry in reversed(entries):
+            if entry.consumer is not None and entry.before is not None:
+                self._place(entry.consumer, entry.before)
+            self._delivered -= isinstance(entry.frame, EventFrame)
+        self.backlog.put_back(entries)
+
+    def take_entry(self) -> Entry[ChannelConsumer] | None:
+        """Dequeue the next frame without encoding it."""
+        if not self._opened and not self.backlog.closed:
+            if not self._has_joined:
+                return None
+            self._opened = True
+            if not self._quiet:
+                return Entry(None, self._open(), None)
+        entry = self._next_entry() if self._pulling else self.backlog.pop()
+        if entry is None:
+            return None
+        consumer = entry.consumer
+        if entry.frame is None:
+            assert consumer is not None  # noqa: S101 - only channels drop events
+            assert entry.place is not None  # noqa: S101 - gap markers have a position
+            entry = consumer.frames_dropped(entry.place)
+        if consumer is not None and entry.place is not None:
+            entry.before = consumer.place
+            self._place(consumer, entry.place)
+        frame = entry.frame
+        assert frame is not None  # noqa: S101 - set above
+        if isinstance(frame, EventFrame):
+            self._delivered += 1
+            self._moved = False
+        elif frame.moves_cursor:
+            self._moved = False
+        return entry
+
+    def _open(self) -> ControlFrame:
+        channels = {
+            consumer.channel.name: describe_start(
+                consumer, consumer.start, recovered=consumer.recovered
+            )
+            for consumer in self._consumers
+        }
+        for consumer in self._consumers:
+            # No longer needed, so the position can be freed after the first event.
+            consumer.start = None
+        return stream_open(
+            self.now_ms(),
+            stream_id=self.stream_id,
+            node=self._node.name,
+            channels=channels,
+            denied=self.denied,
+        )
+
+    def _next_entry(self) -> Entry[ChannelConsumer] | None:
+        # Alternate so that replays and live channels cannot starve each other, but drain the
+        # backlog first when it risks an eviction.
+        backlog = self.backlog
+        self._pull_first = not self._pull_first and backlog.low and not backlog.returned
+        if self._pull_first:
+            return self._pull() or self.backlog.pop()
+        return self.backlog.pop() or self._pull()
+
+    def _pull(self) -> Entry[ChannelConsumer] | None:
+        if not self._pulling or self.backlog.closed:
+            return None
+        for consumer in list(self._pulling):
+            # A channel's queued frames precede those it has yet to pull.
+            if consumer.queued:
+                continue
+            entry = consumer.pull()
+            if consumer.live and not consumer.pullable:
+                # Rebuild, because a dict does not shrink on deletion.
+                self._pulling = {
+                    one: None for one in self._pulling if one is not consumer
+                } or _NO_CONSUMERS
+            elif entry is not None and len(self._pulling) > 1:
+                # Round-robin between channels.
+                del self._pulling[consumer]
+                self._pulling[consumer] = None
+            if entry is not None:
+                return entry
+        return None
+
+    def arm(self) -> bool:
+        """Mark the writer as waiting, which exempts the next event from the backlog limits.
+
+        Returns:
+            False if frames are already available or the stream is closed.
+        """
+        if self.backlog.closed or len(self.backlog) or self._available():
+            return False
+        self.backlog.waiting = True
+        # Keep idle streams small. The next event rebuilds the cursor anyway.
+        self._text = None
+        if len(self._consumers) == 1:
+            self._cursor = None
+        return True
+
+    def _available(self) -> bool:
+        if not self._opened:
+            return self._has_joined
+        return bool(self._pulling) and any(consumer.pullable for consumer in self._pulling)
+
+    def disarm(self) -> None:
+        """Mark the writer as no longer waiting."""
+        self.backlog.waiting = False
+
+    def wake(self) -> None:
+        """Notify the writer that frames may be available."""
+        self.backlog.waiting = False
+        if self.on_ready is not None:
+            self.on_ready()
+
+    @property
+    def ended(self) -> bool:
+        """Whether the stream is closed and its backlog is empty."""
+        return self.backlog.closed and not len(self.backlog)
+
+    done = ended  # the name that `WireFeed` uses
+
+    @property
+    def aborted(self) -> bool:
+        """Whether `abort` was called."""
+        return self._aborted
+
+    def statistics(self) -> SubscriptionStatistics:
+        """Return the current counters."""
+        return SubscriptionStatistics(
+            queued_frames=self.backlog.live_count,
+            queued_bytes=self.backlog.live_bytes,
+            delivered=self._delivered,
+            warned=self._warned,
+            evicted=self.evicted,
+        )
+
+    @property
+    def counts(self) -> NodeCounts:
+        """The node's counters."""
+        return self._node.counts
+
+    def add_subscribers(self, streams: int) -> None:
+        """Adjust the number of streams that share this subscription by a signed amount."""
+        if self._consumers:
+            self._sharing += streams
+            self._node.share(streams)
+            for consumer in self._consumers:
+                consumer.channel.sharing += streams
+
+    # -- eviction and closing --------------------------------------------------------------
+
+    def _warn(self, threshold: Threshold, frame: EventFrame) -> None:
+        backlog = self.backlog
+        self._warned += 1
+        self._node.counts.warnings += 1
+        warning = slow_client_warning(
+            self.now_ms(),
+            channel=frame.channel,
+            queueSize=backlog.live_count,
+            queuedBytes=backlog.live_bytes,
+            maxQueued=backlog.max_frames,
+            maxQueuedBytes=backlog.max_bytes,
+            lastEventId=frame.position,
+            threshold=threshold,
+        )
+        backlog.force(Entry(None, warning, None))
+
+    def evict(self, reason: EvictionReason) -> None:
+        """Evict the stream for a reason detected by its writer, unless it is already closed."""
+        if not self.backlog.closed:
+            self._evict(reason, None)
+
+    def _evict(self, reason: EvictionReason, rejected: EventFrame | None) -> None:
+        backlog = self.backlog
+        first = backlog.oldest_event() if rejected is None else rejected
+        data: dict[str, Any] = {
+            "reason": reason,
+            "queueSize": backlog.live_count,
+            "queuedBytes": backlog.live_bytes,
+            "maxQueued": backlog.max_frames,
+            "maxQueuedBytes": backlog.max_bytes,
+        }
+        if rejected is not None and reason == "queue_bytes_overflow":
+            data["eventBytes"] = len(rejected.sse)
+        if first is not None:
+            data |= _first_dropped(first)
+        self.evicted = True
+        self._node.counts.evictions[reason] += 1
+        self._close(client_evicted(self.now_ms(), **data))
+
+    def eviction_frames(self) -> list[bytes]:
+        """Discard the backlog and return only its warning and eviction frames."""
+        frames: list[bytes] = []
+        dropped: EventFrame | None = None
+        while (entry := self.backlog.pop()) is not None:
+            frame = entry.frame
+            if isinstance(frame, EventFrame):
+                dropped = dropped or frame
+            elif isinstance(frame, ControlFrame) and frame.type in _EVICTION_TYPES:
+                if frame.type == CLIENT_EVICTED and dropped is not None:
+                    # The client's gap now starts at the first discarded event.
+                    frame = client_evicted(self.now_ms(), **frame.data | _first_dropped(dropped))
+                frames.append(frame.sse)
+        return frames
+
+    def fail(self, kind: StreamErrorKind, error: str, retry_ms: int | None = None) -> None:
+        """Close with a ``stream_error`` after the queued frames, and an optional retry delay."""
+        if not self.backlog.closed:
+            frame = stream_error(self.now_ms(), kind=kind, error=error, retry_ms=retry_ms)
+            self._close(frame)
+
+    def _close(self, last: ControlFrame) -> None:
+        if self._has_joined:
+            # Build the cursor now: the consumers leave before the backlog is drained.
+            self._writer()
+        self.backlog.force(Entry(None, last, None))
+        self._leave()
+        self.backlog.close()
+        self.wake()
+
+    def abort(self) -> None:
+        """Discard the backlog and close immediately. Idempotent."""
+        self._aborted = True
+        self._leave()
+        self.backlog.abort()
+        if not self._is_decided:
+            self._fail_join(BrokerUnavailable("the stream was closed before it started"))
+        self.wake()
+
+    def _leave(self) -> None:
+        self.add_subscribers(-self._sharing)
+        if len(self._consumers) == 1 and self._consumers[0].place is not None:
+            self._writer()  # the cursor must outlive its consumer
+        consumers, self._consumers = self._consumers, ()
+        self._pulling = _NO_CONSUMERS
+        self._parked = None
+        for consumer in consumers:
+            consumer.end()
+        self._node.forget(self)
+
+
+def _release(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
+
+
+def _first_dropped(frame: EventFrame) -> dict[str, str]:
+    return {"channel": frame.channel, "firstDroppedId": frame.position}
+
+
+def describe_start(
+    consumer: ChannelConsumer, place: ChannelPosition | None, *, recovered: bool
+) -> dict[str, Any]:
+    """Return a channel's entry in ``stream_open``."""
+    assert place is not None  # noqa: S101 - joined
+    return {
+        "epoch": place.epoch or consumer.channel.chain.epoch,
+        "position": place.position,
+        "recovered": recovered,
+        "linked": consumer.linked,
+    }
+
+
+@lru_cache(maxsize=64)
+def _intern_caps(frames: int, size: int) -> tuple[int, int]:
+    """Intern a pair of limits, so that streams share one tuple."""
+    return frames, size

@@ -1,0 +1,247 @@
+"""A stream's subscription: encoding its frames for a writer, and sharing it between streams."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from tidegate.gateway.frames import EventFrame, StreamOpening
+from tidegate.gateway.subscription.backlog import Entry
+from tidegate.gateway.subscription.delivery import (
+    Delivery,
+    DeliveryHost,
+    SubscriptionStatistics,
+    describe_start,
+)
+from tidegate.gateway.subscription.events import GatewayEvent
+from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.stream.feed import LEADING_BYTES, LEADING_FRAMES
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterable, Mapping, Sequence
+
+    from tidegate.gateway.cursor import CursorWriter
+    from tidegate.gateway.subscription.consumer import ChannelConsumer, ConsumerSource
+
+__all__ = [
+    "StreamRequest",
+    "Subscription",
+    "SubscriptionHost",
+    "SubscriptionStatistics",
+    "build_share_key",
+]
+
+_REST_BYTES: Final = 2 * 1024 * 1024
+_CHUNK_BYTES: Final = 65536
+_BATCH_FRAMES: Final = 512
+_BATCH_BYTES: Final = 32 * 1024
+
+
+class SubscriptionHost(DeliveryHost, Protocol):
+    """The node operations that a subscription uses."""
+
+    def new_stream_id(self) -> str:
+        """Generate a random stream id."""
+
+    def add(self, stream: Subscription) -> None:
+        """Register a forked stream that has already joined its channels."""
+
+    def resume(
+        self, stream: Subscription, names: Iterable[str], cursor: str, *, caps: tuple[int, int]
+    ) -> Subscription:
+        """Continue a shared stream from a cursor, without opening or replay frames."""
+
+
+class Subscription(Delivery[SubscriptionHost]):
+    """One stream's subscription, created by `Node.subscribe`. Implements `WireFeed`."""
+
+    __slots__ = ()
+
+    # -- reading ---------------------------------------------------------------------------
+
+    def take(self, max_frames: int = 64, max_bytes: int = 65536) -> list[GatewayEvent]:
+        """Dequeue available frames as events, until either limit is reached."""
+        taken: list[GatewayEvent] = []
+        size = 0
+        while len(taken) < max_frames and size < max_bytes:
+            entry = self.take_entry()
+            if entry is None:
+                break
+            frame = entry.frame
+            assert frame is not None  # noqa: S101 - guaranteed by `take_entry`
+            cursor = self.start_cursor
+            if isinstance(frame, EventFrame):
+                self._node.counts.deliveries.events += 1
+                size += frame.size
+                taken.append(GatewayEvent.of_event(frame, cursor))
+            else:
+                taken.append(GatewayEvent.of_control(frame, cursor))
+        return taken
+
+    def take_bytes(self, max_bytes: int = 65536) -> bytes:
+        """Dequeue available frames as SSE bytes, until ``max_bytes`` is reached."""
+        return b"".join([frame for frame, _ in self.take_frames(None, max_bytes)])
+
+    def take_frames(
+        self, max_frames: int | None = 64, max_bytes: int = 65536
+    ) -> list[tuple[bytes, Entry[ChannelConsumer]]]:
+        """Dequeue available SSE frames with their entries, until either limit is reached."""
+        taken: list[tuple[bytes, Entry[ChannelConsumer]]] = []
+        size = 0
+        while size < max_bytes and (max_frames is None or len(taken) < max_frames):
+            entry = self.take_entry()
+            if entry is None:
+                break
+            frame = entry.frame
+            assert frame is not None  # noqa: S101 - guaranteed by `take_entry`
+            body = frame.raw if self.raw and isinstance(frame, EventFrame) else frame.sse
+            if isinstance(frame, EventFrame) or frame.moves_cursor:
+                body = b"id: %b\n%b" % (self.cursor.encode("ascii"), body)
+            taken.append((body, entry))
+            size += len(body)
+        return taken
+
+    @property
+    def waiting_bytes(self) -> int:
+        """The size of the queued live events."""
+        return self.backlog.live_bytes
+
+    def chunk(self) -> bytes:
+        """Return the next batch of complete frames; empty if none are available."""
+        return self._chunk(_CHUNK_BYTES)
+
+    def rest(self) -> bytes:
+        """Return the final batch. A long replay is truncated and can resume from its cursor."""
+        return self._chunk(_REST_BYTES)
+
+    def _chunk(self, max_bytes: int) -> bytes:
+        batch = self.take_frames(None, max_bytes)
+        # Frames count as delivered once they are handed to the ASGI server.
+        self._node.counts.written(batch, 1)
+        return b"".join([frame for frame, _ in batch])
+
+    def frames(self) -> list[tuple[bytes, object]]:
+        """See `WireFeed.frames`. Each frame's handle is its backlog entry."""
+        return list(self.take_frames(_BATCH_FRAMES, _BATCH_BYTES))
+
+    def written(self, batch: Sequence[tuple[bytes, Any]], streams: int, ago: float = 0.0) -> None:
+        """See `WireFeed.written`."""
+        self.counts.written(batch, streams, ago)
+
+    # -- sharing between streams -----------------------------------------------------------
+
+    @property
+    def idle(self) -> bool:
+        """Whether all channels are live and no frames or cursor updates are pending."""
+        backlog = self.backlog
+        return (
+            self._opened
+            and not self._pulling
+            and not self._moved
+            and not (len(backlog) or backlog.closed or backlog.warned)
+        )
+
+    def share_key(self) -> Hashable | None:
+        """See `WireFeed.share_key`. Covers the channels in order, options and carried slots."""
+        if not self.idle:
+            return None
+        carried = tuple([slot.text for slot in self.carried])
+        return build_share_key(self.channels, self.tags, self._caps, carried, raw=self.raw)
+
+    def lead(self) -> None:
+        """See `WireFeed.lead`."""
+        self.backlog.set_caps(LEADING_FRAMES, LEADING_BYTES)
+
+    def open_shared(self) -> tuple[str, bytes, str]:
+        """Open a stream that shares this `idle` subscription.
+
+        Returns:
+            The new stream's id, its ``stream_open`` SSE frame and its start cursor.
+        """
+        cursor = self.cursor
+        if self._opening is None or self._opening[0] != cursor:
+            channels = {
+                consumer.channel.name: describe_start(consumer, consumer.place, recovered=False)
+                for consumer in self._consumers
+            }
+            # Cached, because thousands of streams start at the same cursor after a restart.
+            self._opening = cursor, StreamOpening(self._node.name, channels)
+        stream_id = self._node.new_stream_id()
+        frame = self._opening[1].sse(self.now_ms(), stream_id)
+        return stream_id, b"id: %b\n%b" % (cursor.encode("ascii"), frame), cursor
+
+    @property
+    def weight(self) -> int:
+        """The number of streams that share this subscription."""
+        return 1 + self._sharing
+
+    @property
+    def channels(self) -> tuple[ConsumerSource, ...]:
+        """The subscribed channels, in cursor order."""
+        return tuple([consumer.channel for consumer in self._consumers])
+
+    def fork(self, unsent: Sequence[Any]) -> Subscription:
+        """Create an independent subscription at this position, ignoring subscriber limits.
+
+        Args:
+            unsent: the last dequeued entries, which the new stream has yet to receive.
+        """
+        caps = self._caps
+        cursor = self._writer().copy()
+        for entry in reversed(unsent):
+            if entry.consumer is not None and entry.before is not None:
+                cursor.replace(entry.consumer.index, entry.before.slot)
+        if self._pulling:
+            # During catch-up, the slower stream reads history for itself.
+            names = [consumer.channel.name for consumer in self._consumers]
+            return self._node.resume(self, names, cursor.text(), caps=caps)
+        request = StreamRequest(
+            channels=(), tags=self.tags, raw=self.raw, max_queued=caps[0], max_queued_bytes=caps[1]
+        )
+        clone = Subscription(self._node, request, self.stream_id, quiet=True)
+        clone.carried = self.carried
+        clone._take_over(self, cursor, [*unsent, *self.backlog.entries()])
+        return clone
+
+    def _take_over(
+        self, other: Subscription, cursor: CursorWriter, waiting: list[Entry[ChannelConsumer]]
+    ) -> None:
+        """Copy the state of ``other``, rewound to before ``waiting``, and queue those entries."""
+        self._opened = True
+        self._decide()
+        self._cursor = cursor
+        consumers = dict.fromkeys(other._consumers)
+        consumers |= dict.fromkeys(
+            entry.consumer for entry in waiting if entry.consumer is not None
+        )
+        clones = {consumer: consumer.clone(self) for consumer in consumers}
+        for entry in reversed(waiting):
+            if entry.consumer is not None and entry.before is not None:
+                clones[entry.consumer].place = entry.before
+        if not other.backlog.closed:
+            self._consumers = [clones[consumer] for consumer in other._consumers]
+            self._node.add(self)
+        for entry in waiting:
+            if self.backlog.closed:
+                return
+            consumer = None if entry.consumer is None else clones[entry.consumer]
+            if consumer is not None and isinstance(entry.frame, EventFrame):
+                self.offer(consumer, entry.frame)
+                if entry.place is not None and entry.place is not entry.frame.place:
+                    self.move(consumer, entry.place)
+            else:
+                self.backlog.force(Entry(consumer, entry.frame, entry.place))
+        if other.backlog.closed:
+            self.evicted = other.evicted
+            self.backlog.close()
+
+
+def build_share_key(
+    channels: Iterable[ConsumerSource],
+    tags: Mapping[str, str] | None,
+    caps: tuple[int, int],
+    carried: tuple[str, ...] = (),
+    *,
+    raw: bool = False,
+) -> Hashable:
+    """Return a key that is equal for idle streams that will receive identical bytes."""
+    return (*channels, None if tags is None else frozenset(tags.items()), caps, carried, raw)
