@@ -61,7 +61,7 @@ class RelayStatus(msgspec.Struct, frozen=True, rename="camel"):
     cursor_lifetime: float = 0.0
 
 
-class Appender:
+class BrokerAppender:
     """Appends to one started broker.
 
     Args:

@@ -12,7 +12,7 @@ from tidegate.channel.event import encode_json
 from tidegate.channel.options import checked_integer
 from tidegate.errors import BrokerUnavailable, ConfigError, InvalidEvent
 from tidegate.gateway.access.grant import id_to_text
-from tidegate.gateway.appending import Appender, overrides
+from tidegate.gateway.appending import BrokerAppender, overrides
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.brokers.urls import broker_from_url
 from tidegate.gateway.cluster.coordinator import Coordinator, open_stores
@@ -174,7 +174,7 @@ class GatewayService:
             )
         self._entered = True
         self._pacer = Pacer()
-        self._appender = Appender(
+        self._appender = BrokerAppender(
             self._broker,
             self.namespaces,
             max_event_bytes=self._max_event_bytes,
@@ -311,7 +311,7 @@ class GatewayService:
         return results
 
     @property
-    def appender(self) -> Appender:
+    def appender(self) -> BrokerAppender:
         """Stores an outbox relay's events."""
         self._check_running()
         return self._appender

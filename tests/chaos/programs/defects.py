@@ -6,12 +6,12 @@ from unittest.mock import patch
 
 
 def disable_repair():
-    from tidegate.events.transports.outbox.relay.appender import Appender
+    from tidegate.events.transports.outbox.relay.checkpoint_sender import CheckpointSender
 
     async def resend(*args, **kwargs):
         pass
 
-    return patch.object(Appender, "_resend", resend)
+    return patch.object(CheckpointSender, "_resend", resend)
 
 
 def disable_replay():

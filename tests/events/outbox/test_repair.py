@@ -95,7 +95,7 @@ async def test_a_passing_404_does_not_let_new_events_overtake_a_repair(
 
     async def absent(source):
         monkeypatch.setattr(
-            "tidegate.events.transports.outbox.relay.appender._VERIFY_INTERVAL", 600
+            "tidegate.events.transports.outbox.relay.checkpoint_sender._VERIFY_INTERVAL", 600
         )
         reads.append(source)
         return []

@@ -32,7 +32,7 @@ from tidegate.events.declaration import RawEvent, declaration_of
 from tidegate.events.transports.base import Capabilities, rounds_by_key
 from tidegate.events.transports.relay_target import RelayTarget
 from tidegate.gateway.appending import (
-    Appender,
+    BrokerAppender,
     RelayedEvent,
     cursor_lifetime,
     overrides,
@@ -99,7 +99,7 @@ class LiveTransport(RelayTarget):
         self._url = url
         self._token = token
         self._publisher: Publisher | None = None
-        self._direct: Appender | None = None
+        self._direct: BrokerAppender | None = None
         self._http: HttpAppender | None = None
         self._connections = AsyncExitStack()
         self._remote_lifetime = 0.0
@@ -183,7 +183,7 @@ class LiveTransport(RelayTarget):
     def direct_store(self) -> object:
         """See `RelayTarget.direct_store`."""
         appender = self._appender
-        return appender.store if isinstance(appender, Appender) else None
+        return appender.store if isinstance(appender, BrokerAppender) else None
 
     @property
     def gateway_activity(self) -> Activity | None:
@@ -237,7 +237,7 @@ class LiveTransport(RelayTarget):
             publisher = Publisher(
                 broker=broker, namespaces=config.namespaces, max_event_bytes=limit, retries=False
             )
-            self._direct = Appender(
+            self._direct = BrokerAppender(
                 broker,
                 self._namespaces,
                 max_event_bytes=limit,
@@ -251,7 +251,7 @@ class LiveTransport(RelayTarget):
         self._publisher = await self._connections.enter_async_context(publisher)
 
     @property
-    def _appender(self) -> Appender | HttpAppender:
+    def _appender(self) -> BrokerAppender | HttpAppender:
         found = self._direct or self._http if self._gateway is None else self._gateway.appender
         if found is None:
             raise BusStopped

@@ -31,7 +31,7 @@ _ABSENT: Final = frozenset({301, 302, 303, 307, 308, 401, 403, 404, 405})
 
 
 class HttpAppender:
-    """An `Appender` in another process.
+    """A `BrokerAppender` in another process.
 
     Attributes:
         absent: the last response showed that the routes are missing or denied.
@@ -64,7 +64,7 @@ class HttpAppender:
             return RelayStatus()
 
     async def append(self, source: str, appends: Sequence[Append[RelayedEvent]]) -> Errors:
-        """See `Appender.append`."""
+        """See `BrokerAppender.append`."""
         send = partial(self._send, source)
         return await append_in_chunks(appends, send, _size_of, _MAX_EVENTS, _MAX_BYTES)
 

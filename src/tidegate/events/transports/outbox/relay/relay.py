@@ -21,7 +21,7 @@ from tidegate.events.transports.outbox.relay.lane import Lane
 from tidegate.events.transports.outbox.relay.lease import Lease, LeaseLost
 from tidegate.events.transports.outbox.relay.postgres import PostgresStore
 from tidegate.events.transports.outbox.relay.sender import QueueSender, Sender
-from tidegate.events.transports.outbox.relay.staging import StagingAppender
+from tidegate.events.transports.outbox.relay.staging import StagingSender
 from tidegate.events.transports.outbox.relay.store import Store
 from tidegate.events.transports.outbox.relay.wakeups import Wakeups
 from tidegate.events.transports.outbox.row import needs
@@ -138,7 +138,7 @@ class Relay(activity.Sleeper):
                     self._journals.append((journal, transport))
                     if transport.has_channels and not spare:
                         self._gateways[claim] = transport
-                sender = StagingAppender(
+                sender = StagingSender(
                     self._database,
                     claim,
                     context,

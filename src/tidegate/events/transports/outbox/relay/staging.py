@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from tidegate.backends.postgres.staging import StagingStore
-from tidegate.events.transports.outbox.relay.appender import Appender
+from tidegate.events.transports.outbox.relay.checkpoint_sender import CheckpointSender
 from tidegate.events.transports.outbox.relay.journal import JournalWrite
 from tidegate.events.transports.outbox.relay.store import MAX_BATCH_BYTES
 
@@ -25,7 +25,7 @@ _TRUSTED_SECONDS: Final = 1.25
 """Slightly longer than the pause between safety polls."""
 
 
-class StagingAppender(Appender):
+class StagingSender(CheckpointSender):
     """Defers a batch's append to the transaction that records it, if the target allows that.
 
     The journal and checkpoints are kept as usual, so relays over HTTP can take turns with this one.

@@ -44,7 +44,7 @@ _VERIFY_INTERVAL: Final = 1.0
 _REPAIR_ENTRIES: Final = 500
 
 
-class Appender(Sender):
+class CheckpointSender(Sender):
     """The sender for a `RelayTarget`.
 
     Args:
