@@ -12,7 +12,7 @@ import pytest
 from tests.chaos.gateway_chaos import KEPT, Chaos, bad_relay
 from tidegate.gateway.continuity import Chain
 from tidegate.gateway.node import local
-from tidegate.gateway.subscription.consumer import ChannelConsumer
+from tidegate.gateway.subscription.follower import ChannelFollower
 
 
 def seeds(default):
@@ -102,7 +102,7 @@ def test_a_ring_that_is_kept_after_a_resync_is_caught(seed, monkeypatch):
 
 @pytest.mark.parametrize("seed", DETECTION_SEEDS)
 def test_a_join_that_checks_nothing_is_caught(seed, monkeypatch):
-    monkeypatch.setattr(ChannelConsumer, "_next", ChannelConsumer._go_live)
+    monkeypatch.setattr(ChannelFollower, "_next", ChannelFollower._go_live)
     assert any("a silent gap" in problem for problem in caught(seed))
 
 

@@ -59,7 +59,7 @@ def test_the_newest_takes_the_place_of_the_one_that_waits():
     assert backlog.has_event(one)
     assert backlog.replace_last(one, second) is None
     assert backlog.live_bytes == 2 * SIZE + 4
-    assert one.last_entry.place is second.place
+    assert one.last_entry.location is second.location
     assert drain(backlog) == [second, foreign]
     assert counts(backlog) == (0, 0, 0)
 
@@ -84,14 +84,14 @@ def test_a_mark_never_speaks_of_what_lies_behind_a_control_frame():
     backlog, one = StreamBacklog(2, 10_000), consumer()
     first, second, third = event(), event(), event()
     backlog.push(one, first)
-    assert backlog.drop_oldest(one, second.place)
+    assert backlog.drop_oldest(one, second.location)
     backlog.force(Entry(one, "resync", None))
     backlog.push(one, second)
     backlog.push(one, third)
-    assert backlog.drop_oldest(one, event().place)
+    assert backlog.drop_oldest(one, event().location)
     entries = [backlog.pop() for _ in range(4)]
     assert [entry.frame for entry in entries] == [None, "resync", None, third]
-    assert [entry.place for entry in entries[::2]] == [first.place, second.place]
+    assert [entry.location for entry in entries[::2]] == [first.location, second.location]
 
 
 def test_dropping_for_ever_takes_no_memory():
@@ -99,7 +99,7 @@ def test_dropping_for_ever_takes_no_memory():
     for _ in range(10_000):
         frame = event()
         while backlog.push(one, frame) is not None:
-            assert backlog.drop_oldest(one, frame.place)
+            assert backlog.drop_oldest(one, frame.location)
     assert len(backlog._entries) <= 16
     assert counts(backlog)[0] == 4
     assert len(drain(backlog)) == 5
@@ -153,6 +153,6 @@ def test_a_newer_event_stands_for_one_that_was_put_back_unless_that_had_been_mis
     assert backlog.has_event(one)
     backlog.pop()
     frame = event()
-    backlog.put_back([ReplayEntry(one, frame, frame.place)])
+    backlog.put_back([ReplayEntry(one, frame, frame.location)])
     assert not backlog.has_event(one)
     assert one.last_entry.frame is frame

@@ -274,7 +274,7 @@ async def test_a_late_node_never_judges_a_cursor_before_it_is_at_the_head():
         local = h.node.channels()[0]
         from tidegate.gateway.cursor import CursorWriter
 
-        cursor = CursorWriter([local.place(positions[1], page.epoch).slot]).text()
+        cursor = CursorWriter([local.locate(positions[1], page.epoch).slot]).text()
         back = await read(h, "a", cursor=cursor)
         assert back.stream.honoured
         await back.until_types("m", "replay_complete")

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from tidegate.gateway.brokers.base import Publication, Snapshot
 from tidegate.gateway.cursor import epoch_hash, name_hash
 from tidegate.gateway.frames import (
-    ChannelPosition,
+    ChannelLocation,
     EventFrame,
     StreamOpening,
     channel_snapshot,
@@ -90,7 +90,7 @@ def test_tags_match_when_all_that_are_asked_for_are_there(asked, matches):
 
 
 def test_control_frames_have_no_id_and_name_their_channel():
-    start = ChannelPosition(PREFIX, "e", POSITION)
+    start = ChannelLocation(PREFIX, "e", POSITION)
     resync = state_resync_required(
         7, channel="room:1", reason="epoch_reset", last="", earliest=None, start=start
     )

@@ -351,7 +351,7 @@ async def test_a_client_that_is_ahead_of_its_node_in_a_new_epoch_gets_no_resync(
         await h.broker.remove_history("a")
         positions = await h.publish("a", 2, 3)
         epoch = (await h.broker.heads(["a"]))["a"].epoch
-        place = h.node.channels()[0].place(positions[1], epoch)
+        place = h.node.channels()[0].locate(positions[1], epoch)
         back = Reader(await h.joined("a", cursor=CursorWriter([place.slot]).text()))
         await back.until_types("replay_complete")
         assert back.data == []
@@ -503,7 +503,7 @@ async def test_a_stream_whose_broker_is_away_ends_and_says_when_to_come_back():
         holder = await live(h, "a")
         await h.publish("a", *range(400))
         h.broker.failures["history"] = unavailable()
-        stale = CursorWriter([h.node.channels()[0].place("0" * 15 + "1").slot]).text()
+        stale = CursorWriter([h.node.channels()[0].locate("0" * 15 + "1").slot]).text()
         stream = h.stream("a", cursor=stale)
         with pytest.raises(TimeoutError):
             await stream.joined(0.01)

@@ -247,7 +247,7 @@ async def test_a_stream_of_many_channels_holds_few_pages_however_slow_it_is_read
         while len(reader.data) < 4 * len(names):
             # As a client reads that takes one frame at a time.
             reader.frames += reader.stream.take(max_frames=1)
-            held.append(sum(m._page_bytes for m in reader.stream._consumers))
+            held.append(sum(m._page_bytes for m in reader.stream._followers))
             await asyncio.sleep(0.001)
         assert max(held) <= 4 * 1024 * 1024
         for name in names:

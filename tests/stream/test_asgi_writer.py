@@ -8,7 +8,7 @@ from tests.stream.driver import Exchange
 from tidegate.channel import Channel
 from tidegate.sse import Decoder
 from tidegate.stream.asgi_writer import AsgiWriter
-from tidegate.stream.feed import Feed
+from tidegate.stream.feed import ChannelFeed
 
 START = {"type": "http.response.start", "status": 200, "headers": []}
 
@@ -22,7 +22,7 @@ class Stream:
         self.exchange = Exchange(transport)
         self.subscription = self.channel.subscribe()
         self.delivery = AsgiWriter(
-            Feed(self.subscription),
+            ChannelFeed(self.subscription),
             self.exchange.send,
             transport=self.exchange.scope.get("extensions", {}).get("tidegate.transport"),
             name="s",
@@ -270,7 +270,7 @@ async def test_a_send_that_fails_otherwise_is_the_servers_to_hear_of():
 async def test_a_failure_of_our_own_is_told_logged_and_ends_the_stream(caplog, monkeypatch):
     async with Stream() as stream:
         await stream.idle()
-        monkeypatch.setattr(Feed, "chunk", lambda self: 1 / 0)
+        monkeypatch.setattr(ChannelFeed, "chunk", lambda self: 1 / 0)
         stream.channel.publish("a")
         await stream.ended()
         (event,) = Decoder().feed(stream.exchange.body)

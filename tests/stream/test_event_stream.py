@@ -30,7 +30,7 @@ from tidegate.channel import Channel
 from tidegate.sse import Decoder
 from tidegate.stream import STATE_KEY, Drain, EventStream
 from tidegate.stream.detach import DetachedSocket
-from tidegate.stream.feed import Feed
+from tidegate.stream.feed import ChannelFeed
 from tidegate.stream.opening import Opened, OpeningDenied, OpeningRefused
 from tidegate.stream.transport import transport_of
 
@@ -383,7 +383,9 @@ class Wires:
         if self.error is not None:
             subscription.abort()
             raise self.error
-        return Opened(feed=Feed(subscription), stream_id="s1", headers={"last-event-id": "x"})
+        return Opened(
+            feed=ChannelFeed(subscription), stream_id="s1", headers={"last-event-id": "x"}
+        )
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from tidegate.channel import Channel
 from tidegate.sse import Decoder
-from tidegate.stream.feed import Feed
+from tidegate.stream.feed import ChannelFeed
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def feed_of():
 
     def make(subscription, *args):
         subscriptions.append(subscription)
-        return Feed(subscription, *args)
+        return ChannelFeed(subscription, *args)
 
     yield make
     for subscription in subscriptions:
@@ -90,7 +90,7 @@ def test_frames_that_were_put_back_come_again_byte_for_byte(sent, replayed, live
     channel = Channel("c", epoch="e", max_queued=8, clock=lambda: 1.0)
     for _ in range(replayed):
         channel.publish("old")
-    whole, torn = (Feed(channel.subscribe(last_event_id=0)) for _ in range(2))
+    whole, torn = (ChannelFeed(channel.subscribe(last_event_id=0)) for _ in range(2))
     for _ in range(live):
         channel.publish("new")
     received = b""

@@ -115,25 +115,25 @@ class CursorWriter:
 class ParsedCursor:
     """A client's cursor with a valid checksum and ``count`` slots."""
 
-    __slots__ = ("_places", "count")
+    __slots__ = ("_locations", "count")
 
     def __init__(self, slots: Sequence[str]) -> None:
         self.count = len(slots)
-        self._places: dict[str, list[tuple[str, str]]] = {}
+        self._locations: dict[str, list[tuple[str, str]]] = {}
         for slot in slots:
             position = slot[2 * HASH_LENGTH :]
-            place = (
+            location = (
                 slot[HASH_LENGTH : 2 * HASH_LENGTH],
                 NONE if position == ZERO else position,
             )
-            self._places.setdefault(slot[:HASH_LENGTH], []).append(place)
+            self._locations.setdefault(slot[:HASH_LENGTH], []).append(location)
 
     def find(self, name: str) -> list[tuple[str, str]]:
         """Return a channel's candidate pairs of `epoch_hash` and position ("" if none).
 
         There are several only if name hashes collide; at most one then belongs to the channel.
         """
-        return list(self._places.get(name_hash(name), ()))
+        return list(self._locations.get(name_hash(name), ()))
 
 
 def parse_cursor(text: object) -> ParsedCursor | None:

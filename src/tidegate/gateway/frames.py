@@ -39,7 +39,7 @@ _UNSET: Final[Any] = None
 """The default of fields that ``__post_init__`` computes."""
 
 
-class ChannelPosition(msgspec.Struct, eq=False, gc=False):
+class ChannelLocation(msgspec.Struct, eq=False, gc=False):
     """An epoch and position with their cursor ``slot``. Immutable and shared.
 
     Args:
@@ -57,7 +57,7 @@ class ChannelPosition(msgspec.Struct, eq=False, gc=False):
         self.slot = Slot(self.prefix + (self.position or ZERO))
 
     def __repr__(self) -> str:
-        return f"ChannelPosition({self.epoch!r}, {self.position!r})"
+        return f"ChannelLocation({self.epoch!r}, {self.position!r})"
 
 
 def event_envelope(channel: str, event: Publication) -> bytes:
@@ -74,7 +74,7 @@ def event_envelope(channel: str, event: Publication) -> bytes:
 class EventFrame(msgspec.Struct, eq=False, gc=False):
     """An event shared by all streams of a node and encoded at most once per format.
 
-    ``prefix`` is as in `ChannelPosition`. ``place`` is a stream's position after this event.
+    ``prefix`` is as in `ChannelLocation`. ``location`` is a stream's position after this event.
     Rings hold millions of frames, so the garbage collector must not track them or their parts.
     """
 
@@ -85,7 +85,7 @@ class EventFrame(msgspec.Struct, eq=False, gc=False):
     prev: str = _UNSET
     epoch: str = _UNSET
     tags: Mapping[str, str] | None = None
-    place: ChannelPosition = _UNSET
+    location: ChannelLocation = _UNSET
     _sse: bytes | None = None
     _raw: bytes | None = None
 
@@ -95,7 +95,7 @@ class EventFrame(msgspec.Struct, eq=False, gc=False):
         self.prev = publication.prev
         self.epoch = publication.epoch
         self.tags = publication.tags
-        self.place = ChannelPosition(self.prefix, publication.epoch, publication.position)
+        self.location = ChannelLocation(self.prefix, publication.epoch, publication.position)
 
     @property
     def size(self) -> int:
@@ -208,7 +208,7 @@ def state_resync_required(
     reason: ResyncReason,
     last: str,
     earliest: str | None,
-    start: ChannelPosition,
+    start: ChannelLocation,
 ) -> ControlFrame:
     """Build the frame that reports an unrecoverable gap in a channel.
 

@@ -1,6 +1,6 @@
 """Polls: streams that return what a cursor has missed, and end.
 
-A poll runs the consumers of an ordinary stream, so it sends the same frames under the same
+A poll runs the followers of an ordinary stream, so it sends the same frames under the same
 continuity rule. Its channels are private copies that start at the broker's heads. They have no
 broker subscription, and the node's hub and stream registry never see them.
 """
@@ -16,7 +16,7 @@ from tidegate.errors import StreamDenied
 from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash, parse_cursor
 from tidegate.gateway.frames import ControlFrame, replay_complete
 from tidegate.gateway.node.local import UNKNOWN_EPOCH, LocalChannel
-from tidegate.gateway.subscription.consumer import ChannelConsumer, StartMode
+from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
 from tidegate.gateway.subscription.subscription import Subscription
 
 if TYPE_CHECKING:
@@ -51,10 +51,10 @@ class _PolledChannel(LocalChannel):
         """False, because the ring holds nothing from before the poll."""
         return False
 
-    def leave(self, consumer: ChannelConsumer) -> None:
-        """Cancel the reads of the only consumer."""
-        self.stop_waiting(consumer)
-        self._remove(consumer)
+    def leave(self, follower: ChannelFollower) -> None:
+        """Cancel the reads of the only follower."""
+        self.stop_waiting(follower)
+        self._remove(follower)
         self.abandon()
 
     async def _history(self, **bounds: Any) -> HistoryPage:
@@ -132,7 +132,7 @@ def _encode_heads(heads: dict[str, Head]) -> str:
 
 
 def _encode_quiet_poll(node: Node, heads: dict[str, Head], cursor: str) -> bytes:
-    """Return what consumers would for a cursor at the heads, at a fraction of their cost."""
+    """Return what followers would for a cursor at the heads, at a fraction of their cost."""
     now = node.now_ms()
     starts = {
         name: {
@@ -162,15 +162,17 @@ def _start_poll(
     # As in a stream, the cursor keeps a denied channel's position, unless its hash is ambiguous.
     taken = set(map(name_hash, heads)) if denied else set()
     carried = {hashed: find(name) for name in denied if (hashed := name_hash(name)) not in taken}
-    poll.carried = [make_slot(hashed, *place) for hashed in carried for place in carried[hashed]]
-    consumers = []
+    poll.carried = [
+        make_slot(hashed, *location) for hashed in carried for location in carried[hashed]
+    ]
+    followers = []
     for index, (name, head) in enumerate(heads.items()):
         channel = _PolledChannel(name, node.namespaces.of(name), node, time.monotonic)
         channel.ready(head)
-        places = find(name)
-        mode = StartMode.INVALID if invalid else StartMode.RESUME if places else StartMode.LIVE
-        consumers.append(ChannelConsumer(poll, channel, index, mode, candidates=places))
-    poll.begin(consumers, honoured=False)
-    for consumer in consumers:
-        consumer.channel.join(consumer)
+        locations = find(name)
+        mode = StartMode.INVALID if invalid else StartMode.RESUME if locations else StartMode.LIVE
+        followers.append(ChannelFollower(poll, channel, index, mode, candidates=locations))
+    poll.begin(followers, honoured=False)
+    for follower in followers:
+        follower.channel.join(follower)
     return poll

@@ -128,7 +128,7 @@ def adapt_closing(feed: ReadFeed | None, frame: bytes) -> bytes:
     return frame if adapt is None else adapt(frame)
 
 
-class Feed:
+class ChannelFeed:
     """Adapts a channel subscription to `WireFeed`, and aborts it when the stream must end.
 
     Args:
@@ -260,11 +260,11 @@ class Feed:
         """See `ChannelSubscription.share`."""
         self._subscription.share(streams)
 
-    def fork(self, unsent: Sequence[object]) -> Feed:
+    def fork(self, unsent: Sequence[object]) -> ChannelFeed:
         """See `WireFeed.fork`."""
         events = cast("list[ChannelEvent]", list(unsent))
         twin = self._subscription.fork(events, *self._caps)
-        return Feed(twin, self._prefix, self._deliveries, raw=self._raw)
+        return ChannelFeed(twin, self._prefix, self._deliveries, raw=self._raw)
 
     def rest(self) -> bytes:
         """Return the whole backlog, which its limits keep bounded."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol, cast, runtime_checkable
 
 from tidegate.errors import SubscriberLimitExceeded
 from tidegate.stream.cursor import is_epoch
-from tidegate.stream.feed import Feed
+from tidegate.stream.feed import ChannelFeed
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -198,7 +198,7 @@ class ChannelOpener:
             raise OpeningRefused("subscriber_limit", str(limit)) from None
         subscription.allow_bursts()
         prefix = self._prefix.encode("ascii")
-        opened = Opened(feed=Feed(subscription, prefix, self._deliveries, raw=self._raw))
+        opened = Opened(feed=ChannelFeed(subscription, prefix, self._deliveries, raw=self._raw))
         if self._cursor.last_event_id is None:
             # Send the start position, so that a client that is disconnected before its first event
             # can resume without a gap.

@@ -15,12 +15,12 @@ def disable_repair():
 
 
 def disable_replay():
-    from tidegate.gateway.subscription.consumer import ChannelConsumer
+    from tidegate.gateway.subscription.follower import ChannelFollower
 
-    def resume(consumer):
-        consumer._start_with_resync("history_rewound", consumer.channel.unknown_place())
+    def resume(follower):
+        follower._start_with_resync("history_rewound", follower.channel.unknown_location())
 
-    return patch.object(ChannelConsumer, "_resume", resume)
+    return patch.object(ChannelFollower, "_resume", resume)
 
 
 def disable_continuity_check():

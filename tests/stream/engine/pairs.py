@@ -13,7 +13,7 @@ from tidegate.sse import Decoder
 from tidegate.stream.detach import DetachedSocket
 from tidegate.stream.engine import _writes
 from tidegate.stream.engine.writes import write_each_in_python
-from tidegate.stream.feed import Feed
+from tidegate.stream.feed import ChannelFeed
 
 if TYPE_CHECKING:
     from tidegate.stream.engine import Engine
@@ -80,7 +80,7 @@ def dechunked(raw):
 
 
 def feed_of(channel, **options):
-    return Feed(channel.subscribe(**options))
+    return ChannelFeed(channel.subscribe(**options))
 
 
 @contextmanager

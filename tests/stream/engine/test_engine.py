@@ -11,7 +11,7 @@ from tests.eager import eager_task_factory
 from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of, feed_of, filled
 from tidegate.stream.engine import Engine, engine_of_loop
-from tidegate.stream.feed import Feed
+from tidegate.stream.feed import ChannelFeed
 
 
 async def test_an_engine_without_streams_holds_no_descriptor_and_no_timer():
@@ -25,12 +25,12 @@ async def test_an_engine_without_streams_holds_no_descriptor_and_no_timer():
         assert engine._timer is None
 
 
-class Broken(Feed):
+class Broken(ChannelFeed):
     def frames(self):
         raise RuntimeError("broken")
 
 
-class BreaksLater(Feed):
+class BreaksLater(ChannelFeed):
     broken = False
 
     def frames(self):

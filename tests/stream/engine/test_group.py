@@ -9,7 +9,7 @@ import pytest
 from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of, feed_of, filled, turns_until
 from tidegate.stream.engine import Engine, connection, group, writes
-from tidegate.stream.feed import Feed
+from tidegate.stream.feed import ChannelFeed
 
 
 @pytest.fixture
@@ -328,7 +328,7 @@ async def test_no_slice_of_a_sweep_is_longer_than_two_milliseconds(
     start, spent = engine.now(), 0.0
     engine.now = lambda: start + spent
 
-    class Encoding(Feed):
+    class Encoding(ChannelFeed):
         def frames(self):
             nonlocal spent
             pieces = super().frames()

@@ -130,7 +130,7 @@ class Hub:
             return
         for name, channel in batch.items():
             channel.ready(heads[name])
-            if not channel.consumers:
+            if not channel.followers:
                 self.vacated(channel)
 
     def _fail_batch(self, batch: dict[str, LocalChannel], error: Exception) -> None:
@@ -163,7 +163,7 @@ class Hub:
                 break
             del self._vacated[channel]
             busy = channel.phase is Phase.SUBSCRIBING or channel in self._unsubscribing
-            if not channel.consumers and not busy:
+            if not channel.followers and not busy:
                 channel.phase = Phase.LEAVING
                 leaving.append(channel)
         for start in range(0, len(leaving), BATCH):
@@ -182,7 +182,7 @@ class Hub:
         finally:
             self._unsubscribing.difference_update(channels)
         for channel in channels:
-            if channel.consumers:
+            if channel.followers:
                 # A stream joined during the unsubscribe.
                 channel.phase = Phase.SUBSCRIBING
                 self._wanted[channel.name] = channel

@@ -1,4 +1,4 @@
-"""One channel on this node: its ring buffer, consumers and history reader.
+"""One channel on this node: its ring buffer, followers and history reader.
 
 All of a channel's events enter here. Continuity is checked once for all subscribers, and gaps are
 filled from history. Everything runs synchronously on the event loop, except the fetch tasks, which
@@ -18,10 +18,10 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.continuity import Chain, Link, classify_gap
 from tidegate.gateway.cursor import HASH_LENGTH, epoch_hash, name_hash
-from tidegate.gateway.frames import ChannelPosition, EventFrame
+from tidegate.gateway.frames import ChannelLocation, EventFrame
 from tidegate.gateway.gaps import GAP
 from tidegate.gateway.node.page_cache import PageCache
-from tidegate.gateway.subscription.consumer import PendingRead
+from tidegate.gateway.subscription.follower import PendingRead
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import ResyncReason
     from tidegate.gateway.brokers.base import Broker, HistoryPage, Publication, Snapshot
     from tidegate.gateway.namespaces import Namespace
-    from tidegate.gateway.subscription.consumer import ChannelConsumer
     from tidegate.gateway.subscription.counts import NodeCounts
+    from tidegate.gateway.subscription.follower import ChannelFollower
 
 
 _log = logging.getLogger("tidegate.gateway")
@@ -88,14 +88,14 @@ class LocalChannel:
 
     Attributes:
         chain: the ring buffer of recent events. Its head is this node's position.
-        sharing: additional streams that share a consumer through a socket group.
+        sharing: additional streams that share a follower through a socket group.
         verified: the monotonic time at which the head last matched the broker's.
         vacated_at: the monotonic time at which the last stream left.
     """
 
     __slots__ = (
         "__weakref__",
-        "_consumers",
+        "_followers",
         "_healing",
         "_host",
         "_last_read",
@@ -127,7 +127,7 @@ class LocalChannel:
         self.options = options
         self.chain: Chain[EventFrame] = Chain(RING_EVENTS, RING_BYTES)
         # Most per-user channels have one stream, and a tuple is a quarter of a dict's size.
-        self._consumers: dict[ChannelConsumer, None] | tuple[ChannelConsumer, ...] = ()
+        self._followers: dict[ChannelFollower, None] | tuple[ChannelFollower, ...] = ()
         self.phase = Phase.SUBSCRIBING
         self.sharing = 0
         self.verified = 0.0
@@ -138,7 +138,7 @@ class LocalChannel:
         self._prefix_epoch = ""
         self._unlinked: Sequence[Publication] = ()
         self._stale = False
-        self._waiting: dict[PendingRead, dict[ChannelConsumer, None]] = {}
+        self._waiting: dict[PendingRead, dict[ChannelFollower, None]] = {}
         self._turn = 0
         self._oldest_first = False
         self._reader: asyncio.Task[None] | None = None
@@ -176,23 +176,23 @@ class LocalChannel:
         """The hash of the current epoch, as used in cursors."""
         return self._prefix_of(self.chain.epoch)[HASH_LENGTH:]
 
-    def place(self, position: str, epoch: str | None = None) -> ChannelPosition:
+    def locate(self, position: str, epoch: str | None = None) -> ChannelLocation:
         """Build a position, by default in the current epoch."""
         if epoch is None:
             epoch = self.chain.epoch
-        return ChannelPosition(self._prefix_of(epoch), epoch, position)
+        return ChannelLocation(self._prefix_of(epoch), epoch, position)
 
-    def head_place(self) -> ChannelPosition:
+    def head_location(self) -> ChannelLocation:
         """Return the position of the ring's head."""
-        return self.place(self.chain.head)
+        return self.locate(self.chain.head)
 
-    def foreign_place(self, epoch_hash: str, position: str) -> ChannelPosition:
+    def foreign_location(self, epoch_hash: str, position: str) -> ChannelLocation:
         """Build a position in an epoch known only by its hash."""
-        return ChannelPosition(self._prefix[:HASH_LENGTH] + epoch_hash, "", position)
+        return ChannelLocation(self._prefix[:HASH_LENGTH] + epoch_hash, "", position)
 
-    def unknown_place(self) -> ChannelPosition:
+    def unknown_location(self) -> ChannelLocation:
         """Build a position that causes a resync when a client resumes from it."""
-        return self.foreign_place(UNKNOWN_EPOCH, "")
+        return self.foreign_location(UNKNOWN_EPOCH, "")
 
     def _prefix_of(self, epoch: str) -> str:
         if self._prefix_epoch != epoch:
@@ -200,50 +200,50 @@ class LocalChannel:
             self._prefix_epoch = epoch
         return self._prefix
 
-    # -- consumers -------------------------------------------------------------------------
+    # -- followers -------------------------------------------------------------------------
 
     @property
-    def consumers(self) -> Collection[ChannelConsumer]:
-        """The channel's consumers. Events are pushed to those that are live."""
-        return self._consumers
+    def followers(self) -> Collection[ChannelFollower]:
+        """The channel's followers. Events are pushed to those that are live."""
+        return self._followers
 
-    def add(self, consumer: ChannelConsumer) -> None:
-        """Register a consumer without resolving its start position."""
-        if not self._consumers:
-            self._consumers = (consumer,)
+    def add(self, follower: ChannelFollower) -> None:
+        """Register a follower without resolving its start position."""
+        if not self._followers:
+            self._followers = (follower,)
             return
-        if isinstance(self._consumers, tuple):
-            self._consumers = dict.fromkeys(self._consumers)
-        self._consumers[consumer] = None
+        if isinstance(self._followers, tuple):
+            self._followers = dict.fromkeys(self._followers)
+        self._followers[follower] = None
 
-    def _remove(self, consumer: ChannelConsumer) -> bool:
-        if consumer not in self._consumers:
+    def _remove(self, follower: ChannelFollower) -> bool:
+        if follower not in self._followers:
             return False
-        if isinstance(self._consumers, dict):
-            del self._consumers[consumer]
-        if isinstance(self._consumers, tuple) or not self._consumers:
-            self._consumers = ()
+        if isinstance(self._followers, dict):
+            del self._followers[follower]
+        if isinstance(self._followers, tuple) or not self._followers:
+            self._followers = ()
         return True
 
     @property
     def streams(self) -> int:
         """The number of subscribed streams."""
-        return len(self.consumers) + self.sharing
+        return len(self.followers) + self.sharing
 
-    def join(self, consumer: ChannelConsumer) -> None:
-        """Register a consumer and start it once the broker subscription is ready."""
-        self.add(consumer)
+    def join(self, follower: ChannelFollower) -> None:
+        """Register a follower and start it once the broker subscription is ready."""
+        self.add(follower)
         if self.phase is Phase.READY:
-            consumer.begin()
+            follower.begin()
 
-    def leave(self, consumer: ChannelConsumer) -> None:
-        """Remove a consumer."""
-        self.stop_waiting(consumer)
-        if self._remove(consumer) and not self._consumers:
+    def leave(self, follower: ChannelFollower) -> None:
+        """Remove a follower."""
+        self.stop_waiting(follower)
+        if self._remove(follower) and not self._followers:
             self._host.vacated(self)
 
     def ready(self, head: Head) -> None:
-        """Record the head of a confirmed broker subscription and start the waiting consumers."""
+        """Record the head of a confirmed broker subscription and start the waiting followers."""
         self.phase = Phase.READY
         self.verified = self._monotonic()
         self.chain.reset(head)
@@ -251,13 +251,13 @@ class LocalChannel:
         self._offer_unlinked()
         if self._stale:
             self._start_reader()
-        for consumer in list(self.consumers):
-            consumer.begin()
+        for follower in list(self.followers):
+            follower.begin()
 
     def failed(self, error: Exception) -> None:
         """Fail all streams that are waiting for the broker subscription."""
-        for consumer in list(self.consumers):
-            consumer.subscription.fail_join(error)
+        for follower in list(self.followers):
+            follower.subscription.fail_join(error)
 
     def abandon(self) -> None:
         """Release the buffers and cancel the tasks of an unsubscribed channel."""
@@ -312,14 +312,14 @@ class LocalChannel:
         if self.phase is Phase.READY:
             self._switch_all_to_pull()
 
-    def _switch_all_to_pull(self, after: ChannelPosition | None = None) -> None:
-        """Switch all live consumers to pull mode, by default at the head.
+    def _switch_all_to_pull(self, after: ChannelLocation | None = None) -> None:
+        """Switch all live followers to pull mode, by default at the head.
 
         Pushing a healed gap or a large batch would evict clients that are not slow.
         """
-        place = after or self.head_place()
-        for consumer in tuple(self.consumers):
-            consumer.switch_to_pull(place)
+        location = after or self.head_location()
+        for follower in tuple(self.followers):
+            follower.switch_to_pull(location)
 
     def _ingest(self, publication: Publication) -> bool:
         """Append and broadcast an event if it is new. Return false if it does not link."""
@@ -333,11 +333,11 @@ class LocalChannel:
             self.verified = self._monotonic()
             if frame.publication.type == GAP:
                 # Pull mode turns the mark into a resync, which no filter or slow policy drops.
-                self._switch_all_to_pull(self.place(frame.prev))
-            # Copy, because an eviction removes its consumer during the loop.
-            for consumer in tuple(self.consumers):
-                if consumer.live:
-                    consumer.subscription.offer(consumer, frame)
+                self._switch_all_to_pull(self.locate(frame.prev))
+            # Copy, because an eviction removes its follower during the loop.
+            for follower in tuple(self.followers):
+                if follower.live:
+                    follower.subscription.offer(follower, frame)
             if not before:
                 history_budget.track(self)
             history_budget.charge(_COPIES * (self.chain.bytes - before))
@@ -358,20 +358,20 @@ class LocalChannel:
     def _resync(
         self, reason: ResyncReason, head: Head, new_events: Sequence[Publication] = ()
     ) -> None:
-        """Report an unrecoverable gap and restart live consumers at ``head``.
+        """Report an unrecoverable gap and restart live followers at ``head``.
 
         ``new_events`` follow ``head`` and have not been delivered on this node.
         """
         last = self.chain.head
         self.chain.reset(head)
         self._pages = None
-        place = self.head_place()
+        location = self.head_location()
         earliest = new_events[0].position if new_events else None
-        live = sum(consumer.live for consumer in self.consumers)
+        live = sum(follower.live for follower in self.followers)
         _log.info("channel %s: resync of %d streams: %s", self.name, live, reason)
-        for consumer in tuple(self.consumers):
-            if consumer.live:
-                consumer.resync_live(reason, last, place, earliest)
+        for follower in tuple(self.followers):
+            if follower.live:
+                follower.resync_live(reason, last, location, earliest)
         if len(new_events) > BURST:
             self._switch_all_to_pull()
         for publication in new_events:
@@ -384,16 +384,16 @@ class LocalChannel:
 
     # -- pending reads ---------------------------------------------------------------------
 
-    def wait(self, consumer: ChannelConsumer) -> None:
-        """Queue a consumer's pending read."""
-        assert consumer.pending_read is not None  # noqa: S101 - set by the caller
-        self._waiting.setdefault(consumer.pending_read, {})[consumer] = None
-        if consumer.pending_read is PendingRead.SNAPSHOT:
+    def wait(self, follower: ChannelFollower) -> None:
+        """Queue a follower's pending read."""
+        assert follower.pending_read is not None  # noqa: S101 - set by the caller
+        self._waiting.setdefault(follower.pending_read, {})[follower] = None
+        if follower.pending_read is PendingRead.SNAPSHOT:
             if self._snapshots is None:
                 name = f"snapshot of {self.name}"
                 self._snapshots = self._host.start_task(self._fetch_snapshots, name)
         else:
-            if consumer.catching_up and self._wake_reader is not None:
+            if follower.catching_up and self._wake_reader is not None:
                 self._wake_reader.set()
             self._start_reader()
 
@@ -416,14 +416,14 @@ class LocalChannel:
             self._pages = None
         return self._pages is None
 
-    def stop_waiting(self, consumer: ChannelConsumer) -> None:
-        """Remove a consumer from the read queues."""
+    def stop_waiting(self, follower: ChannelFollower) -> None:
+        """Remove a follower from the read queues."""
         for pending_read, waiting in tuple(self._waiting.items()):
-            waiting.pop(consumer, None)
+            waiting.pop(follower, None)
             if not waiting:
                 del self._waiting[pending_read]
 
-    def _waiting_for(self, pending_read: PendingRead) -> list[ChannelConsumer]:
+    def _waiting_for(self, pending_read: PendingRead) -> list[ChannelFollower]:
         return list(self._waiting.get(pending_read, ()))
 
     def _start_reader(self) -> None:
@@ -535,9 +535,9 @@ class LocalChannel:
             self.counts.gaps_healed += 1
         self.verified = self._monotonic()
         self._offer_unlinked()
-        for number, consumer in enumerate(waiting):
-            if consumer.pending_read is PendingRead.FRESH:
-                consumer.on_refreshed()
+        for number, follower in enumerate(waiting):
+            if follower.pending_read is PendingRead.FRESH:
+                follower.on_refreshed()
             if number % _YIELD_EVERY == _YIELD_EVERY - 1:
                 await asyncio.sleep(0)
 
@@ -601,10 +601,10 @@ class LocalChannel:
         return None
 
     async def _read_page(self) -> None:
-        """Serve lagging consumers with one shared page.
+        """Serve lagging followers with one shared page.
 
-        Reads alternate between the oldest position and the longest-waiting consumer's. Otherwise a
-        steady flow of reconnects would starve consumers that are further ahead.
+        Reads alternate between the oldest position and the longest-waiting follower's. Otherwise a
+        steady flow of reconnects would starve followers that are further ahead.
         """
         waiting = self._waiting_for(PendingRead.PAGE)
         beginners = self._waiting_for(PendingRead.BEGINNING)
@@ -612,17 +612,17 @@ class LocalChannel:
         self._oldest_first = not self._oldest_first
         if not beginners or (waiting and not self._oldest_first):
             beginners = []
-            places = (consumer.read_position() for consumer in waiting)
-            # Any page tells consumers in another epoch that it has changed.
-            here = [position for epoch, position in places if epoch == self.chain.epoch]
+            locations = (follower.read_position() for follower in waiting)
+            # Any page tells followers in another epoch that it has changed.
+            here = [position for epoch, position in locations if epoch == self.chain.epoch]
             first = min(here, default=None) if self._oldest_first else next(iter(here), None)
             after = self.chain.head if first is None else first
             # A page cannot serve positions before its start.
             waiting = [
-                consumer
-                for consumer in waiting
-                if consumer.read_position()[0] != self.chain.epoch
-                or consumer.read_position()[1] >= after
+                follower
+                for follower in waiting
+                if follower.read_position()[0] != self.chain.epoch
+                or follower.read_position()[1] >= after
             ]
         generation = self.chain.generation
         page = await self._history(after=after)
@@ -630,19 +630,19 @@ class LocalChannel:
             return
         frames = self._frames(page.publications)
         self._extend_by(page, frames)
-        if len(self.consumers) > 1 and (page.epoch, generation) == (
+        if len(self.followers) > 1 and (page.epoch, generation) == (
             self.chain.epoch,
             self.chain.generation,
         ):
             self._cache_page(frames)
-        for consumer in beginners:
-            if consumer.pending_read is PendingRead.BEGINNING:
-                consumer.on_first_page(page, frames)
-        for number, consumer in enumerate(waiting):
-            if consumer.pending_read is PendingRead.PAGE:
-                consumer.on_page(page, frames)
+        for follower in beginners:
+            if follower.pending_read is PendingRead.BEGINNING:
+                follower.on_first_page(page, frames)
+        for number, follower in enumerate(waiting):
+            if follower.pending_read is PendingRead.PAGE:
+                follower.on_page(page, frames)
             if number % _YIELD_EVERY == _YIELD_EVERY - 1:
-                # Each consumer now has data to write. Without yielding, thousands of reconnects
+                # Each follower now has data to write. Without yielding, thousands of reconnects
                 # would block the loop for seconds.
                 await asyncio.sleep(0)
 
@@ -652,7 +652,7 @@ class LocalChannel:
         Beyond the first page, only positions are kept, as starting points.
         """
         waiting = self._waiting_for(PendingRead.TAIL)
-        count = max(consumer.count for consumer in waiting)
+        count = max(follower.count for follower in waiting)
         page = await self._history(limit=count, newest_first=True)
         prevs = [publication.prev for publication in page.publications]
         last = page
@@ -666,9 +666,9 @@ class LocalChannel:
         if self.phase is not Phase.READY:
             return
         frames = self._frames(page.publications)[::-1]
-        for consumer in waiting:
-            if consumer.pending_read is PendingRead.TAIL:
-                consumer.on_tail(page, frames, prevs)
+        for follower in waiting:
+            if follower.pending_read is PendingRead.TAIL:
+                follower.on_tail(page, frames, prevs)
 
     async def _pause(self, seconds: float) -> None:
         """Wait until ``seconds`` after the last read."""
@@ -711,7 +711,7 @@ class LocalChannel:
     # -- snapshots -------------------------------------------------------------------------------
 
     async def _fetch_snapshots(self) -> None:
-        """Fetch one snapshot for all waiting consumers, repeating until none are left."""
+        """Fetch one snapshot for all waiting followers, repeating until none are left."""
         try:
             while waiting := self._waiting_for(PendingRead.SNAPSHOT):
                 snapshot = None
@@ -724,12 +724,12 @@ class LocalChannel:
                 if snapshot is not None:
                     # Also serve later arrivals, unless they are already past the snapshot.
                     later = [
-                        (consumer, *consumer.read_position())
-                        for consumer in self._waiting_for(PendingRead.SNAPSHOT)
+                        (follower, *follower.read_position())
+                        for follower in self._waiting_for(PendingRead.SNAPSHOT)
                     ]
                     reached = [
-                        consumer
-                        for consumer, epoch, position in later
+                        follower
+                        for follower, epoch, position in later
                         if epoch == snapshot.epoch and position <= snapshot.position
                     ]
                     self._deliver_snapshot(reached, snapshot)
@@ -737,13 +737,13 @@ class LocalChannel:
             self._snapshots = None
 
     def _deliver_snapshot(
-        self, consumers: Iterable[ChannelConsumer], snapshot: Snapshot | None
+        self, followers: Iterable[ChannelFollower], snapshot: Snapshot | None
     ) -> None:
-        for consumer in consumers:
-            if consumer.pending_read is not PendingRead.SNAPSHOT:
+        for follower in followers:
+            if follower.pending_read is not PendingRead.SNAPSHOT:
                 continue
             try:
-                consumer.on_snapshot(snapshot)
+                follower.on_snapshot(snapshot)
             except Exception:  # noqa: BLE001 - the others still wait
                 _log.exception("channel %s: cannot deliver the snapshot", self.name)
 

@@ -23,8 +23,8 @@ from tidegate.gateway.node.idle import IdleChannels
 from tidegate.gateway.node.local import BURST, CALL_SECONDS, UNKNOWN_EPOCH, Phase
 from tidegate.gateway.node.losses import LossMonitor
 from tidegate.gateway.node.snapshots import fetch_snapshot
-from tidegate.gateway.subscription.consumer import ChannelConsumer, StartMode
 from tidegate.gateway.subscription.counts import NodeCounts
+from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
 from tidegate.gateway.subscription.subscription import StreamRequest, Subscription
 from tidegate.health import Health, Problems, RecentError, describe_problem
 from tidegate.tasks import is_periodic, on_the_second, wait_for_event
@@ -318,24 +318,24 @@ class Node:
         if request.denied:
             stream.denied = request.denied
         cursor = None if request.cursor is None else parse_cursor(request.cursor)
-        consumers: list[ChannelConsumer] = []
+        followers: list[ChannelFollower] = []
         known = 0
         for name in request.channels:
             channel = self._admit_channel(name, stream)
             if channel is None:
                 continue
-            consumer, has_slot = self._create_consumer(
-                stream, channel, len(consumers), request, cursor
+            follower, has_slot = self._create_follower(
+                stream, channel, len(followers), request, cursor
             )
             known += has_slot
-            consumers.append(consumer)
+            followers.append(follower)
         if request.cursor is not None:
-            stream.carried = _carry_denied_slots(stream.denied, consumers, cursor)
-        honoured = cursor is not None and known == len(consumers) == cursor.count
+            stream.carried = _carry_denied_slots(stream.denied, followers, cursor)
+        honoured = cursor is not None and known == len(followers) == cursor.count
         self._streams[stream] = None
-        stream.begin(consumers, honoured=honoured)
-        for consumer in consumers:
-            consumer.channel.join(consumer)
+        stream.begin(followers, honoured=honoured)
+        for follower in followers:
+            follower.channel.join(follower)
         if stream.undecided:
             self._joining[stream] = self._monotonic() + CALL_SECONDS
         self._hub.subscribe_soon()
@@ -354,27 +354,27 @@ class Node:
             return None
         return channel
 
-    def _create_consumer(
+    def _create_follower(
         self,
         stream: Subscription,
         channel: LocalChannel,
         index: int,
         request: StreamRequest,
         cursor: ParsedCursor | None,
-    ) -> tuple[ChannelConsumer, bool]:
+    ) -> tuple[ChannelFollower, bool]:
         if request.cursor is not None:
             if cursor is None:
-                return ChannelConsumer(stream, channel, index, StartMode.INVALID), False
+                return ChannelFollower(stream, channel, index, StartMode.INVALID), False
             candidates = cursor.find(channel.name)
             if candidates:
-                return ChannelConsumer(
+                return ChannelFollower(
                     stream, channel, index, StartMode.RESUME, candidates=candidates
                 ), True
         if request.from_beginning:
             start_mode = StartMode.BEGINNING
         else:
             start_mode = StartMode.LIVE if request.tail is None else StartMode.TAIL
-        return ChannelConsumer(stream, channel, index, start_mode, count=request.tail or 0), False
+        return ChannelFollower(stream, channel, index, start_mode, count=request.tail or 0), False
 
     def add(self, stream: Subscription) -> None:
         """Register a forked stream that has already joined its channels."""
@@ -398,17 +398,17 @@ class Node:
         parsed = parse_cursor(cursor)
         clone = Subscription(self, request, stream.stream_id, quiet=True)
         clone.carried = stream.carried
-        consumers: list[ChannelConsumer] = []
+        followers: list[ChannelFollower] = []
         for name in names:
-            consumer, _ = self._create_consumer(
-                clone, self._hub.channel(name), len(consumers), request, parsed
+            follower, _ = self._create_follower(
+                clone, self._hub.channel(name), len(followers), request, parsed
             )
-            consumer.omit_replay_complete()
-            consumers.append(consumer)
+            follower.omit_replay_complete()
+            followers.append(follower)
         self._streams[clone] = None
-        clone.begin(consumers, honoured=True)
-        for consumer in consumers:
-            consumer.channel.join(consumer)
+        clone.begin(followers, honoured=True)
+        for follower in followers:
+            follower.channel.join(follower)
         self._hub.subscribe_soon()
         return clone
 
@@ -432,7 +432,7 @@ class Node:
     def expecting(self, requests: Sequence[PublishRequest]) -> Callable[[], None] | None:
         """Return a callback that prepares streams for a large batch, if they need it.
 
-        Call it before each chunk, because consumers return to push mode once they catch up.
+        Call it before each chunk, because followers return to push mode once they catch up.
         """
         if len(requests) <= BURST:
             return None
@@ -603,14 +603,14 @@ class Node:
 
 
 def _carry_denied_slots(
-    denied: Iterable[str], consumers: Iterable[ChannelConsumer], cursor: ParsedCursor | None
+    denied: Iterable[str], followers: Iterable[ChannelFollower], cursor: ParsedCursor | None
 ) -> list[Slot]:
     """Return the cursor slots of denied channels, to carry along in the stream's cursor.
 
     Without them, a client that regains access would silently skip events. ``cursor`` is ``None`` if
     the client's cursor was invalid.
     """
-    taken = {name_hash(consumer.channel.name) for consumer in consumers}
+    taken = {name_hash(follower.channel.name) for follower in followers}
     slots: list[Slot] = []
     for name in denied:
         hashed = name_hash(name)

@@ -12,47 +12,47 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tidegate.channel.frames import EvictionReason
-    from tidegate.gateway.frames import ChannelPosition, ControlFrame
+    from tidegate.gateway.frames import ChannelLocation, ControlFrame
 
 
 _UNCOUNTED: Final = -1
 
 
-class _Consumer(Protocol):
+class _Follower(Protocol):
     """The per-channel bookkeeping that the backlog maintains."""
 
     queued: int
     last_entry: Entry[Any] | None
 
 
-C = TypeVar("C", bound=_Consumer)
+C = TypeVar("C", bound=_Follower)
 
 
 class Entry(Generic[C]):
     """A queued frame.
 
     Attributes:
-        consumer: the channel consumer it belongs to; ``None`` for a stream-level frame.
+        follower: the channel follower it belongs to; ``None`` for a stream-level frame.
         frame: ``None`` marks dropped events; the resync frame is built on dequeue.
-        place: the channel position after this frame; ``None`` if unchanged.
+        location: the channel position after this frame; ``None`` if unchanged.
         before: the position before it, set on dequeue.
         size: bytes counted against the limit; negative if exempt.
         dropped: skip this entry on dequeue.
     """
 
-    __slots__ = ("before", "consumer", "dropped", "frame", "place", "size")
+    __slots__ = ("before", "dropped", "follower", "frame", "location", "size")
 
     def __init__(
         self,
-        consumer: C | None,
+        follower: C | None,
         frame: EventFrame | ControlFrame | None,
-        place: ChannelPosition | None,
+        location: ChannelLocation | None,
         size: int = _UNCOUNTED,
     ) -> None:
-        self.consumer = consumer
+        self.follower = follower
         self.frame = frame
-        self.place = place
-        self.before: ChannelPosition | None = None
+        self.location = location
+        self.before: ChannelLocation | None = None
         self.size = size
         self.dropped = False
 
@@ -89,7 +89,7 @@ class StreamBacklog(Watermarks, Generic[C]):
     def __len__(self) -> int:
         return 0 if self._entries is None else len(self._entries) - self._dropped
 
-    def push(self, consumer: C, frame: EventFrame) -> EvictionReason | None:
+    def push(self, follower: C, frame: EventFrame) -> EvictionReason | None:
         """Queue a live event, or return the limit it exceeds. The backlog must be open."""
         if self.waiting:
             self.waiting = False
@@ -101,7 +101,7 @@ class StreamBacklog(Watermarks, Generic[C]):
                 return reason
             self.live_count += 1
             self.live_bytes += size
-        self._append(Entry(consumer, frame, frame.place, size))
+        self._append(Entry(follower, frame, frame.location, size))
         return None
 
     def force(self, entry: Entry[C]) -> None:
@@ -111,18 +111,18 @@ class StreamBacklog(Watermarks, Generic[C]):
             entry.size = _UNCOUNTED
             self._append(entry)
 
-    def has_event(self, consumer: C) -> bool:
+    def has_event(self, follower: C) -> bool:
         """Return whether the channel's last queued entry can be conflated."""
-        last = consumer.last_entry
+        last = follower.last_entry
         return (
             last is not None
             and isinstance(last.frame, EventFrame)
             and not isinstance(last, ReplayEntry)
         )
 
-    def replace_last(self, consumer: C, frame: EventFrame) -> EvictionReason | None:
+    def replace_last(self, follower: C, frame: EventFrame) -> EvictionReason | None:
         """Replace the channel's last queued event, or return the limit this would exceed."""
-        last = consumer.last_entry
+        last = follower.last_entry
         assert last is not None  # noqa: S101 - checked by `has_event`
         if last.size != _UNCOUNTED:
             size = len(frame.sse)
@@ -131,20 +131,20 @@ class StreamBacklog(Watermarks, Generic[C]):
             self.live_bytes += size - last.size
             last.size = size
         last.frame = frame
-        last.place = frame.place
+        last.location = frame.location
         return None
 
-    def drop_oldest(self, consumer: C, place: ChannelPosition) -> bool:
+    def drop_oldest(self, follower: C, location: ChannelLocation) -> bool:
         """Replace the channel's oldest queued event with a gap marker.
 
         Returns:
             Whether space was freed. If not, the channel has no queued events, and the incoming
-            event at ``place`` is marked as dropped instead.
+            event at ``location`` is marked as dropped instead.
         """
         marker: Entry[C] | None = None
         made_room = False
         for entry in self._entries or ():
-            if entry.consumer is not consumer or entry.dropped:
+            if entry.follower is not follower or entry.dropped:
                 continue
             if entry.frame is None:
                 marker = entry
@@ -156,16 +156,16 @@ class StreamBacklog(Watermarks, Generic[C]):
                 if marker is None:
                     entry.frame = None
                 else:
-                    marker.place = entry.place
+                    marker.location = entry.location
                     self._drop(entry, marker)
                 made_room = True
                 break
         else:
             # Other channels fill the backlog, so drop the incoming event.
             if marker is None:
-                self.force(Entry(consumer, None, place))
+                self.force(Entry(follower, None, location))
             else:
-                marker.place = place
+                marker.location = location
         if self._dropped > self.max_frames:
             self._entries = deque(self.entries())
             self._dropped = 0
@@ -187,11 +187,11 @@ class StreamBacklog(Watermarks, Generic[C]):
                 # It keeps its size, for `put_back`.
                 self.live_count -= 1
                 self.live_bytes -= entry.size
-            consumer = entry.consumer
-            if consumer is not None:
-                consumer.queued -= 1
-                if consumer.last_entry is entry:
-                    consumer.last_entry = None
+            follower = entry.follower
+            if follower is not None:
+                follower.queued -= 1
+                if follower.last_entry is entry:
+                    follower.last_entry = None
             return entry
         return None
 
@@ -206,20 +206,20 @@ class StreamBacklog(Watermarks, Generic[C]):
             if entry.size != _UNCOUNTED:
                 self.live_count += 1
                 self.live_bytes += entry.size
-            consumer = entry.consumer
-            if consumer is not None:
-                consumer.queued += 1
-                if consumer.last_entry is None:
-                    consumer.last_entry = entry
+            follower = entry.follower
+            if follower is not None:
+                follower.queued += 1
+                if follower.last_entry is None:
+                    follower.last_entry = entry
 
-    def purge(self, consumer: C) -> None:
+    def purge(self, follower: C) -> None:
         """Drop all queued entries of one channel."""
         for entry in self._entries or ():
-            if entry.consumer is consumer and not entry.dropped:
+            if entry.follower is follower and not entry.dropped:
                 if entry.size != _UNCOUNTED:
                     self._uncount(entry)
                 self._drop(entry)
-        consumer.last_entry = None
+        follower.last_entry = None
 
     def entries(self) -> list[Entry[C]]:
         """Return the queued entries, oldest first."""
@@ -247,9 +247,9 @@ class StreamBacklog(Watermarks, Generic[C]):
         if self._entries is None:
             self._entries = deque()
         self._entries.append(entry)
-        if entry.consumer is not None:
-            entry.consumer.queued += 1
-            entry.consumer.last_entry = entry
+        if entry.follower is not None:
+            entry.follower.queued += 1
+            entry.follower.last_entry = entry
 
     def _uncount(self, entry: Entry[C]) -> None:
         self.live_count -= 1
@@ -259,7 +259,7 @@ class StreamBacklog(Watermarks, Generic[C]):
     def _drop(self, entry: Entry[C], behind: Entry[C] | None = None) -> None:
         entry.dropped = True
         self._dropped += 1
-        if entry.consumer is not None:
-            entry.consumer.queued -= 1
-            if entry.consumer.last_entry is entry:
-                entry.consumer.last_entry = behind
+        if entry.follower is not None:
+            entry.follower.queued -= 1
+            if entry.follower.last_entry is entry:
+                entry.follower.last_entry = behind

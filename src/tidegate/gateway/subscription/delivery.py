@@ -28,16 +28,16 @@ if TYPE_CHECKING:
 
     from tidegate.channel.frames import EvictionReason, ResyncReason, StreamErrorKind, Threshold
     from tidegate.gateway.cursor import Slot
-    from tidegate.gateway.frames import ChannelPosition
-    from tidegate.gateway.subscription.consumer import ChannelConsumer
+    from tidegate.gateway.frames import ChannelLocation
     from tidegate.gateway.subscription.counts import NodeCounts
+    from tidegate.gateway.subscription.follower import ChannelFollower
     from tidegate.gateway.subscription.stream_request import StreamRequest
 
 
 _JOIN_SECONDS: Final = 15.0
 _PAGES_BYTES: Final = 4 * 1024 * 1024
 _NO_DENIALS: Final[dict[str, str]] = {}
-_NO_CONSUMERS: Final[dict[ChannelConsumer, None]] = {}
+_NO_FOLLOWERS: Final[dict[ChannelFollower, None]] = {}
 """Read-only placeholders that save 64 bytes per empty dict."""
 _EVICTION_TYPES: Final = frozenset({SLOW_CLIENT_WARNING, CLIENT_EVICTED})
 
@@ -60,8 +60,8 @@ class SubscriptionStatistics(msgspec.Struct, frozen=True, kw_only=True):
     evicted: bool
 
 
-class DeliveryHost(Protocol):
-    """The node operations that `Delivery` uses. It passes itself as ``stream``."""
+class BaseSubscriptionHost(Protocol):
+    """The node operations that `BaseSubscription` uses. It passes itself as ``stream``."""
 
     name: str
     counts: NodeCounts
@@ -82,10 +82,10 @@ class DeliveryHost(Protocol):
         """Schedule a cursor frame for a stream that skipped events."""
 
 
-_Host = TypeVar("_Host", bound=DeliveryHost)
+_Host = TypeVar("_Host", bound=BaseSubscriptionHost)
 
 
-class Delivery(Generic[_Host]):
+class BaseSubscription(Generic[_Host]):
     """Merges a stream's channels into one sequence of frames, and tracks its cursor.
 
     It is the base class of `Subscription` rather than a member, so that a stream is one object.
@@ -105,10 +105,10 @@ class Delivery(Generic[_Host]):
     __slots__ = (
         "_aborted",
         "_caps",
-        "_consumers",
         "_cursor",
         "_delivered",
         "_error",
+        "_followers",
         "_is_decided",
         "_join_waiters",
         "_moved",
@@ -143,7 +143,7 @@ class Delivery(Generic[_Host]):
         self.stream_id = stream_id
         self.tags = request.tags
         self.raw = request.raw
-        self.backlog: StreamBacklog[ChannelConsumer] = StreamBacklog(
+        self.backlog: StreamBacklog[ChannelFollower] = StreamBacklog(
             request.max_queued, request.max_queued_bytes
         )
         # The client's own limits; `lead` raises those of the backlog.
@@ -153,11 +153,11 @@ class Delivery(Generic[_Host]):
         self.on_ready: Callable[[], None] | None = None
         self.evicted = False
         self._request_honoured = True
-        self._consumers: Sequence[ChannelConsumer] = ()
-        self._pulling: dict[ChannelConsumer, None] = _NO_CONSUMERS
+        self._followers: Sequence[ChannelFollower] = ()
+        self._pulling: dict[ChannelFollower, None] = _NO_FOLLOWERS
         self._pull_first = False
         self._page_bytes = 0
-        self._parked: dict[ChannelConsumer, None] | None = None
+        self._parked: dict[ChannelFollower, None] | None = None
         self._undecided = 0
         self._opened = False
         self._quiet = quiet
@@ -180,29 +180,29 @@ class Delivery(Generic[_Host]):
         """Record a denied channel and its error code."""
         self.denied = {**self.denied, channel: code}
 
-    def begin(self, consumers: Sequence[ChannelConsumer], *, honoured: bool) -> None:
-        """Attach the consumers before they join their channels.
+    def begin(self, followers: Sequence[ChannelFollower], *, honoured: bool) -> None:
+        """Attach the followers before they join their channels.
 
         Args:
-            consumers: one per allowed channel.
+            followers: one per allowed channel.
             honoured: the cursor covers exactly these channels.
         """
-        self._consumers = tuple(consumers)
+        self._followers = tuple(followers)
         self._request_honoured = honoured
-        self._undecided = len(self._consumers)
-        self._pulling = dict.fromkeys(self._consumers)
-        if not self._consumers:
+        self._undecided = len(self._followers)
+        self._pulling = dict.fromkeys(self._followers)
+        if not self._followers:
             self._fail_join(StreamDenied(dict(self.denied)))
 
     def resumed(self, lost: ResyncReason | None) -> None:
-        """Record one consumer's resume outcome for the metrics."""
+        """Record one follower's resume outcome for the metrics."""
         self._resumes += (lost or "",)
 
     def decided(self) -> None:
-        """Note that one consumer has resolved its start position."""
+        """Note that one follower has resolved its start position."""
         self._undecided -= 1
         if self._undecided == 0 and not self._is_decided:
-            starts = [consumer.start for consumer in self._consumers]
+            starts = [follower.start for follower in self._followers]
             slots = [start.slot for start in starts if start is not None]
             self._cursor = CursorWriter([*slots, *self.carried])
             self._text = None
@@ -265,7 +265,7 @@ class Delivery(Generic[_Host]):
     @property
     def honoured(self) -> bool:
         """Whether every channel resumes from the request's cursor without a gap."""
-        return self._request_honoured and all(consumer.recovered for consumer in self._consumers)
+        return self._request_honoured and all(follower.recovered for follower in self._followers)
 
     @property
     def start_cursor(self) -> str:
@@ -276,9 +276,9 @@ class Delivery(Generic[_Host]):
     def cursor(self) -> str:
         """The cursor after the last dequeued frame."""
         if self._text is None:
-            place = self._consumers[0].place if len(self._consumers) == 1 else None
-            if place is not None and self._cursor is None and not self.carried:
-                return place.slot.cursor()
+            location = self._followers[0].location if len(self._followers) == 1 else None
+            if location is not None and self._cursor is None and not self.carried:
+                return location.slot.cursor()
             self._text = self._writer().text()
         return self._text
 
@@ -289,12 +289,12 @@ class Delivery(Generic[_Host]):
 
     def _writer(self) -> CursorWriter:
         if self._cursor is None:
-            places = [consumer.place for consumer in self._consumers]
-            slots = [place.slot for place in places if place is not None]
+            locations = [follower.location for follower in self._followers]
+            slots = [location.slot for location in locations if location is not None]
             self._cursor = CursorWriter([*slots, *self.carried])
         return self._cursor
 
-    # -- called by consumers ---------------------------------------------------------------
+    # -- called by followers ---------------------------------------------------------------
 
     def now_ms(self) -> int:
         """Return Unix time in milliseconds."""
@@ -304,28 +304,28 @@ class Delivery(Generic[_Host]):
         """Return whether an event passes the tag filter."""
         return self.tags is None or frame.matches(self.tags)
 
-    def offer(self, consumer: ChannelConsumer, frame: EventFrame) -> None:
+    def offer(self, follower: ChannelFollower, frame: EventFrame) -> None:
         """Queue a live event, applying the slow-client policy. Never blocks or raises."""
         if self.tags is not None and not frame.matches(self.tags):
-            self.move(consumer, frame.place)
+            self.move(follower, frame.location)
             return
         backlog = self.backlog
-        slow = consumer.channel.options.slow
+        slow = follower.channel.options.slow
         waited = backlog.waiting
         if backlog.live_count and slow != "conflate" and self._is_burst(frame):
-            consumer.switch_to_pull(consumer.channel.place(frame.prev))
+            follower.switch_to_pull(follower.channel.locate(frame.prev))
             return
-        if slow == "conflate" and backlog.has_event(consumer):
-            reason = backlog.replace_last(consumer, frame)
+        if slow == "conflate" and backlog.has_event(follower):
+            reason = backlog.replace_last(follower, frame)
         else:
-            reason = backlog.push(consumer, frame)
+            reason = backlog.push(follower, frame)
         while reason is not None:
             if slow != "drop_oldest":
                 self._evict(reason, frame)
                 return
-            if not backlog.drop_oldest(consumer, frame.place):
+            if not backlog.drop_oldest(follower, frame.location):
                 return
-            reason = backlog.push(consumer, frame)
+            reason = backlog.push(follower, frame)
         if waited:
             self.wake()
         threshold = backlog.due_warning()
@@ -348,41 +348,41 @@ class Delivery(Generic[_Host]):
         # A stream whose socket fills up leaves its group, so a shared subscription is never full.
         return self._sharing > 0 or not getattr(self.on_ready, "full", True)
 
-    def move(self, consumer: ChannelConsumer, place: ChannelPosition) -> None:
+    def move(self, follower: ChannelFollower, location: ChannelLocation) -> None:
         """Advance the cursor past a filtered event, after any frames already queued."""
-        last = consumer.last_entry
+        last = follower.last_entry
         if last is not None:
-            last.place = place
+            last.location = location
             return
-        self._place(consumer, place)
+        self._set_location(follower, location)
         if not self._moved:
             self._moved = True
             self._node.moved(self)
 
-    def start_pulling(self, consumer: ChannelConsumer) -> None:
-        """Register a consumer that has switched to pull mode."""
-        self._pulling = {**self._pulling, consumer: None}
+    def start_pulling(self, follower: ChannelFollower) -> None:
+        """Register a follower that has switched to pull mode."""
+        self._pulling = {**self._pulling, follower: None}
 
-    def claim_page(self, consumer: ChannelConsumer, size: int) -> bool:
-        """Reserve ``size`` bytes for a history page, or park the consumer and return false.
+    def claim_page(self, follower: ChannelFollower, size: int) -> bool:
+        """Reserve ``size`` bytes for a history page, or park the follower and return false.
 
         A stream's only page is always allowed.
         """
         if size and self._page_bytes and self._page_bytes + size > _PAGES_BYTES:
             if self._parked is None:
                 self._parked = {}
-            self._parked[consumer] = None
+            self._parked[follower] = None
             return False
         self._page_bytes += size
         return True
 
     def release_page(self, size: int) -> None:
-        """Release a page's bytes and wake the consumer that has been parked longest."""
+        """Release a page's bytes and wake the follower that has been parked longest."""
         self._page_bytes -= size
         if size and self._parked:
-            consumer = next(iter(self._parked))
-            del self._parked[consumer]
-            consumer.unpark()
+            follower = next(iter(self._parked))
+            del self._parked[follower]
+            follower.unpark()
             self.wake()
 
     def flush_cursor(self) -> bool:
@@ -399,27 +399,27 @@ class Delivery(Generic[_Host]):
         self.wake()
         return True
 
-    def _place(self, consumer: ChannelConsumer, place: ChannelPosition) -> None:
-        consumer.place = place
+    def _set_location(self, follower: ChannelFollower, location: ChannelLocation) -> None:
+        follower.location = location
         if self._cursor is not None:
-            self._cursor.replace(consumer.index, place.slot)
+            self._cursor.replace(follower.index, location.slot)
             self._text = None
 
     # -- reading ---------------------------------------------------------------------------
 
     def put_back(self, entries: Sequence[Any]) -> None:
         """Requeue the unwritten suffix of the last dequeued batch, in order."""
-        for consumer, entry in {one.consumer: one for one in entries}.items():
-            if consumer is not None and consumer.place is not None:
+        for follower, entry in {one.follower: one for one in entries}.items():
+            if follower is not None and follower.location is not None:
                 # Keep the progress past events that were filtered out since.
-                entry.place = consumer.place
+                entry.location = follower.location
         for entry in reversed(entries):
-            if entry.consumer is not None and entry.before is not None:
-                self._place(entry.consumer, entry.before)
+            if entry.follower is not None and entry.before is not None:
+                self._set_location(entry.follower, entry.before)
             self._delivered -= isinstance(entry.frame, EventFrame)
         self.backlog.put_back(entries)
 
-    def take_entry(self) -> Entry[ChannelConsumer] | None:
+    def take_entry(self) -> Entry[ChannelFollower] | None:
         """Dequeue the next frame without encoding it."""
         if not self._opened and not self.backlog.closed:
             if not self._has_joined:
@@ -430,14 +430,14 @@ class Delivery(Generic[_Host]):
         entry = self._next_entry() if self._pulling else self.backlog.pop()
         if entry is None:
             return None
-        consumer = entry.consumer
+        follower = entry.follower
         if entry.frame is None:
-            assert consumer is not None  # noqa: S101 - only channels drop events
-            assert entry.place is not None  # noqa: S101 - gap markers have a position
-            entry = consumer.frames_dropped(entry.place)
-        if consumer is not None and entry.place is not None:
-            entry.before = consumer.place
-            self._place(consumer, entry.place)
+            assert follower is not None  # noqa: S101 - only channels drop events
+            assert entry.location is not None  # noqa: S101 - gap markers have a position
+            entry = follower.frames_dropped(entry.location)
+        if follower is not None and entry.location is not None:
+            entry.before = follower.location
+            self._set_location(follower, entry.location)
         frame = entry.frame
         assert frame is not None  # noqa: S101 - set above
         if isinstance(frame, EventFrame):
@@ -449,14 +449,14 @@ class Delivery(Generic[_Host]):
 
     def _open(self) -> ControlFrame:
         channels = {
-            consumer.channel.name: describe_start(
-                consumer, consumer.start, recovered=consumer.recovered
+            follower.channel.name: describe_start(
+                follower, follower.start, recovered=follower.recovered
             )
-            for consumer in self._consumers
+            for follower in self._followers
         }
-        for consumer in self._consumers:
+        for follower in self._followers:
             # No longer needed, so the position can be freed after the first event.
-            consumer.start = None
+            follower.start = None
         return stream_open(
             self.now_ms(),
             stream_id=self.stream_id,
@@ -465,7 +465,7 @@ class Delivery(Generic[_Host]):
             denied=self.denied,
         )
 
-    def _next_entry(self) -> Entry[ChannelConsumer] | None:
+    def _next_entry(self) -> Entry[ChannelFollower] | None:
         # Alternate so that replays and live channels cannot starve each other, but drain the
         # backlog first when it risks an eviction.
         backlog = self.backlog
@@ -474,23 +474,23 @@ class Delivery(Generic[_Host]):
             return self._pull() or self.backlog.pop()
         return self.backlog.pop() or self._pull()
 
-    def _pull(self) -> Entry[ChannelConsumer] | None:
+    def _pull(self) -> Entry[ChannelFollower] | None:
         if not self._pulling or self.backlog.closed:
             return None
-        for consumer in list(self._pulling):
+        for follower in list(self._pulling):
             # A channel's queued frames precede those it has yet to pull.
-            if consumer.queued:
+            if follower.queued:
                 continue
-            entry = consumer.pull()
-            if consumer.live and not consumer.pullable:
+            entry = follower.pull()
+            if follower.live and not follower.pullable:
                 # Rebuild, because a dict does not shrink on deletion.
                 self._pulling = {
-                    one: None for one in self._pulling if one is not consumer
-                } or _NO_CONSUMERS
+                    one: None for one in self._pulling if one is not follower
+                } or _NO_FOLLOWERS
             elif entry is not None and len(self._pulling) > 1:
                 # Round-robin between channels.
-                del self._pulling[consumer]
-                self._pulling[consumer] = None
+                del self._pulling[follower]
+                self._pulling[follower] = None
             if entry is not None:
                 return entry
         return None
@@ -506,14 +506,14 @@ class Delivery(Generic[_Host]):
         self.backlog.waiting = True
         # Keep idle streams small. The next event rebuilds the cursor anyway.
         self._text = None
-        if len(self._consumers) == 1:
+        if len(self._followers) == 1:
             self._cursor = None
         return True
 
     def _available(self) -> bool:
         if not self._opened:
             return self._has_joined
-        return bool(self._pulling) and any(consumer.pullable for consumer in self._pulling)
+        return bool(self._pulling) and any(follower.pullable for follower in self._pulling)
 
     def disarm(self) -> None:
         """Mark the writer as no longer waiting."""
@@ -554,11 +554,11 @@ class Delivery(Generic[_Host]):
 
     def add_subscribers(self, streams: int) -> None:
         """Adjust the number of streams that share this subscription by a signed amount."""
-        if self._consumers:
+        if self._followers:
             self._sharing += streams
             self._node.share(streams)
-            for consumer in self._consumers:
-                consumer.channel.sharing += streams
+            for follower in self._followers:
+                follower.channel.sharing += streams
 
     # -- eviction and closing --------------------------------------------------------------
 
@@ -624,7 +624,7 @@ class Delivery(Generic[_Host]):
 
     def _close(self, last: ControlFrame) -> None:
         if self._has_joined:
-            # Build the cursor now: the consumers leave before the backlog is drained.
+            # Build the cursor now: the followers leave before the backlog is drained.
             self._writer()
         self.backlog.force(Entry(None, last, None))
         self._leave()
@@ -642,13 +642,13 @@ class Delivery(Generic[_Host]):
 
     def _leave(self) -> None:
         self.add_subscribers(-self._sharing)
-        if len(self._consumers) == 1 and self._consumers[0].place is not None:
-            self._writer()  # the cursor must outlive its consumer
-        consumers, self._consumers = self._consumers, ()
-        self._pulling = _NO_CONSUMERS
+        if len(self._followers) == 1 and self._followers[0].location is not None:
+            self._writer()  # the cursor must outlive its follower
+        followers, self._followers = self._followers, ()
+        self._pulling = _NO_FOLLOWERS
         self._parked = None
-        for consumer in consumers:
-            consumer.end()
+        for follower in followers:
+            follower.end()
         self._node.forget(self)
 
 
@@ -662,15 +662,15 @@ def _first_dropped(frame: EventFrame) -> dict[str, str]:
 
 
 def describe_start(
-    consumer: ChannelConsumer, place: ChannelPosition | None, *, recovered: bool
+    follower: ChannelFollower, location: ChannelLocation | None, *, recovered: bool
 ) -> dict[str, Any]:
     """Return a channel's entry in ``stream_open``."""
-    assert place is not None  # noqa: S101 - joined
+    assert location is not None  # noqa: S101 - joined
     return {
-        "epoch": place.epoch or consumer.channel.chain.epoch,
-        "position": place.position,
+        "epoch": location.epoch or follower.channel.chain.epoch,
+        "position": location.position,
         "recovered": recovered,
-        "linked": consumer.linked,
+        "linked": follower.linked,
     }
 
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from tidegate.gateway.frames import EventFrame, StreamOpening
 from tidegate.gateway.subscription.backlog import Entry
 from tidegate.gateway.subscription.delivery import (
-    Delivery,
-    DeliveryHost,
+    BaseSubscription,
+    BaseSubscriptionHost,
     SubscriptionStatistics,
     describe_start,
 )
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Mapping, Sequence
 
     from tidegate.gateway.cursor import CursorWriter
-    from tidegate.gateway.subscription.consumer import ChannelConsumer, ConsumerSource
+    from tidegate.gateway.subscription.follower import ChannelFollower, FollowerSource
 
 __all__ = [
     "StreamRequest",
@@ -36,7 +36,7 @@ _BATCH_FRAMES: Final = 512
 _BATCH_BYTES: Final = 32 * 1024
 
 
-class SubscriptionHost(DeliveryHost, Protocol):
+class SubscriptionHost(BaseSubscriptionHost, Protocol):
     """The node operations that a subscription uses."""
 
     def new_stream_id(self) -> str:
@@ -51,7 +51,7 @@ class SubscriptionHost(DeliveryHost, Protocol):
         """Continue a shared stream from a cursor, without opening or replay frames."""
 
 
-class Subscription(Delivery[SubscriptionHost]):
+class Subscription(BaseSubscription[SubscriptionHost]):
     """One stream's subscription, created by `Node.subscribe`. Implements `WireFeed`."""
 
     __slots__ = ()
@@ -83,9 +83,9 @@ class Subscription(Delivery[SubscriptionHost]):
 
     def take_frames(
         self, max_frames: int | None = 64, max_bytes: int = 65536
-    ) -> list[tuple[bytes, Entry[ChannelConsumer]]]:
+    ) -> list[tuple[bytes, Entry[ChannelFollower]]]:
         """Dequeue available SSE frames with their entries, until either limit is reached."""
-        taken: list[tuple[bytes, Entry[ChannelConsumer]]] = []
+        taken: list[tuple[bytes, Entry[ChannelFollower]]] = []
         size = 0
         while size < max_bytes and (max_frames is None or len(taken) < max_frames):
             entry = self.take_entry()
@@ -160,8 +160,8 @@ class Subscription(Delivery[SubscriptionHost]):
         cursor = self.cursor
         if self._opening is None or self._opening[0] != cursor:
             channels = {
-                consumer.channel.name: describe_start(consumer, consumer.place, recovered=False)
-                for consumer in self._consumers
+                follower.channel.name: describe_start(follower, follower.location, recovered=False)
+                for follower in self._followers
             }
             # Cached, because thousands of streams start at the same cursor after a restart.
             self._opening = cursor, StreamOpening(self._node.name, channels)
@@ -175,9 +175,9 @@ class Subscription(Delivery[SubscriptionHost]):
         return 1 + self._sharing
 
     @property
-    def channels(self) -> tuple[ConsumerSource, ...]:
+    def channels(self) -> tuple[FollowerSource, ...]:
         """The subscribed channels, in cursor order."""
-        return tuple([consumer.channel for consumer in self._consumers])
+        return tuple([follower.channel for follower in self._followers])
 
     def fork(self, unsent: Sequence[Any]) -> Subscription:
         """Create an independent subscription at this position, ignoring subscriber limits.
@@ -188,11 +188,11 @@ class Subscription(Delivery[SubscriptionHost]):
         caps = self._caps
         cursor = self._writer().copy()
         for entry in reversed(unsent):
-            if entry.consumer is not None and entry.before is not None:
-                cursor.replace(entry.consumer.index, entry.before.slot)
+            if entry.follower is not None and entry.before is not None:
+                cursor.replace(entry.follower.index, entry.before.slot)
         if self._pulling:
             # During catch-up, the slower stream reads history for itself.
-            names = [consumer.channel.name for consumer in self._consumers]
+            names = [follower.channel.name for follower in self._followers]
             return self._node.resume(self, names, cursor.text(), caps=caps)
         request = StreamRequest(
             channels=(), tags=self.tags, raw=self.raw, max_queued=caps[0], max_queued_bytes=caps[1]
@@ -203,40 +203,40 @@ class Subscription(Delivery[SubscriptionHost]):
         return clone
 
     def _take_over(
-        self, other: Subscription, cursor: CursorWriter, waiting: list[Entry[ChannelConsumer]]
+        self, other: Subscription, cursor: CursorWriter, waiting: list[Entry[ChannelFollower]]
     ) -> None:
         """Copy the state of ``other``, rewound to before ``waiting``, and queue those entries."""
         self._opened = True
         self._decide()
         self._cursor = cursor
-        consumers = dict.fromkeys(other._consumers)
-        consumers |= dict.fromkeys(
-            entry.consumer for entry in waiting if entry.consumer is not None
+        followers = dict.fromkeys(other._followers)
+        followers |= dict.fromkeys(
+            entry.follower for entry in waiting if entry.follower is not None
         )
-        clones = {consumer: consumer.clone(self) for consumer in consumers}
+        clones = {follower: follower.clone(self) for follower in followers}
         for entry in reversed(waiting):
-            if entry.consumer is not None and entry.before is not None:
-                clones[entry.consumer].place = entry.before
+            if entry.follower is not None and entry.before is not None:
+                clones[entry.follower].location = entry.before
         if not other.backlog.closed:
-            self._consumers = [clones[consumer] for consumer in other._consumers]
+            self._followers = [clones[follower] for follower in other._followers]
             self._node.add(self)
         for entry in waiting:
             if self.backlog.closed:
                 return
-            consumer = None if entry.consumer is None else clones[entry.consumer]
-            if consumer is not None and isinstance(entry.frame, EventFrame):
-                self.offer(consumer, entry.frame)
-                if entry.place is not None and entry.place is not entry.frame.place:
-                    self.move(consumer, entry.place)
+            follower = None if entry.follower is None else clones[entry.follower]
+            if follower is not None and isinstance(entry.frame, EventFrame):
+                self.offer(follower, entry.frame)
+                if entry.location is not None and entry.location is not entry.frame.location:
+                    self.move(follower, entry.location)
             else:
-                self.backlog.force(Entry(consumer, entry.frame, entry.place))
+                self.backlog.force(Entry(follower, entry.frame, entry.location))
         if other.backlog.closed:
             self.evicted = other.evicted
             self.backlog.close()
 
 
 def build_share_key(
-    channels: Iterable[ConsumerSource],
+    channels: Iterable[FollowerSource],
     tags: Mapping[str, str] | None,
     caps: tuple[int, int],
     carried: tuple[str, ...] = (),

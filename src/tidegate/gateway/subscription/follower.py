@@ -1,7 +1,7 @@
 """One stream's state in one channel: start, catch-up, live delivery and resync.
 
-While catching up, a consumer is in pull mode: the stream requests a frame whenever its socket has
-room, and the consumer reads the ring or a history page. It buffers no live events, so it holds one
+While catching up, a follower is in pull mode: the stream requests a frame whenever its socket has
+room, and the follower reads the ring or a history page. It buffers no live events, so it holds one
 page however far behind it is. At the ring's head it switches to push mode, with no suspension
 between the check and the switch.
 """
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import ResyncReason
     from tidegate.gateway.brokers.base import HistoryPage, Snapshot
     from tidegate.gateway.continuity import Chain
-    from tidegate.gateway.frames import ChannelPosition, EventFrame
+    from tidegate.gateway.frames import ChannelLocation, EventFrame
     from tidegate.gateway.namespaces import Namespace
     from tidegate.gateway.subscription.backlog import StreamBacklog
     from tidegate.gateway.subscription.counts import NodeCounts
@@ -44,26 +44,26 @@ class StartMode(enum.Enum):
 
 
 class PendingRead(enum.Enum):
-    """The read that a consumer is waiting for."""
+    """The read that a follower is waiting for."""
 
     FRESH = "fresh"
     """Advance the ring to the broker's head."""
 
     PAGE = "page"
-    """The events after the consumer's position."""
+    """The events after the follower's position."""
 
     BEGINNING = "beginning"
     """The oldest events."""
 
     TAIL = "tail"
-    """The newest `ChannelConsumer.count` events."""
+    """The newest `ChannelFollower.count` events."""
 
     SNAPSHOT = "snapshot"
     """The channel's snapshot."""
 
 
-class ConsumerSource(Protocol):
-    """The channel that a consumer reads. `LocalChannel` implements and documents it."""
+class FollowerSource(Protocol):
+    """The channel that a follower reads. `LocalChannel` implements and documents it."""
 
     name: str
     options: Namespace
@@ -73,7 +73,7 @@ class ConsumerSource(Protocol):
     @property
     def counts(self) -> NodeCounts: ...
     @property
-    def consumers(self) -> Collection[ChannelConsumer]: ...
+    def followers(self) -> Collection[ChannelFollower]: ...
     @property
     def stale(self) -> bool: ...
     @property
@@ -81,38 +81,38 @@ class ConsumerSource(Protocol):
     @property
     def epoch_hash(self) -> str: ...
     def __hash__(self) -> int: ...
-    def place(self, position: str, epoch: str | None = None) -> ChannelPosition: ...
-    def head_place(self) -> ChannelPosition: ...
-    def foreign_place(self, epoch_hash: str, position: str) -> ChannelPosition: ...
-    def unknown_place(self) -> ChannelPosition: ...
+    def locate(self, position: str, epoch: str | None = None) -> ChannelLocation: ...
+    def head_location(self) -> ChannelLocation: ...
+    def foreign_location(self, epoch_hash: str, position: str) -> ChannelLocation: ...
+    def unknown_location(self) -> ChannelLocation: ...
     def cached_page(self, position: str) -> tuple[Sequence[EventFrame], int] | None: ...
-    def add(self, consumer: ChannelConsumer) -> None: ...
-    def join(self, consumer: ChannelConsumer) -> None: ...
-    def leave(self, consumer: ChannelConsumer) -> None: ...
-    def wait(self, consumer: ChannelConsumer) -> None: ...
-    def stop_waiting(self, consumer: ChannelConsumer) -> None: ...
+    def add(self, follower: ChannelFollower) -> None: ...
+    def join(self, follower: ChannelFollower) -> None: ...
+    def leave(self, follower: ChannelFollower) -> None: ...
+    def wait(self, follower: ChannelFollower) -> None: ...
+    def stop_waiting(self, follower: ChannelFollower) -> None: ...
 
 
-class ConsumerSink(Protocol):
-    """The stream that a consumer feeds. `Delivery` implements and documents it."""
+class FollowerSink(Protocol):
+    """The stream that a follower feeds. `BaseSubscription` implements and documents it."""
 
     tags: Mapping[str, str] | None
-    backlog: StreamBacklog[ChannelConsumer]
+    backlog: StreamBacklog[ChannelFollower]
 
     def now_ms(self) -> int: ...
     def resumed(self, lost: ResyncReason | None) -> None: ...
     def decided(self) -> None: ...
     def fail_join(self, error: Exception) -> None: ...
     def wants(self, frame: EventFrame) -> bool: ...
-    def offer(self, consumer: ChannelConsumer, frame: EventFrame) -> None: ...
-    def move(self, consumer: ChannelConsumer, place: ChannelPosition) -> None: ...
-    def start_pulling(self, consumer: ChannelConsumer) -> None: ...
-    def claim_page(self, consumer: ChannelConsumer, size: int) -> bool: ...
+    def offer(self, follower: ChannelFollower, frame: EventFrame) -> None: ...
+    def move(self, follower: ChannelFollower, location: ChannelLocation) -> None: ...
+    def start_pulling(self, follower: ChannelFollower) -> None: ...
+    def claim_page(self, follower: ChannelFollower, size: int) -> bool: ...
     def release_page(self, size: int) -> None: ...
     def wake(self) -> None: ...
 
 
-class ChannelConsumer:
+class ChannelFollower:
     """One stream's state in one channel. Bound to the event loop; never suspends.
 
     Args:
@@ -125,7 +125,7 @@ class ChannelConsumer:
 
     Attributes:
         queued: the number of its entries in the backlog; ``last_entry`` is the newest.
-        place: the position after the last dequeued frame.
+        location: the position after the last dequeued frame.
         start: the start position, until ``stream_open`` is sent.
         recovered: the stream resumed without a gap.
         live: it is in push mode.
@@ -156,8 +156,8 @@ class ChannelConsumer:
         "index",
         "last_entry",
         "live",
+        "location",
         "pending_read",
-        "place",
         "queued",
         "recovered",
         "start",
@@ -166,8 +166,8 @@ class ChannelConsumer:
 
     def __init__(
         self,
-        subscription: ConsumerSink,
-        channel: ConsumerSource,
+        subscription: FollowerSink,
+        channel: FollowerSource,
         index: int,
         start_mode: StartMode,
         *,
@@ -179,9 +179,9 @@ class ChannelConsumer:
         self.index = index
         self.count = count
         self.queued = 0
-        self.last_entry: Entry[ChannelConsumer] | None = None
-        self.place: ChannelPosition | None = None
-        self.start: ChannelPosition | None = None
+        self.last_entry: Entry[ChannelFollower] | None = None
+        self.location: ChannelLocation | None = None
+        self.start: ChannelLocation | None = None
         self.recovered = False
         self.live = False
         self.catching_up = False
@@ -189,11 +189,11 @@ class ChannelConsumer:
         self._start_mode = start_mode
         self._candidates = candidates
         self._decided = False
-        self._seen: ChannelPosition | None = None
+        self._seen: ChannelLocation | None = None
         self._client_position = ""
         self._fresh = False
         self._at_gap = False
-        self._controls: Sequence[Entry[ChannelConsumer]] = ()
+        self._controls: Sequence[Entry[ChannelFollower]] = ()
         self._page: Sequence[EventFrame] = ()
         self._page_next = 0
         self._page_bytes = 0
@@ -203,7 +203,7 @@ class ChannelConsumer:
         self._in_initial_replay = start_mode is not StartMode.LIVE
         # A snapshot to send if history links to it, and the state to restore if not.
         self._snapshot: Snapshot | None = None
-        self._fallback: tuple[ChannelPosition, Sequence[EventFrame], int] | None = None
+        self._fallback: tuple[ChannelLocation, Sequence[EventFrame], int] | None = None
 
     @property
     def pullable(self) -> bool:
@@ -217,13 +217,13 @@ class ChannelConsumer:
         """Whether every event is delivered, with no filtering or conflation."""
         return self.channel.options.linked and not self.subscription.tags
 
-    def clone(self, subscription: ConsumerSink) -> ChannelConsumer:
-        """Copy this consumer's position and mode for another stream."""
-        clone = ChannelConsumer(subscription, self.channel, self.index, StartMode.LIVE)
-        clone.place, clone.start, clone.recovered = self.place, self.start, self.recovered
+    def clone(self, subscription: FollowerSink) -> ChannelFollower:
+        """Copy this follower's position and mode for another stream."""
+        clone = ChannelFollower(subscription, self.channel, self.index, StartMode.LIVE)
+        clone.location, clone.start, clone.recovered = self.location, self.start, self.recovered
         clone._seen = self._seen
         clone._decided = True
-        if self in self.channel.consumers:
+        if self in self.channel.followers:
             self.channel.add(clone)
             clone.live = self.live
         return clone
@@ -239,9 +239,9 @@ class ChannelConsumer:
         channel = self.channel
         start_mode = self._start_mode
         if start_mode is StartMode.LIVE:
-            self._start_at(channel.head_place(), recovered=False)
+            self._start_at(channel.head_location(), recovered=False)
         elif start_mode is StartMode.INVALID:
-            self._start_with_resync("cursor_invalid", channel.unknown_place())
+            self._start_with_resync("cursor_invalid", channel.unknown_location())
         elif start_mode is StartMode.RESUME:
             self._resume()
         else:
@@ -267,12 +267,12 @@ class ChannelConsumer:
         if ours is None:
             epoch_hash, self._client_position = self._candidates[0]
             self._start_with_resync(
-                "epoch_reset", channel.foreign_place(epoch_hash, self._client_position)
+                "epoch_reset", channel.foreign_location(epoch_hash, self._client_position)
             )
             return
         self._client_position = ours
-        self._seen = channel.place(ours)
-        self.start = self.place = self._seen
+        self._seen = channel.locate(ours)
+        self.start = self.location = self._seen
         chain = channel.chain
         if channel.options.recovery == "latest":
             if ours == chain.head:
@@ -299,24 +299,24 @@ class ChannelConsumer:
         missed = len(cached[0]) - cached[1] + chain.count_after(last)
         return cached if missed <= self.channel.options.history_size else None
 
-    def _start_at(self, place: ChannelPosition, *, recovered: bool) -> None:
-        self._seen = place
+    def _start_at(self, location: ChannelLocation, *, recovered: bool) -> None:
+        self._seen = location
         if self.start is None:
-            self.start = self.place = place
+            self.start = self.location = location
         self.recovered = recovered
         self._decide()
 
-    def _start_in_ring(self, place: ChannelPosition) -> None:
+    def _start_in_ring(self, location: ChannelLocation) -> None:
         """Resume from the ring without reading from the broker."""
         self.channel.counts.ring_reads += 1
-        self._start_at(place, recovered=True)
+        self._start_at(location, recovered=True)
 
-    def _start_with_resync(self, reason: ResyncReason, place: ChannelPosition) -> None:
+    def _start_with_resync(self, reason: ResyncReason, location: ChannelLocation) -> None:
         """Handle an unusable position: send a resync, then all retained events."""
         # Keep the unusable position, so a client that disconnects right after `stream_open` still
         # gets the resync when it reconnects.
-        self.start = self.place = place
-        self._seen = place
+        self.start = self.location = location
+        self._seen = location
         self._decide(reason)
         self._start_over(reason)
 
@@ -332,23 +332,23 @@ class ChannelConsumer:
 
     # -- pull mode -------------------------------------------------------------------------
 
-    def pull(self) -> Entry[ChannelConsumer] | None:
+    def pull(self) -> Entry[ChannelFollower] | None:
         """Return the next catch-up frame, or ``None`` if live or waiting for a read."""
         while not self._controls and self.pullable:
             frame = self._next()
             if frame is None:
                 continue
             if frame.publication.type == GAP:
-                self._seen = self.channel.place(frame.prev, frame.epoch)
+                self._seen = self.channel.locate(frame.prev, frame.epoch)
                 self._at_gap = True
-                self._resync("event_lost", frame.place, self._page, self._page_next)
+                self._resync("event_lost", frame.location, self._page, self._page_next)
                 continue
             if self.subscription.wants(frame):
                 self._replayed += 1
                 # Only the initial catch-up is a replay; later ones are delivery lag.
                 kind = ReplayEntry if self._in_initial_replay else Entry
-                return kind(self, frame, frame.place)
-            self.subscription.move(self, frame.place)
+                return kind(self, frame, frame.location)
+            self.subscription.move(self, frame.location)
         if not self._controls:
             return None
         first, *others = self._controls
@@ -363,12 +363,12 @@ class ChannelConsumer:
             frame = self._page[self._page_next]
             if frame.prev != seen.position:
                 # A hole in the history itself.
-                start = self.channel.place(frame.prev, frame.epoch)
+                start = self.channel.locate(frame.prev, frame.epoch)
                 self._resync("ring_evicted", start, self._page, self._page_next)
                 return None
             self._page_next += 1
             self.catching_up = True
-            self._seen = frame.place
+            self._seen = frame.location
             return frame
         self._set_page((), 0)
         chain = self.channel.chain
@@ -376,7 +376,7 @@ class ChannelConsumer:
         behind = ours and seen.position < chain.base
         if behind and len(chain) and self._conflates and self.subscription.tags is None:
             # Events that left the ring are superseded by those in it.
-            seen = self.channel.place(chain.base)
+            seen = self.channel.locate(chain.base)
         if ours and chain.holds(seen.position):
             following = chain.next_after(seen.position)
             if following is None:
@@ -384,9 +384,9 @@ class ChannelConsumer:
             else:
                 if self._conflates:
                     following = self._newest(following)
-                self._seen = following.place
+                self._seen = following.location
             return following
-        # Either the ring is behind and needs a refresh, or it has moved past this consumer.
+        # Either the ring is behind and needs a refresh, or it has moved past this follower.
         if not behind:
             self._request_read(PendingRead.FRESH)
         elif self.channel.options.recovery == "all" and (
@@ -436,11 +436,11 @@ class ChannelConsumer:
             )
             self._queue_control(Entry(self, frame, self._seen))
 
-    def _queue_control(self, entry: Entry[ChannelConsumer]) -> None:
-        # Control frames are rare, and an empty deque would double a consumer's size.
+    def _queue_control(self, entry: Entry[ChannelFollower]) -> None:
+        # Control frames are rare, and an empty deque would double a follower's size.
         self._controls = [*self._controls, entry]
 
-    def switch_to_pull(self, head: ChannelPosition) -> None:
+    def switch_to_pull(self, head: ChannelLocation) -> None:
         """Pull the events after ``head``, because pushing them would overflow the backlog."""
         if self.live:
             self.catching_up = True
@@ -448,7 +448,7 @@ class ChannelConsumer:
             self.subscription.start_pulling(self)
             self.subscription.wake()
 
-    def _leave_live(self, seen: ChannelPosition) -> None:
+    def _leave_live(self, seen: ChannelLocation) -> None:
         self.live = False
         self._seen = seen
 
@@ -510,7 +510,7 @@ class ChannelConsumer:
             if found == "ring_evicted":
                 index = bisect_right(frames, seen.position, key=_position)
                 prev = frames[index].prev if index < len(frames) else page.head.position
-                self._resync(found, self.channel.place(prev, page.epoch), frames, index)
+                self._resync(found, self.channel.locate(prev, page.epoch), frames, index)
             else:
                 self._start_over(found)
         self.subscription.wake()
@@ -528,7 +528,7 @@ class ChannelConsumer:
         """Start or resync from the oldest page."""
         self._finish_read()
         prev = frames[0].prev if frames else page.head.position
-        start = self.channel.place(prev, page.epoch)
+        start = self.channel.locate(prev, page.epoch)
         if self._reason is not None:
             reason, self._reason = self._reason, None
             self._resync(reason, start, frames, 0)
@@ -552,7 +552,7 @@ class ChannelConsumer:
         # For a tail longer than one page, only the start position is known.
         frames = frames[len(frames) - wanted :] if wanted <= len(frames) else ()
         prev = prevs[wanted - 1] if wanted else page.head.position
-        start = self.channel.place(prev, page.epoch)
+        start = self.channel.locate(prev, page.epoch)
         if self._start_mode is StartMode.RESUME or self._decided:
             self._resume_latest(page, frames, start)
         else:
@@ -561,7 +561,7 @@ class ChannelConsumer:
         self.subscription.wake()
 
     def _resume_latest(
-        self, page: HistoryPage, frames: Sequence[EventFrame], start: ChannelPosition
+        self, page: HistoryPage, frames: Sequence[EventFrame], start: ChannelLocation
     ) -> None:
         seen = self._seen
         assert seen is not None  # noqa: S101 - resumed
@@ -582,7 +582,7 @@ class ChannelConsumer:
     def _set_page(self, frames: Sequence[EventFrame], index: int) -> None:
         """Hold a page to read from ``index``, or park until the stream's page budget has room.
 
-        A parked consumer requests the page again. Without the budget, a slow client with a hundred
+        A parked follower requests the page again. Without the budget, a slow client with a hundred
         channels would hold a hundred pages.
         """
         self.subscription.release_page(self._page_bytes)
@@ -604,7 +604,7 @@ class ChannelConsumer:
         self._request_read(PendingRead.BEGINNING)
 
     def _resync(
-        self, reason: ResyncReason, start: ChannelPosition, page: Sequence[EventFrame], index: int
+        self, reason: ResyncReason, start: ChannelLocation, page: Sequence[EventFrame], index: int
     ) -> None:
         """Send a resync frame, then the snapshot, if any, and the retained events."""
         assert self._seen is not None  # noqa: S101 - decided
@@ -624,7 +624,7 @@ class ChannelConsumer:
             self._request_read(PendingRead.SNAPSHOT)
 
     def resync_live(
-        self, reason: ResyncReason, last: str, head: ChannelPosition, earliest: str | None
+        self, reason: ResyncReason, last: str, head: ChannelLocation, earliest: str | None
     ) -> None:
         """Queue a resync frame and continue from the channel's new head."""
         frame = state_resync_required(
@@ -643,27 +643,27 @@ class ChannelConsumer:
             self._request_read(PendingRead.SNAPSHOT)
         self.subscription.wake()
 
-    def frames_dropped(self, place: ChannelPosition) -> Entry[ChannelConsumer]:
-        """Build the resync frame for a dequeued gap marker that ends at ``place``."""
-        assert self.place is not None  # noqa: S101 - live
+    def frames_dropped(self, location: ChannelLocation) -> Entry[ChannelFollower]:
+        """Build the resync frame for a dequeued gap marker that ends at ``location``."""
+        assert self.location is not None  # noqa: S101 - live
         chain = self.channel.chain
-        is_here = place.epoch == chain.epoch and chain.holds(place.position)
-        earliest = chain.next_after(place.position) if is_here else None
+        is_here = location.epoch == chain.epoch and chain.holds(location.position)
+        earliest = chain.next_after(location.position) if is_here else None
         frame = state_resync_required(
             self.subscription.now_ms(),
             channel=self.channel.name,
             reason="frames_dropped",
-            last=self.place.position,
+            last=self.location.position,
             earliest=None if earliest is None else earliest.position,
-            start=place,
+            start=location,
         )
         self.channel.counts.resyncs["frames_dropped"] += 1
         if self.channel.options.snapshot is not None and self.live:
             self.subscription.backlog.purge(self)
-            self._leave_live(place)
+            self._leave_live(location)
             self.subscription.start_pulling(self)
             self._request_read(PendingRead.SNAPSHOT)
-        return Entry(self, frame, place)
+        return Entry(self, frame, location)
 
     def on_snapshot(self, snapshot: Snapshot | None) -> None:
         """Send the fetched snapshot only if the following events link to it.
@@ -684,16 +684,16 @@ class ChannelConsumer:
             self._queue_snapshot(snapshot)
         elif index and self._page[index - 1].position == snapshot.position:
             self._queue_snapshot(snapshot)
-            self._seen = self._page[index - 1].place
+            self._seen = self._page[index - 1].location
             self._page_next = index
         elif chain.epoch == snapshot.epoch and chain.holds(snapshot.position):
             self._queue_snapshot(snapshot)
-            self._seen = self.channel.place(snapshot.position)
+            self._seen = self.channel.locate(snapshot.position)
             self._set_page((), 0)
         else:
             self._fallback = (seen, self._page, self._page_next)
             self._snapshot = snapshot
-            self._seen = self.channel.place(snapshot.position, snapshot.epoch)
+            self._seen = self.channel.locate(snapshot.position, snapshot.epoch)
             self._set_page((), 0)
             self._request_read(PendingRead.PAGE)
 
@@ -701,8 +701,8 @@ class ChannelConsumer:
         frame = channel_snapshot(
             self.subscription.now_ms(), channel=self.channel.name, snapshot=snapshot
         )
-        place = self.channel.place(snapshot.position, snapshot.epoch)
-        self._queue_control(Entry(self, frame, place))
+        location = self.channel.locate(snapshot.position, snapshot.epoch)
+        self._queue_control(Entry(self, frame, location))
 
     # -- closing ---------------------------------------------------------------------------
 
