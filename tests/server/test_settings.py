@@ -34,7 +34,8 @@ def test_the_defaults_serve_this_machine_alone():
     ],
 )
 def test_what_makes_sense_is_taken(options):
-    ServerSettings(**options)
+    settings = ServerSettings(**options)
+    assert {name: getattr(settings, name) for name in options} == options
 
 
 @pytest.mark.parametrize(
