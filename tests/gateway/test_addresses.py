@@ -27,12 +27,12 @@ PROXIES = Proxies(["10.0.0.0/8", "127.0.0.1", "fd00::/8"])
         ("", [], "127.0.0.1"),
     ],
 )
-def test_the_client_is_who_the_last_trusted_proxy_says(peer, forwarded, client):
+def test_client_address_comes_from_trusted_proxy(peer, forwarded, client):
     assert PROXIES.client(peer, forwarded) == client
 
 
 @pytest.mark.parametrize("invented", [b"127.0.0.1", b"10.0.0.9", b"x", b""])
-def test_nobody_else_is_believed(invented):
+def test_untrusted_forwarded_header_is_ignored(invented):
     assert PROXIES.client("203.0.113.7", [invented]) == "203.0.113.7"
     assert PROXIES.client("10.0.0.1", [invented + b", 203.0.113.7"]) == "203.0.113.7"
     assert Proxies([]).client("127.0.0.1", [invented]) == "127.0.0.1"
@@ -41,7 +41,7 @@ def test_nobody_else_is_believed(invented):
 @pytest.mark.parametrize(
     "entry", [b"unknown", b"", b"x" * 70_000, b"1.2.3.4, ,", b"\xff", b"[", b"_a:1"]
 )
-def test_who_has_no_address_that_can_be_read_is_one_of_many(entry):
+def test_unparsable_address_becomes_unknown(entry):
     # Not the proxy itself, which on this machine would have no limits.
     assert PROXIES.client("127.0.0.1", [entry]) == UNKNOWN
     assert PROXIES.client("testclient", []) == UNKNOWN
@@ -49,29 +49,29 @@ def test_who_has_no_address_that_can_be_read_is_one_of_many(entry):
     assert limit_key(UNKNOWN) == UNKNOWN
 
 
-def test_a_network_must_be_one():
+def test_invalid_network_is_rejected():
     with pytest.raises(ValueError, match="nonsense"):
         Proxies(["nonsense"])
 
 
-def test_a_chain_of_proxies_is_not_followed_for_ever():
+def test_proxy_chain_length_is_bounded():
     assert PROXIES.client("10.0.0.1", [b"10.0.0.1," * 7000 + b"10.0.0.2"]) == "10.0.0.1"
 
 
-def test_one_site_has_a_whole_network_of_the_new_protocol():
+def test_ipv6_is_limited_per_64_prefix():
     assert limit_key("2001:db8:1:2::1") == limit_key("2001:db8:1:2:ffff::9")
     assert limit_key("2001:db8:1:3::1") != limit_key("2001:db8:1:2::1")
     assert limit_key("203.0.113.7") == "203.0.113.7"
 
 
-def test_this_machine_has_several_names():
+def test_loopback_addresses_are_recognized():
     for name in ("127.0.0.1", "127.9.9.9", "::1", "0:0::1", "::ffff:127.0.0.1"):
         assert is_loopback(PROXIES.client(name, []))
     assert not any(is_loopback(one) for one in ("128.0.0.1", "::2", "10.0.0.1"))
 
 
 @given(st.lists(st.binary(max_size=30), max_size=5))
-def test_whatever_a_proxy_says_there_is_an_address(forwarded):
+def test_arbitrary_forwarded_header_yields_an_address(forwarded):
     client = PROXIES.client("10.0.0.1", forwarded)
     assert 0 < len(client) < 60
     assert limit_key(client)

@@ -5,18 +5,18 @@ from tidegate.gateway.http.admin_payloads import parse_revocation, parse_streams
 from tidegate.stream.requests import BadInput
 
 
-def test_a_page_begins_with_the_first_stream_unless_told_otherwise():
+def test_streams_query_defaults_and_paging():
     assert parse_streams_query(QueryParams("")) == ("", 100)
     assert parse_streams_query(QueryParams("after=ab&limit=7")) == ("ab", 7)
 
 
 @pytest.mark.parametrize("query", ["limit=0", "limit=x", "limit=99999", "after=a&after=b"])
-def test_a_page_that_makes_no_sense_is_refused(query):
+def test_invalid_streams_query_is_rejected(query):
     with pytest.raises(BadInput):
         parse_streams_query(QueryParams(query))
 
 
-def test_a_token_or_a_user_is_revoked():
+def test_revocation_body_names_token_or_user():
     assert parse_revocation(b'{"tokenId":"t","until":5}').until == 5
     assert parse_revocation(b'{"user":"u"}').user == "u"
 
@@ -32,7 +32,7 @@ def test_a_token_or_a_user_is_revoked():
         (b"{", "invalid_json"),
     ],
 )
-def test_anything_else_is_refused(body, code):
+def test_invalid_revocation_body_is_rejected(body, code):
     with pytest.raises(BadInput) as refused:
         parse_revocation(body)
     assert refused.value.code == code

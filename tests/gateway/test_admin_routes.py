@@ -97,7 +97,7 @@ def test_the_open_streams_are_listed(served):
     wait_until(lambda: client.get("/v1/streams").json()["count"] == 1)
 
 
-def test_page_by_page_each_is_seen_once(served):
+def test_paging_lists_each_stream_once(served):
     connect, client = served
     clients = [connect() for _ in range(5)]
     seen, after = [], ""
@@ -108,7 +108,7 @@ def test_page_by_page_each_is_seen_once(served):
     assert seen == sorted(one.id for one in clients)
 
 
-def test_who_is_disconnected_may_come_back(served):
+def test_disconnected_client_can_reconnect(served):
     connect, client = served
     one, other = connect(), connect()
     answer = client.post(f"/v1/streams/{one.id}/disconnect")
@@ -134,7 +134,7 @@ def test_all_streams_of_a_user_are_disconnected(served):
 
 
 @pytest.mark.parametrize("what", [{"tokenId": "t1"}, {"user": "u"}])
-def test_who_is_revoked_is_told_and_refused_in_both_forms(served, what):
+def test_revoke_disconnects_and_rejects_the_client(served, what):
     connect, client = served
     revoked = connect("User: u", "Token: t1")
     connect("User: v", "Token: t2")
@@ -148,7 +148,7 @@ def test_who_is_revoked_is_told_and_refused_in_both_forms(served, what):
     assert client.get("/v1/streams").json()["count"] == 1
 
 
-def test_what_was_revoked_until_some_time_counts_again_then(served):
+def test_expired_revocation_allows_access(served):
     connect, client = served
     body = {"user": "u", "until": time.time() - 1}
     assert client.post("/v1/tokens/revoke", json=body).json() == {"disconnected": 0}
@@ -166,19 +166,19 @@ def test_what_was_revoked_until_some_time_counts_again_then(served):
         ("GET", "/v1/events/streams"),
     ],
 )
-def test_they_are_for_admins(served, method, path):
+def test_routes_require_admin_permission(served, method, path):
     _, client = served
     answer = client.request(method, path, headers={"User": "guest"})
     assert (answer.status_code, answer.json()["code"]) == (403, "access_denied")
 
 
-def test_without_a_bus_whose_transports_keep_any_there_are_no_streams_of_events(served):
+def test_event_streams_are_disabled_without_a_bus(served):
     _, client = served
     answer = client.get("/v1/events/streams")
     assert (answer.status_code, answer.json()) == (200, {"enabled": False, "streams": []})
 
 
-async def test_the_streams_of_events_are_listed_or_it_is_said_that_they_cannot_be(caplog):
+async def test_event_streams_are_listed_or_give_503(caplog):
     streams = Streams()
     app = Gateway(stream_inspector=EventBus(transports=[streams]).stream_inspector)
     transport = httpx.ASGITransport(app)
@@ -192,7 +192,7 @@ async def test_the_streams_of_events_are_listed_or_it_is_said_that_they_cannot_b
     assert "ConnectionError" in caplog.text
 
 
-def test_input_that_makes_no_sense_is_refused(served):
+def test_invalid_input_is_rejected(served):
     _, client = served
     answers = [
         client.get("/v1/streams?limit=0"),

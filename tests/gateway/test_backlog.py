@@ -50,7 +50,7 @@ def test_an_event_for_a_waiting_consumer_is_not_counted():
     assert counts(backlog) == (0, 0, 1)
 
 
-def test_the_newest_takes_the_place_of_the_one_that_waits():
+def test_replace_last_swaps_the_queued_event():
     backlog, one, other = StreamBacklog(8, 10_000), consumer(), consumer()
     first, foreign, second = event(), event(), event("xxxx")
     assert not backlog.has_event(one)
@@ -70,7 +70,7 @@ def test_a_control_frame_is_not_replaced_by_an_event():
     assert not backlog.has_event(one)
 
 
-def test_one_that_is_so_much_larger_does_not_take_another_ones_place():
+def test_oversized_replacement_overflows():
     backlog, one, other = StreamBacklog(8, 1000), consumer(), consumer()
     backlog.push(other, event())
     backlog.push(one, event())
@@ -80,7 +80,7 @@ def test_one_that_is_so_much_larger_does_not_take_another_ones_place():
     assert alone.replace_last(one, event("x" * 5000)) is None
 
 
-def test_a_mark_never_speaks_of_what_lies_behind_a_control_frame():
+def test_drop_marker_stays_before_control_frame():
     backlog, one = StreamBacklog(2, 10_000), consumer()
     first, second, third = event(), event(), event()
     backlog.push(one, first)
@@ -94,7 +94,7 @@ def test_a_mark_never_speaks_of_what_lies_behind_a_control_frame():
     assert [entry.location for entry in entries[::2]] == [first.location, second.location]
 
 
-def test_dropping_for_ever_takes_no_memory():
+def test_repeated_drops_use_bounded_memory():
     backlog, one = StreamBacklog(4, 10_000), consumer()
     for _ in range(10_000):
         frame = event()
@@ -105,7 +105,7 @@ def test_dropping_for_ever_takes_no_memory():
     assert len(drain(backlog)) == 5
 
 
-def test_a_purge_takes_one_channels_entries_out():
+def test_purge_removes_entries_of_one_channel():
     backlog, one, other = StreamBacklog(9, 10_000), consumer(), consumer()
     mine, theirs = [event(), event()], [event(), event()]
     for pair in zip(mine, theirs, strict=True):
@@ -118,7 +118,7 @@ def test_a_purge_takes_one_channels_entries_out():
     assert drain(backlog) == theirs
 
 
-def test_a_closed_backlog_takes_no_more_but_gives_what_it_has():
+def test_closed_backlog_rejects_pushes_but_drains():
     backlog, one = StreamBacklog(9, 10_000), consumer()
     frame = event()
     backlog.push(one, frame)
@@ -129,7 +129,7 @@ def test_a_closed_backlog_takes_no_more_but_gives_what_it_has():
     assert counts(backlog) == (0, 0, 0)
 
 
-def test_what_is_put_back_waits_in_front_and_counts_as_it_did():
+def test_put_back_restores_order_and_counts():
     backlog, one = StreamBacklog(8, 10_000), consumer()
     events = [event(), event(), event()]
     backlog.force(Entry(one, "control", None))
@@ -146,7 +146,7 @@ def test_what_is_put_back_waits_in_front_and_counts_as_it_did():
     assert (one.queued, one.last_entry) == (0, None)
 
 
-def test_a_newer_event_stands_for_one_that_was_put_back_unless_that_had_been_missed():
+def test_only_live_put_back_events_are_replaceable():
     backlog, one = StreamBacklog(8, 10_000), consumer()
     backlog.push(one, event())
     backlog.put_back([backlog.pop()])

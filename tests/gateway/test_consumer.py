@@ -31,7 +31,7 @@ async def test_a_new_stream_is_live_only_and_has_no_replay_complete():
         assert reader.types == ["stream_open", "m"]
 
 
-async def test_stream_open_says_where_each_channel_starts():
+async def test_stream_open_reports_start_positions():
     async with hub() as h:
         (position,) = await h.publish("a", 1)
         reader = (await read(h, "a", "b")).take()
@@ -64,7 +64,7 @@ async def test_a_resumed_stream_replays_from_the_ring_without_reading_history():
         holder.abort()
 
 
-async def test_a_resumed_stream_reads_pages_where_the_ring_does_not_reach_back():
+async def test_resume_reads_history_beyond_the_ring():
     async with hub(Namespace(history_size=5000)) as h:
         cursor = await cursor_after(h, "a", 0)
         await h.publish("a", *range(1, 2501))
@@ -75,7 +75,7 @@ async def test_a_resumed_stream_reads_pages_where_the_ring_does_not_reach_back()
         assert back.of("replay_complete")[0].data["replayedCount"] in {2500, 2501}
 
 
-async def test_nothing_missed_is_nothing_sent_also_when_history_has_expired():
+async def test_current_cursor_resumes_despite_expired_history():
     async with hub(Namespace(history_size=0)) as h:
         cursor = await cursor_after(h, "a", 1)
         back = await read(h, "a", cursor=cursor)
@@ -84,7 +84,7 @@ async def test_nothing_missed_is_nothing_sent_also_when_history_has_expired():
         assert back.of("stream_open")[0].data["channels"]["a"]["recovered"]
 
 
-async def test_trimmed_history_is_a_resync_and_the_survivors_follow():
+async def test_trimmed_history_resyncs_then_sends_retained_events():
     async with hub(Namespace(history_size=5)) as h:
         cursor = await cursor_after(h, "a", 0)
         positions = await h.publish("a", *range(1, 8))
@@ -99,7 +99,7 @@ async def test_trimmed_history_is_a_resync_and_the_survivors_follow():
         assert resync.data["earliestAvailableId"] == positions[2]
 
 
-async def test_a_new_epoch_is_a_resync_and_the_whole_history_follows():
+async def test_new_epoch_resyncs_then_replays_history():
     async with hub() as h:
         cursor = await cursor_after(h, "a", 1)
         await h.broker.remove_history("a")
@@ -111,7 +111,7 @@ async def test_a_new_epoch_is_a_resync_and_the_whole_history_follows():
         assert back.of("state_resync_required")[0].data["detail"] == "epoch_mismatch"
 
 
-async def test_a_client_cut_behind_stream_open_gets_its_resync_when_it_comes_back():
+async def test_resync_survives_disconnect_after_stream_open():
     async with hub() as h:
         cursor = await cursor_after(h, "a", 1)
         await h.broker.remove_history("a")
@@ -126,7 +126,7 @@ async def test_a_client_cut_behind_stream_open_gets_its_resync_when_it_comes_bac
             assert back.data == [2]
 
 
-async def test_a_cursor_that_fails_its_check_is_invalid_for_every_channel():
+async def test_corrupt_cursor_resyncs_every_channel():
     async with hub() as h:
         cursor = await cursor_after(h, "a", 1)
         await h.publish("b", 5)
@@ -137,7 +137,7 @@ async def test_a_cursor_that_fails_its_check_is_invalid_for_every_channel():
         assert sorted(back.data) == [1, 5]
 
 
-async def test_a_channel_that_the_cursor_does_not_name_starts_as_on_a_new_stream():
+async def test_channel_missing_from_cursor_starts_live():
     async with hub() as h:
         await h.publish("b", "old")
         cursor = await cursor_after(h, "a", 1)
@@ -152,7 +152,7 @@ async def test_a_channel_that_the_cursor_does_not_name_starts_as_on_a_new_stream
         assert (opened["a"]["recovered"], opened["b"]["recovered"]) == (True, False)
 
 
-async def test_slots_of_channels_not_asked_for_are_ignored():
+async def test_unrequested_cursor_slots_are_ignored():
     async with hub() as h:
         both = await read(h, "a", "b")
         await h.publish("a", 1)
@@ -178,7 +178,7 @@ async def test_a_tail_begins_with_the_newest_events():
         assert none.data == []
 
 
-async def test_from_the_beginning_all_there_is():
+async def test_from_beginning_replays_retained_events():
     async with hub(Namespace(history_size=4)) as h:
         await h.publish("a", *range(10))
         reader = await read(h, "a", from_beginning=True)
@@ -187,7 +187,7 @@ async def test_from_the_beginning_all_there_is():
         assert reader.resyncs == []
 
 
-async def test_a_cursor_goes_before_a_tail():
+async def test_cursor_overrides_tail():
     async with hub() as h:
         cursor = await cursor_after(h, "a", 1)
         await h.publish("a", 2)
@@ -196,7 +196,7 @@ async def test_a_cursor_goes_before_a_tail():
         assert back.data == [2]
 
 
-async def test_a_latest_channel_gives_the_newest_only_and_nothing_to_who_has_it():
+async def test_latest_recovery_sends_only_newest_missed_event():
     async with hub(Namespace(recovery="latest")) as h:
         cursor = await cursor_after(h, "a", 1)
         same = await read(h, "a", cursor=cursor)
@@ -211,7 +211,7 @@ async def test_a_latest_channel_gives_the_newest_only_and_nothing_to_who_has_it(
         assert (opened["recovered"], opened["linked"]) == (True, False)
 
 
-async def test_a_latest_channel_whose_newest_is_gone_is_a_resync():
+async def test_latest_recovery_resyncs_without_history():
     async with hub(Namespace(recovery="latest")) as h:
         cursor = await cursor_after(h, "a", 1)
         await h.broker.remove_history("a")
@@ -220,7 +220,7 @@ async def test_a_latest_channel_whose_newest_is_gone_is_a_resync():
         assert back.resyncs == ["epoch_reset"]
 
 
-async def test_tags_skip_events_and_the_cursor_moves_all_the_same():
+async def test_cursor_advances_past_filtered_events():
     async with hub() as h:
         reader = await read(h, "a", tags={"k": "x"})
         opened = reader.take().frames[0]
@@ -247,7 +247,7 @@ async def test_tags_filter_a_replay_too():
         assert reader.data == [1, 2, 4]
 
 
-async def test_an_event_that_is_skipped_behind_one_that_waits_moves_the_cursor_in_order():
+async def test_filtered_event_advances_cursor_in_order():
     async with hub() as h:
         reader = await read(h, "a", tags={"k": "x"})
         reader.take()
@@ -263,7 +263,7 @@ async def test_an_event_that_is_skipped_behind_one_that_waits_moves_the_cursor_i
         assert second < third
 
 
-async def test_a_late_node_never_judges_a_cursor_before_it_is_at_the_head():
+async def test_lagging_node_catches_up_before_checking_cursor():
     async with hub() as h:
         holder = await read(h, "a")
         other = h.broker
@@ -287,7 +287,7 @@ async def test_a_late_node_never_judges_a_cursor_before_it_is_at_the_head():
         assert back.resyncs == holder.resyncs == []
 
 
-async def test_a_replay_whose_ring_has_moved_on_reads_another_page():
+async def test_replay_reads_history_after_ring_advances():
     async with hub(Namespace(history_size=3000)) as h:
         cursor = await cursor_after(h, "a", 0)
         await h.publish("a", *range(1, 11))
@@ -316,7 +316,7 @@ async def test_a_trim_in_the_middle_of_a_replay_is_a_resync():
         assert after == list(range(1701, 2001))
 
 
-async def test_streams_that_resume_while_events_are_published_get_each_once_in_order():
+async def test_concurrent_resumes_deliver_once_in_order():
     async with hub(Namespace(history_size=5000)) as h:
         cursor = await cursor_after(h, "a", 0)
         total = 1500
@@ -342,7 +342,7 @@ async def test_streams_that_resume_while_events_are_published_get_each_once_in_o
 
 
 @simulated
-async def test_a_hole_in_the_history_itself_is_told():
+async def test_hole_in_history_triggers_resync():
     async with hub() as h:
         cursor = await cursor_after(h, "a", 0)
         await eventually(lambda: not h.node.channels(), 5)

@@ -44,14 +44,14 @@ def page(events, *, head=None, complete=True, epoch="e"):
     return HistoryPage(publications=events, head=Head(epoch, position), complete=complete)
 
 
-def test_an_event_that_is_there_is_known_and_the_base_too():
+def test_duplicate_event_is_known():
     made = chain(4)
     for one in run(5, 7):
         made.offer(one)
     assert [made.offer(one) for one in run(4, 7)] == [Link.KNOWN] * 4
 
 
-def test_what_skips_an_event_does_not_link():
+def test_event_after_a_gap_is_unlinked():
     made = chain()
     first, second, third = run(1, 3)
     assert made.offer(first) is Link.APPENDED
@@ -61,7 +61,7 @@ def test_what_skips_an_event_does_not_link():
     assert made.offer(third) is Link.APPENDED
 
 
-def test_an_old_position_that_has_left_is_not_taken_for_known():
+def test_evicted_position_is_unlinked():
     made = chain(max_events=2)
     events = run(1, 5)
     for one in events:
@@ -70,7 +70,7 @@ def test_an_old_position_that_has_left_is_not_taken_for_known():
     assert made.offer(events[1]) is Link.UNLINKED
 
 
-def test_the_same_number_with_another_random_part_is_news():
+def test_same_number_with_different_salt_is_unlinked():
     made = chain()
     first, second = run(1, 2)
     made.offer(first)
@@ -78,12 +78,12 @@ def test_the_same_number_with_another_random_part_is_news():
     assert made.offer(event(2, first.position, salt=9)) is Link.UNLINKED
 
 
-def test_another_epoch_never_links_not_even_at_its_beginning():
+def test_event_from_another_epoch_is_unlinked():
     made = chain()
     assert made.offer(event(1, "", epoch="other")) is Link.UNLINKED
 
 
-def test_a_clock_that_went_back_does_not_matter_where_the_chain_links():
+def test_linked_event_appends_despite_clock_rollback():
     made = chain()
     first = event(9, "")
     assert made.offer(first) is Link.APPENDED
@@ -114,7 +114,7 @@ def test_a_reset_empties_the_ring():
     assert made.newest() is None
 
 
-def test_one_reads_on_from_any_place_in_the_ring():
+def test_next_after_reads_from_any_position():
     made = chain(2, max_events=4)
     for one in run(3, 9):
         made.offer(one)
@@ -193,23 +193,23 @@ TestAgainstAList = AgainstAList.TestCase
         (1, 0, "history_rewound"),
     ],
 )
-def test_why_two_places_do_not_link(held, prev, gap):
+def test_classify_gap(held, prev, gap):
     assert classify_gap(at(held), at(prev)) == gap
 
 
-def test_a_page_goes_on_behind_the_place():
+def test_page_continues_after_the_position():
     events = run(4, 8)
     assert find(page(events), at(3)) == 0
     assert find(page(events), at(6)) == 3
     assert find(page(events), at(8)) == 5
 
 
-def test_a_page_that_ends_before_the_place_says_nothing():
+def test_page_ending_before_position_is_inconclusive():
     assert find(page(run(1, 5), head=at(99), complete=False), at(7)) is None
     assert find(page(run(1, 5), head=at(99), complete=False), at(5)) == 5
 
 
-def test_trimmed_history_and_a_lost_tail_are_told_apart():
+def test_page_distinguishes_trim_from_rewind():
     assert find(page(run(6, 9)), at(3)) == "ring_evicted"
     assert find(page(run(1, 5)), at(7)) == "history_rewound"
     assert find(page([], head=at(9)), at(3)) == "ring_evicted"
@@ -220,7 +220,7 @@ def test_trimmed_history_and_a_lost_tail_are_told_apart():
     assert find(page(again), at(5, 9)) == "history_rewound"
 
 
-def test_an_expired_history_links_where_nothing_was_missed():
+def test_expired_history_links_at_the_head():
     assert find(page([], head=at(3)), at(3)) == 0
 
 
@@ -230,7 +230,7 @@ def test_an_expired_history_links_where_nothing_was_missed():
     held=st.integers(0, 45),
     salt=st.sampled_from([0, 3]),
 )
-def test_a_page_links_exactly_where_the_place_is_one_of_its_chain(first, count, held, salt):
+def test_page_links_only_at_chain_positions(first, count, held, salt):
     events = run(first, first + count - 1)
     head = events[-1].position if events else at(first - 1)
     place = at(held, salt) if held else ""

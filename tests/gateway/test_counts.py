@@ -20,7 +20,7 @@ def result(**options):
     return PublishResult(channel="a", position="1", epoch="e", prev="", **options)
 
 
-def test_a_publication_is_what_was_stored_now():
+def test_only_new_publications_are_counted():
     counts = NodeCounts(lambda: 0.0)
     failed = PublishError(channel="a", code="broker_error", error="no")
     counts.published([result(), result(duplicate=True), result(suppressed=True), failed, result()])
@@ -32,7 +32,7 @@ def batch(*metas, kind=Entry):
 
 
 @pytest.mark.parametrize(("later", "seconds"), [(0, 0), (3, 0.003), (-5, 0)])
-def test_events_written_together_count_as_the_oldest_of_them(later, seconds):
+def test_batch_latency_uses_the_oldest_event(later, seconds):
     counts = NodeCounts(lambda: (MS + later) / 1000)
     counts.written(batch({"serverTimestamp": MS, "user": "x"}, {"serverTimestamp": MS + 1}), 10)
     assert counts.deliveries.events == 20
@@ -40,7 +40,7 @@ def test_events_written_together_count_as_the_oldest_of_them(later, seconds):
     assert counts.deliveries.seconds.sum == pytest.approx(20 * seconds)
 
 
-def test_what_a_client_had_missed_is_not_late_and_a_control_frame_is_no_event():
+def test_latency_excludes_replay_and_control_frames():
     counts = NodeCounts(lambda: MS / 1000)
     missed = batch({"serverTimestamp": 1_000_000_000_000}, kind=ReplayEntry)
     control = [(b"", Entry(None, ControlFrame("stream_cursor", {}, MS), None))]
@@ -52,7 +52,7 @@ def test_what_a_client_had_missed_is_not_late_and_a_control_frame_is_no_event():
 
 
 @pytest.mark.parametrize("stamp", [1, -1, 0.5, MS / 1e6])
-def test_a_time_of_the_publishers_own_making_tells_nothing(stamp):
+def test_publisher_timestamp_is_excluded_from_latency(stamp):
     counts = NodeCounts(lambda: MS / 1000)
     counts.written(batch({"serverTimestamp": stamp}), 3)
     assert (counts.deliveries.events, sum(counts.deliveries.seconds.counts)) == (3, 0)

@@ -57,7 +57,7 @@ def random_slots(rng, count, prefix="room"):
 
 
 @given(places)
-def test_a_cursor_tells_the_place_in_each_channel(held):
+def test_cursor_round_trips_positions(held):
     parsed = parse_cursor(writer_of(held).text())
     assert parsed.count == len(held)
     for name, (epoch, position) in held.items():
@@ -65,13 +65,13 @@ def test_a_cursor_tells_the_place_in_each_channel(held):
 
 
 @given(places, names)
-def test_a_channel_without_a_slot_has_no_place(held, name):
+def test_unknown_channel_has_no_slot(held, name):
     found = parse_cursor(writer_of(held).text()).find(name)
     assert len(found) == sum(name_hash(other) == name_hash(name) for other in held)
 
 
 @given(places, st.randoms(use_true_random=False))
-def test_the_order_of_the_slots_means_nothing(held, rng):
+def test_slot_order_is_irrelevant(held, rng):
     text = writer_of(held).text()
     shuffled = list(held.items())
     rng.shuffle(shuffled)
@@ -84,7 +84,7 @@ def test_the_order_of_the_slots_means_nothing(held, rng):
 
 
 @given(places, st.lists(st.tuples(st.integers(0, 11), epochs, positions), max_size=30))
-def test_a_slot_replaced_in_place_is_as_good_as_a_new_writer(held, moves):
+def test_replace_slot_equals_a_new_writer(held, moves):
     writer = writer_of(held)
     order = list(held)
     for number, epoch, position in moves:
@@ -94,7 +94,7 @@ def test_a_slot_replaced_in_place_is_as_good_as_a_new_writer(held, moves):
         assert writer.text() == writer_of(held).text()
 
 
-def test_streams_share_slots_and_do_not_disturb_each_other():
+def test_writers_with_shared_slots_are_independent():
     rng = random.Random(1)
     shared, moved, own = random_slots(rng, 3)
     one, two = CursorWriter([shared]), CursorWriter([own, shared])
@@ -104,7 +104,7 @@ def test_streams_share_slots_and_do_not_disturb_each_other():
     assert slots_in(one.text()) == [moved.text]
 
 
-def test_two_channels_with_one_hash_both_stand_there():
+def test_colliding_channels_keep_both_slots():
     # Found by search: the hashes have 24 bits.
     first, second = colliding_names()
     assert name_hash(first) == name_hash(second)
@@ -127,7 +127,7 @@ def colliding_names():
 
 
 @given(st.text(max_size=20))
-def test_a_name_and_an_epoch_of_one_text_have_hashes_of_their_own(text):
+def test_name_and_epoch_hashes_differ(text):
     for found in (name_hash(text), epoch_hash(text)):
         assert re.fullmatch(f"[{ALPHABET}]{{4}}", found)
     # Equal by chance only: once in 16 million.
@@ -139,12 +139,12 @@ def test_a_name_and_an_epoch_of_one_text_have_hashes_of_their_own(text):
     ("name", "as_name", "as_epoch"),
     [("room:101", "kICo", "CNLX"), ("", "ohVf", "4Esc")],
 )
-def test_hashes_are_the_same_on_every_node_and_in_every_version(name, as_name, as_epoch):
+def test_hashes_are_stable(name, as_name, as_epoch):
     assert name_hash(name) == as_name
     assert epoch_hash(name) == as_epoch
 
 
-def test_a_cursor_of_this_version_is_read_by_every_later_one():
+def test_cursor_format_is_stable():
     writer = CursorWriter(
         [slot_of("room:101", "e1", make_position(7, b"abcd")), slot_of("user:7", "e2", "")]
     )
@@ -157,12 +157,12 @@ def test_a_cursor_of_this_version_is_read_by_every_later_one():
 @pytest.mark.parametrize(
     ("channels", "size"), [(1, 31), (3, 79), (5, 127), (20, 487), (100, 2407), (200, 4807)]
 )
-def test_sizes(channels, size):
+def test_cursor_sizes(channels, size):
     assert len(CursorWriter(random_slots(random.Random(channels), channels)).text()) == size
 
 
 @given(places)
-def test_no_character_needs_escaping_or_looks_like_a_number_in_an_epoch(held):
+def test_cursor_alphabet_is_url_safe(held):
     assert re.fullmatch(f"[{ALPHABET}.]+", writer_of(held).text())
     assert "-" not in ALPHABET
 
@@ -190,7 +190,7 @@ def unchecked(slots):
 ONE = CursorWriter(random_slots(random.Random(9), 1)).text()
 
 
-def test_a_slot_that_stands_there_twice_is_refused():
+def test_duplicate_slot_is_rejected():
     first, second = random_slots(random.Random(2), 2)
     assert parse_cursor(unchecked([first, second])).count == 2
     assert parse_cursor(unchecked([first, second, first])) is None
@@ -230,7 +230,7 @@ def test_a_slot_that_stands_there_twice_is_refused():
     ],
     ids=lambda value: ascii(value)[:40] if isinstance(value, str) else type(value).__name__,
 )
-def test_anything_else_is_no_cursor(text):
+def test_malformed_cursor_is_rejected(text):
     assert parse_cursor(text) is None
 
 
@@ -371,7 +371,7 @@ def pool_of(rng):
     ]
 
 
-def test_no_single_character_can_be_another():
+def test_any_changed_character_invalidates_cursor():
     text = CursorWriter(random_slots(random.Random(4), 3)).text()
     changed = [
         text[:at] + other + text[at + 1 :]

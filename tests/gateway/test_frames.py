@@ -84,7 +84,7 @@ def test_an_event_is_encoded_once():
         ({"k": "v", "m": "v"}, False),
     ],
 )
-def test_tags_match_when_all_that_are_asked_for_are_there(asked, matches):
+def test_tag_filter_requires_all_tags(asked, matches):
     assert frame(tags={"k": "v", "l": "w"}).matches(asked) is matches
     assert not frame().matches(asked)
 
@@ -109,13 +109,13 @@ def test_control_frames_have_no_id_and_name_their_channel():
     }
 
 
-def test_which_control_frames_move_the_cursor():
+def test_control_frames_that_move_the_cursor():
     assert stream_cursor(1).moves_cursor
     assert replay_complete(1, channel="a", replayed=0, last="").moves_cursor
     assert not stream_error(1, kind="draining", error="later").moves_cursor
 
 
-def test_a_snapshots_state_stands_in_the_frame_as_it_was_stored():
+def test_snapshot_frame_embeds_stored_state():
     snapshot = Snapshot(state=b'{"a":[1,"\\n"]}', position=POSITION, epoch="e")
     _, envelope = decoded(channel_snapshot(1, channel="room:1", snapshot=snapshot).sse)
     assert envelope["data"] == {
@@ -126,7 +126,7 @@ def test_a_snapshots_state_stands_in_the_frame_as_it_was_stored():
     }
 
 
-def test_replay_complete_names_the_last_event_only_if_there_was_one():
+def test_replay_complete_omits_last_id_when_empty():
     none = replay_complete(1, channel="a", replayed=0, last="x").data
     some = replay_complete(1, channel="a", replayed=2, last="x").data
     assert none == {"channel": "a", "replayedCount": 0}
@@ -134,7 +134,7 @@ def test_replay_complete_names_the_last_event_only_if_there_was_one():
 
 
 @given(text, text, st.integers(0, 2**53), st.text("0123456789abcdef", min_size=1, max_size=14))
-def test_a_filled_in_opening_is_the_frame_that_each_stream_would_get(node, epoch, now_ms, name):
+def test_opening_template_equals_stream_open_frame(node, epoch, now_ms, name):
     channels = {"room:1": {"epoch": epoch, "position": "-1", "recovered": False, "linked": True}}
     opening = StreamOpening(node, channels)
     whole = stream_open(now_ms, stream_id=name, node=node, channels=channels, denied={})

@@ -52,7 +52,7 @@ async def data_until(events, count):
 # -- life ----------------------------------------------------------------------------------
 
 
-async def test_it_starts_and_stops_its_broker():
+async def test_context_starts_and_stops_the_broker():
     broker = HeldBroker()
     async with Gateway(broker) as gateway:
         await gateway.publish("a", "m")
@@ -71,19 +71,19 @@ async def test_it_starts_and_stops_its_broker():
         lambda gateway: gateway.get_snapshot("a"),
     ],
 )
-async def test_before_it_is_entered_it_says_so(call):
+async def test_calls_before_start_raise(call):
     with pytest.raises(RuntimeError, match="enter the Gateway"):
         await call(Gateway())
 
 
-def test_before_it_is_entered_it_has_no_streams():
+def test_subscribe_before_start_raises():
     with pytest.raises(RuntimeError, match="enter the Gateway"):
         Gateway().subscribe("a")
     with pytest.raises(RuntimeError, match="enter the Gateway"):
         Gateway().channels()
 
 
-async def test_it_can_be_entered_again_but_not_twice_at_once():
+async def test_context_is_reusable_but_not_reentrant():
     gateway = Gateway()
     async with gateway:
         with pytest.raises(RuntimeError, match="entered before"):
@@ -92,7 +92,7 @@ async def test_it_can_be_entered_again_but_not_twice_at_once():
         await gateway.publish("a", "m")
 
 
-async def test_a_broker_that_cannot_start_is_an_error_that_leaves_nothing():
+async def test_failed_broker_start_cleans_up():
     stopped = []
 
     class Broken(HeldBroker):
@@ -111,7 +111,7 @@ async def test_a_broker_that_cannot_start_is_an_error_that_leaves_nothing():
     assert len(asyncio.all_tasks()) == before
 
 
-async def test_leaving_ends_all_that_it_has():
+async def test_exit_ends_streams_and_tasks():
     before = len(asyncio.all_tasks())
     async with Gateway() as gateway:
         events = gateway.subscribe("a")
@@ -126,7 +126,7 @@ async def test_leaving_ends_all_that_it_has():
     assert len(asyncio.all_tasks()) == before
 
 
-async def test_a_drain_that_was_given_is_its_owners():
+async def test_exit_leaves_external_drain_untouched():
     drain = Drain()
     async with Gateway(drain=drain) as gateway:
         assert gateway.drain is drain
@@ -148,13 +148,11 @@ class SharedBroker(MemoryBroker):
         (SharedBroker, 0, 0),
     ],
 )
-def test_a_drain_takes_time_where_there_are_other_nodes_or_where_it_is_asked_to(
-    broker, asked, seconds
-):
+def test_drain_duration_depends_on_broker_and_option(broker, asked, seconds):
     assert Gateway(broker(), drain_seconds=asked).drain.seconds == seconds
 
 
-async def test_it_is_drained_by_calling_its_drain():
+async def test_drain_rejects_new_streams():
     async with Gateway() as gateway:
         await gateway.drain()
         assert gateway.drain.draining
@@ -165,7 +163,7 @@ async def test_it_is_drained_by_calling_its_drain():
 
 
 @pytest.mark.parametrize("url", ["memory", "nothing:", "redis://", ""])
-def test_a_url_that_names_no_broker_is_refused(url):
+def test_invalid_broker_url_is_rejected(url):
     with pytest.raises(ConfigError):
         Gateway(url)
 
@@ -192,7 +190,7 @@ def test_options_out_of_range_are_refused_at_once(option):
 # -- by configuration ------------------------------------------------------------------------
 
 
-async def test_it_is_made_of_a_file(tmp_path):
+async def test_from_config_reads_a_file(tmp_path):
     file = tmp_path / "tidegate.toml"
     file.write_text(
         """
@@ -226,19 +224,19 @@ async def test_it_is_made_of_a_file(tmp_path):
     assert list((tmp_path / "history").iterdir())
 
 
-async def test_an_option_goes_before_what_is_configured(tmp_path):
+async def test_argument_overrides_config(tmp_path):
     file = tmp_path / "tidegate.toml"
     file.write_text('[gateway]\nnode = "one"\n')
     gateway = Gateway.from_config(file, environ={}, node="two", broker="memory:")
     assert gateway.node.name == "two"
 
 
-def test_without_a_file_the_environment_is_the_configuration():
+def test_from_config_reads_the_environment():
     gateway = Gateway.from_config(environ={"TIDEGATE__GATEWAY__NODE": "three"})
     assert gateway.node.name == "three"
 
 
-def test_a_configuration_that_makes_no_sense_is_refused(tmp_path):
+def test_invalid_config_is_rejected(tmp_path):
     with pytest.raises(ConfigError):
         Gateway.from_config(tmp_path / "missing.toml")
     with pytest.raises(ConfigError):
@@ -248,7 +246,7 @@ def test_a_configuration_that_makes_no_sense_is_refused(tmp_path):
 # -- publishing ----------------------------------------------------------------------------
 
 
-async def test_a_publish_says_where_the_event_is():
+async def test_publish_returns_position_and_epoch():
     async with Gateway(clock=lambda: 1.5) as gateway:
         result = await gateway.publish("a", "m", {"x": 1}, tags={"k": "v"}, meta={"by": 1})
         assert isinstance(result, Published)
@@ -262,7 +260,7 @@ async def test_a_publish_says_where_the_event_is():
         }
 
 
-async def test_the_same_key_is_the_same_event():
+async def test_idempotency_key_deduplicates():
     async with Gateway() as gateway:
         first = await gateway.publish("a", "m", idempotency_key="k")
         again = await gateway.publish("a", "m", idempotency_key="k")
@@ -310,7 +308,7 @@ async def test_a_request_that_disconnects_in_its_body_publishes_nothing():
         assert not (await gateway.history("a")).publications
 
 
-async def test_many_are_published_in_order():
+async def test_publish_many_keeps_order():
     async with Gateway() as gateway:
         results = await gateway.publish_many(
             Publishable(channel="ab"[number % 2], type="m", data=number) for number in range(200)
@@ -332,7 +330,7 @@ async def test_concurrent_publishes_keep_the_order_of_the_calls(url, tmp_path):
 
 
 @pytest.mark.parametrize("gathered", [True, False])
-async def test_a_burst_of_publishes_evicts_nobody_who_reads(gathered):
+async def test_publish_burst_does_not_evict_readers(gathered):
     async with Gateway() as gateway, gateway.subscribe("a") as events:
         reading = asyncio.create_task(types_until(events, "last"))
         if gathered:
@@ -347,7 +345,7 @@ async def test_a_burst_of_publishes_evicts_nobody_who_reads(gathered):
 
 
 @pytest.mark.parametrize(("calls", "events"), [(2000, 1), (60, 10), (20, 30), (12, 50), (1, 1000)])
-async def test_a_burst_through_a_file_evicts_nobody_who_reads(calls, events, tmp_path):
+async def test_sqlite_burst_does_not_evict_readers(calls, events, tmp_path):
     async with (
         Gateway(f"sqlite:///{tmp_path}/tidegate.db") as gateway,
         gateway.subscribe("a") as stream,
@@ -367,7 +365,7 @@ async def test_a_burst_through_a_file_evicts_nobody_who_reads(calls, events, tmp
         assert await reading == list(range(calls * events))
 
 
-async def test_a_burst_straight_to_the_broker_evicts_nobody_who_reads(tmp_path):
+async def test_direct_broker_burst_does_not_evict_readers(tmp_path):
     broker = SqliteBroker(tmp_path / "tidegate.db")
     async with Gateway(broker) as gateway, gateway.subscribe("a") as stream:
         reading = asyncio.create_task(data_until(stream, 1000))
@@ -381,7 +379,7 @@ async def test_a_burst_straight_to_the_broker_evicts_nobody_who_reads(tmp_path):
         assert await reading == list(range(1000))
 
 
-async def test_a_broker_that_goes_away_is_an_error_for_each():
+async def test_unavailable_broker_fails_each_event():
     broker = HeldBroker()
     async with Gateway(broker) as gateway:
         await broker.stop()
@@ -394,7 +392,7 @@ async def test_a_broker_that_goes_away_is_an_error_for_each():
 # -- subscribing ---------------------------------------------------------------------------
 
 
-async def test_the_same_stream_inside_the_process():
+async def test_in_process_subscription_receives_events():
     async with Gateway() as gateway:
         subscription = gateway.subscribe("a", "b", "a")
         assert isinstance(subscription, GatewaySubscription)
@@ -423,7 +421,7 @@ async def test_the_same_stream_inside_the_process():
         ({"from_beginning": True, "tags": {"n": "2"}}, ["stream_open", "m", "replay_complete"]),
     ],
 )
-async def test_it_may_begin_in_the_past(options, expected):
+async def test_subscription_replays_history(options, expected):
     async with Gateway() as gateway:
         for number in "12":
             await gateway.publish("a", "m", tags={"n": number})
@@ -431,7 +429,7 @@ async def test_it_may_begin_in_the_past(options, expected):
             assert await types_until(events, "replay_complete") == expected
 
 
-async def test_a_subscription_that_makes_no_sense_is_refused_at_once():
+async def test_invalid_subscription_arguments_raise():
     async with Gateway() as gateway:
         for error, channels, options in [
             (ValueError, [], {}),
@@ -448,7 +446,7 @@ async def test_a_subscription_that_makes_no_sense_is_refused_at_once():
                 gateway.subscribe(*channels, **options)
 
 
-async def test_a_stream_of_nothing_is_denied():
+async def test_subscription_without_allowed_channels_is_denied():
     async with Gateway(namespaces=[Namespace()]) as gateway:
         with pytest.raises(StreamDenied):
             await gateway.subscribe("x:1").__aenter__()
@@ -459,7 +457,7 @@ async def test_a_stream_of_nothing_is_denied():
         assert (await anext(events)).type == "stream_open"
 
 
-def test_a_route_of_ones_own_may_return_it():
+def test_custom_route_can_return_a_stream():
     gateway = Gateway(retry_ms=50)
 
     app = FastAPI(lifespan=gateway._lifespan)
@@ -485,7 +483,7 @@ def test_a_route_of_ones_own_may_return_it():
 # -- channels ------------------------------------------------------------------------------
 
 
-async def test_a_channel_is_told_of_with_who_has_it_here():
+async def test_channel_reports_position_and_subscribers():
     async with Gateway() as gateway:
         assert gateway.channels() == []
         result = await gateway.publish("a", "m")
@@ -496,7 +494,7 @@ async def test_a_channel_is_told_of_with_who_has_it_here():
             assert [one.channel for one in gateway.channels()] == ["a"]
 
 
-async def test_a_history_is_read_from_a_position_on():
+async def test_history_reads_after_a_position():
     async with Gateway() as gateway:
         ids = [(await gateway.publish("a", "m", number)).id for number in range(3)]
         page = await gateway.history("a", after=ids[0], limit=1)
@@ -506,7 +504,7 @@ async def test_a_history_is_read_from_a_position_on():
             await gateway.history("a", limit=-1)
 
 
-async def test_a_snapshot_is_stored_at_the_head_or_where_it_is_said():
+async def test_put_snapshot_defaults_to_the_head():
     async with Gateway() as gateway:
         assert await gateway.get_snapshot("a") is None
         one = await gateway.publish("a", "m")
@@ -521,7 +519,7 @@ async def test_a_snapshot_is_stored_at_the_head_or_where_it_is_said():
             await gateway.put_snapshot("a", object())
 
 
-async def test_a_snapshot_of_raw_json_stands_on_one_line():
+async def test_raw_json_snapshot_loses_line_breaks():
     raw = msgspec.Raw(b'{"x":\n [1.10,\r\n 12345678901234567890123]}')
     async with Gateway(namespaces=[Namespace(snapshot="stored")]) as gateway:
         stored = await gateway.put_snapshot("a", {"of": raw})
@@ -534,7 +532,7 @@ async def test_a_snapshot_of_raw_json_stands_on_one_line():
 
 
 @pytest.mark.parametrize("name", ["a b", "x:1"])
-async def test_a_channel_that_cannot_be_is_refused_everywhere(name):
+async def test_invalid_channel_is_rejected_by_every_method(name):
     error = InvalidChannelName if name == "a b" else UnknownNamespace
     async with Gateway(namespaces=[Namespace()]) as gateway:
         for call in [
@@ -551,7 +549,7 @@ async def test_a_channel_that_cannot_be_is_refused_everywhere(name):
 # -- served by itself ------------------------------------------------------------------------
 
 
-def test_served_by_itself_it_enters_itself(caplog):
+def test_standalone_app_starts_in_its_lifespan(caplog):
     caplog.set_level(logging.ERROR)
     gateway = Gateway()
     with (
@@ -564,7 +562,7 @@ def test_served_by_itself_it_enters_itself(caplog):
     assert caplog.records == []
 
 
-async def test_a_route_of_fastapi_may_return_what_publish_returns():
+async def test_fastapi_route_can_return_publish_result():
     app = FastAPI()
 
     async with Gateway("memory:") as gateway:
@@ -586,7 +584,7 @@ async def test_a_route_of_fastapi_may_return_what_publish_returns():
     }
 
 
-async def test_many_events_in_one_call_evict_nobody():
+async def test_publish_many_does_not_evict_idle_subscriber():
     async with Gateway() as gateway, gateway.subscribe("room", max_queued=16) as events:
         await gateway.publish_many(
             [Publishable(channel="room", type="n", data=number) for number in range(1000)]
@@ -595,7 +593,7 @@ async def test_many_events_in_one_call_evict_nobody():
         assert [event.data for event in seen if event.type == "n"] == list(range(1000))
 
 
-async def test_many_events_in_one_call_evict_nobody_who_reads_all_the_time():
+async def test_publish_many_does_not_evict_active_reader():
     async with Gateway() as gateway, gateway.subscribe("room", max_queued=16) as events:
         reading = asyncio.create_task(data_until(events, 1000))
         # It waits for an event, and is pushed to.
@@ -607,7 +605,7 @@ async def test_many_events_in_one_call_evict_nobody_who_reads_all_the_time():
         assert await reading == list(range(1000))
 
 
-async def test_a_conflating_channel_gives_the_newest_of_many_events_in_one_call():
+async def test_publish_many_conflates_to_newest_event():
     conflating = Namespace(name="price", slow="conflate")
     async with Gateway(namespaces=[conflating]) as gateway, gateway.subscribe("price:1") as events:
         await anext(events)

@@ -23,7 +23,7 @@ async def test_concurrent_first_subscribers_share_one_subscribe():
         assert h.broker.count("subscribe") == 1
 
 
-async def test_what_becomes_wanted_at_once_is_subscribed_in_one_call():
+async def test_simultaneous_subscribes_are_batched():
     async with hub() as h:
         streams = [h.stream(f"c:{number}") for number in range(100)]
         for stream in streams:
@@ -31,7 +31,7 @@ async def test_what_becomes_wanted_at_once_is_subscribed_in_one_call():
         assert h.broker.count("subscribe") == 1
 
 
-async def test_a_failed_subscribe_reaches_all_who_wait_and_leaves_nothing_behind():
+async def test_failed_subscribe_fails_all_waiters_cleanly():
     async with hub() as h:
         h.broker.failures["subscribe"] = unavailable()
         streams = [h.stream("a") for _ in range(3)]
@@ -49,14 +49,14 @@ async def test_a_failed_subscribe_reaches_all_who_wait_and_leaves_nothing_behind
         await Reader(again).events(1)
 
 
-async def test_a_broker_that_raises_something_else_is_unavailable_too():
+async def test_unexpected_broker_error_becomes_unavailable():
     async with hub() as h:
         h.broker.failures["subscribe"] = ValueError("a bug")
         with pytest.raises(BrokerUnavailable):
             await h.joined("a")
 
 
-async def test_one_channel_that_hangs_does_not_hold_up_another():
+async def test_stalled_channel_does_not_block_others():
     async with hub() as h:
         h.broker.gates["subscribe"] = gate = asyncio.Event()
         slow = h.stream("a")
@@ -71,7 +71,7 @@ async def test_one_channel_that_hangs_does_not_hold_up_another():
         await slow.joined()
 
 
-async def test_the_last_one_leaves_and_after_a_while_the_broker_is_told():
+async def test_unsubscribe_follows_last_stream_after_delay():
     async with hub(unsubscribe_delay=0.05) as h:
         stream = await h.joined("a")
         stream.abort()
@@ -80,7 +80,7 @@ async def test_the_last_one_leaves_and_after_a_while_the_broker_is_told():
         await eventually(lambda: h.node.statistics().channels == 0)
 
 
-async def test_somebody_who_comes_within_the_delay_finds_the_channel_as_it_was():
+async def test_rejoin_within_delay_keeps_the_subscription():
     async with hub(unsubscribe_delay=0.4) as h:
         (await h.joined("a")).abort()
         stream = await h.joined("a")
@@ -118,7 +118,7 @@ async def test_an_unsubscribe_that_fails_is_tried_again(carried_out):
         await eventually(lambda: h.node.statistics().channels == 0)
 
 
-async def test_a_stream_that_leaves_before_it_has_joined_leaves_nothing_behind():
+async def test_abort_before_join_releases_the_channel():
     async with hub(unsubscribe_delay=0.01) as h:
         h.broker.gates["subscribe"] = asyncio.Event()
         stream = h.stream("a")
@@ -129,7 +129,7 @@ async def test_a_stream_that_leaves_before_it_has_joined_leaves_nothing_behind()
         assert h.node.statistics().streams == 0
 
 
-async def test_somebody_who_comes_and_goes_while_a_channel_leaves_does_not_hurt_the_next():
+async def test_churn_during_unsubscribe_keeps_next_subscriber_working():
     async with hub(unsubscribe_delay=0.01) as h:
         h.broker.gates["unsubscribe"] = asyncio.Event()
         (await h.joined("a")).abort()
@@ -145,7 +145,7 @@ async def test_somebody_who_comes_and_goes_while_a_channel_leaves_does_not_hurt_
         assert h.broker.count("unsubscribe") == 1
 
 
-async def test_churn_leaves_nothing_behind():
+async def test_churn_leaks_no_subscriptions_or_tasks():
     async with hub(unsubscribe_delay=0.01) as h:
         for round_ in range(20):
             streams = [h.stream(f"c:{number}", f"c:{number + round_}") for number in range(20)]

@@ -60,7 +60,7 @@ async def test_only_one_task_may_iterate():
         waiting.cancel()
 
 
-async def test_iteration_ends_behind_an_eviction():
+async def test_iteration_ends_after_eviction():
     async with hub() as h, subscription(h, "a", max_queued=4) as events:
         await anext(events)
         waiting = asyncio.ensure_future(anext(events))
@@ -70,7 +70,7 @@ async def test_iteration_ends_behind_an_eviction():
         assert types[-1] == "client_evicted"
 
 
-async def test_a_denied_subscription_says_so_when_it_is_entered():
+async def test_denied_subscription_raises_on_enter():
     async with hub(Namespace(name="room")) as h:
         with pytest.raises(StreamDenied):
             async with subscription(h, "other:1"):
@@ -78,7 +78,7 @@ async def test_a_denied_subscription_says_so_when_it_is_entered():
         assert h.node.statistics().streams == 0
 
 
-async def test_a_subscription_is_entered_before_it_is_read_and_only_once():
+async def test_subscription_must_be_entered_exactly_once():
     async with hub() as h:
         events = subscription(h, "a")
         with pytest.raises(RuntimeError, match="async with"):
@@ -89,7 +89,7 @@ async def test_a_subscription_is_entered_before_it_is_read_and_only_once():
             await events.__aenter__()
 
 
-async def test_a_subscription_whose_broker_is_away_says_so_when_it_is_entered():
+async def test_unavailable_broker_raises_on_enter():
     async with hub() as h:
         h.broker.failures["subscribe"] = unavailable()
         with pytest.raises(BrokerUnavailable):

@@ -14,17 +14,17 @@ def limits(**options):
     )
 
 
-def test_the_defaults_are_those_that_are_documented():
+def test_default_limits():
     assert StreamLimits() == StreamLimits(per_user=32, per_address=256, per_second=2000)
 
 
 @pytest.mark.parametrize("name", ["per_user", "per_address", "per_second"])
-def test_a_limit_lets_somebody_in(name):
+def test_limits_must_be_positive(name):
     with pytest.raises(ValueError, match=f"{name} must be at least 1"):
         StreamLimits(**{name: 0})
 
 
-def test_a_user_has_so_many_wherever_he_is():
+def test_user_limit_spans_addresses():
     counted = limits(per_user=2)
     assert counted.take("u", A, 0.0) is None
     assert counted.take("u", B, 0.0) is None
@@ -34,7 +34,7 @@ def test_a_user_has_so_many_wherever_he_is():
     assert counted.take("u", B, 0.0) is None
 
 
-def test_an_address_has_so_many_whoever_is_there():
+def test_address_limit_spans_users():
     counted = limits(per_address=2, per_user=2)
     assert counted.take("u", A, 0.0) is None
     assert counted.take(None, A, 0.0) is None
@@ -43,26 +43,26 @@ def test_an_address_has_so_many_whoever_is_there():
     assert counted.take("u", B, 0.0) is None
 
 
-def test_nobody_in_particular_counts_by_address_alone():
+def test_anonymous_clients_skip_the_user_limit():
     counted = limits(per_user=1)
     assert [counted.take(None, A, 0.0) for _ in range(5)] == [None] * 5
 
 
-def test_one_site_of_the_new_protocol_counts_as_one():
+def test_ipv6_prefix_shares_one_limit():
     counted = limits(per_address=2)
     taken = [counted.take(None, f"2001:db8::{n:x}", 0.0) for n in range(1, 4)]
     assert [one is None for one in taken] == [True, True, False]
     assert counted.take(None, "2001:db8:0:1::1", 0.0) is None
 
 
-def test_this_machine_has_no_limits():
+def test_loopback_is_exempt():
     counted = limits(per_user=1, per_address=1, per_second=1)
     assert [counted.take("u", HERE, 0.0) for _ in range(5)] == [None] * 5
     counted.release("u", HERE, began=True)
     assert counted.counted == 0
 
 
-def test_so_many_begin_in_a_second():
+def test_new_streams_are_rate_limited():
     counted = limits(per_second=3)
     taken = [counted.take(None, A, 5.0) for _ in range(4)]
     assert [one and one.kind for one in taken] == [None, None, None, "rate_limited"]
@@ -71,7 +71,7 @@ def test_so_many_begin_in_a_second():
     assert counted.take(None, A, 5.4) is not None
 
 
-def test_who_is_refused_does_not_count():
+def test_rejected_stream_is_not_counted():
     counted = limits(per_user=1, per_second=2)
     assert counted.take("u", A, 0.0) is None
     for _ in range(5):
@@ -83,7 +83,7 @@ def test_who_is_refused_does_not_count():
     assert counted.counted == 0
 
 
-def test_what_came_to_nothing_does_not_count_for_the_rate():
+def test_unopened_stream_refunds_the_rate_limit():
     counted = limits(per_second=1)
     assert counted.take(None, A, 0.0) is None
     counted.release(None, A, began=False)
@@ -96,7 +96,7 @@ def test_what_came_to_nothing_does_not_count_for_the_rate():
     st.integers(1, 50),
     st.lists(st.floats(0, 0.5, allow_nan=False), min_size=1, max_size=300),
 )
-def test_it_is_a_true_rate(per_second, pauses):
+def test_rate_holds_in_every_window(per_second, pauses):
     rate = Rate(per_second)
     now, taken = 1000.0, []
     for pause in pauses:
@@ -109,14 +109,14 @@ def test_it_is_a_true_rate(per_second, pauses):
             assert last - first + 1 <= per_second * (taken[last] - began + 1) + 1e-6
 
 
-def test_over_time_it_lets_in_so_many_and_no_more():
+def test_sustained_rate_matches_the_limit():
     rate = Rate(100)
     # Three times as many come, for 10 s; the first second's worth waits at the start.
     taken = sum(rate.take(number / 300) for number in range(3001))
     assert taken in {1099, 1100}
 
 
-def test_a_clock_that_stands_still_or_goes_back_fills_nothing():
+def test_stopped_or_reversed_clock_does_not_refill():
     rate = Rate(1)
     assert rate.take(10.0)
     assert not rate.take(10.0)

@@ -30,7 +30,7 @@ async def live(h, *channels, **options):
     return reader.take()
 
 
-async def test_a_lost_message_is_healed_from_history_and_nobody_notices():
+async def test_lost_message_is_repaired_from_history():
     async with hub() as h:
         reader = await live(h, "a")
         h.broker.holding = True
@@ -42,7 +42,7 @@ async def test_a_lost_message_is_healed_from_history_and_nobody_notices():
         assert h.broker.count("history") == 1
 
 
-async def test_doubled_and_reordered_messages_are_put_in_order():
+async def test_duplicate_and_reordered_messages_are_sequenced():
     async with hub() as h:
         reader = await live(h, "a")
         h.broker.holding = True
@@ -52,7 +52,7 @@ async def test_doubled_and_reordered_messages_are_put_in_order():
         assert reader.resyncs == []
 
 
-async def test_a_late_message_of_long_ago_changes_nothing():
+async def test_stale_message_is_ignored():
     async with hub() as h:
         reader = await live(h, "a", max_queued=1000)
         h.broker.holding = True
@@ -69,7 +69,7 @@ async def test_a_late_message_of_long_ago_changes_nothing():
         assert reader.resyncs == []
 
 
-async def test_a_tail_that_was_never_sent_is_found_by_the_idle_check():
+async def test_idle_check_finds_event_never_sent():
     async with hub() as h:
         reader = await live(h, "a")
         h.broker.holding = True
@@ -81,7 +81,7 @@ async def test_a_tail_that_was_never_sent_is_found_by_the_idle_check():
         assert h.node.statistics().gaps_healed == 1
 
 
-async def test_the_idle_check_compares_with_what_was_held_when_it_was_sent():
+async def test_idle_check_ignores_concurrent_publishes():
     async with hub() as h:
         reader = await live(h, "a")
         h.broker.gates["heads"] = asyncio.Event()
@@ -94,7 +94,7 @@ async def test_the_idle_check_compares_with_what_was_held_when_it_was_sent():
         assert h.broker.count("history") == 0
 
 
-async def test_a_gap_that_history_cannot_bridge_is_a_resync_and_it_goes_on_at_the_head():
+async def test_unrecoverable_gap_resyncs_at_the_head():
     async with hub(Namespace(history_size=2)) as h:
         reader = await live(h, "a")
         h.broker.holding = True
@@ -111,7 +111,7 @@ async def test_a_gap_that_history_cannot_bridge_is_a_resync_and_it_goes_on_at_th
         assert h.node.statistics().resyncs == {"ring_evicted": 1}
 
 
-async def test_a_history_that_is_dropped_is_told_at_once():
+async def test_removed_history_resyncs_immediately():
     async with hub() as h:
         reader = await live(h, "a")
         await h.publish("a", 1)
@@ -125,7 +125,7 @@ async def test_a_history_that_is_dropped_is_told_at_once():
         assert reader.frames[-1].prev == ""
 
 
-async def test_a_late_word_of_an_old_epoch_does_not_bring_it_back():
+async def test_stale_reset_does_not_restore_old_epoch():
     async with hub() as h:
         reader = await live(h, "a")
         await h.publish("a", 1)
@@ -164,7 +164,7 @@ async def test_a_lost_tail_is_a_resync():
         assert reader.resyncs == ["history_rewound"]
 
 
-async def test_unlinked_messages_are_bounded_and_history_answers_for_them():
+async def test_unlinked_message_buffer_is_bounded():
     async with hub(Namespace(history_size=5000)) as h:
         h.broker.gates["history"] = asyncio.Event()
         reader = await live(h, "a")
@@ -179,7 +179,7 @@ async def test_unlinked_messages_are_bounded_and_history_answers_for_them():
         assert reader.resyncs == []
 
 
-async def test_a_broker_that_fails_is_asked_again_and_subscribers_wait_in_order():
+async def test_failed_history_read_is_retried_in_order():
     async with hub() as h:
         reader = await live(h, "a")
         h.broker.failures["history"] = unavailable()
@@ -193,7 +193,7 @@ async def test_a_broker_that_fails_is_asked_again_and_subscribers_wait_in_order(
         assert reader.resyncs == []
 
 
-async def test_a_stored_snapshot_follows_the_resync_and_then_what_comes_after_it():
+async def test_resync_sends_stored_snapshot_then_newer_events():
     async with hub(Namespace(history_size=3, snapshot="stored")) as h:
         reader = await live(h, "a")
         await h.publish("a", 0)
@@ -217,7 +217,7 @@ async def test_a_stored_snapshot_follows_the_resync_and_then_what_comes_after_it
         assert back.data == [5]
 
 
-async def test_a_snapshot_that_does_not_link_to_the_survivors_is_not_told():
+async def test_unlinked_snapshot_is_not_sent():
     async with hub(Namespace(history_size=3, snapshot="stored")) as h:
         positions = await h.publish("a", 0)
         await h.broker.put_snapshot("a", b"1", positions[0])
@@ -233,7 +233,7 @@ async def test_a_snapshot_that_does_not_link_to_the_survivors_is_not_told():
         assert back.data == [6, 7, 8]
 
 
-async def test_a_live_stream_that_lost_events_gets_the_snapshot_and_what_follows_it():
+async def test_live_resync_sends_snapshot_then_events():
     calls = []
 
     async def provide(channel):
@@ -262,7 +262,7 @@ async def test_a_live_stream_that_lost_events_gets_the_snapshot_and_what_follows
             assert reader.frames[2].data["position"] == reader.frames[3].prev
 
 
-async def test_a_provider_that_fails_leaves_the_resync_to_the_client():
+async def test_failing_provider_resyncs_without_snapshot():
     def provide(channel):
         raise ValueError("no state today")
 
@@ -276,7 +276,7 @@ async def test_a_provider_that_fails_leaves_the_resync_to_the_client():
         assert back.types == ["stream_open", "state_resync_required", "m", "replay_complete"]
 
 
-async def test_events_behind_the_snapshots_position_come_from_history_page_by_page():
+async def test_events_after_snapshot_are_paged_from_history():
     async with hub(Namespace(history_size=2000, snapshot="stored")) as h:
         positions = await h.publish("a", *range(1500))
         await h.broker.put_snapshot("a", b'"s"', positions[1200])
@@ -286,7 +286,7 @@ async def test_events_behind_the_snapshots_position_come_from_history_page_by_pa
         assert back.types[1:3] == ["state_resync_required", "channel_snapshot"]
 
 
-async def test_a_gap_larger_than_a_backlog_heals_and_evicts_nobody():
+async def test_large_gap_heals_without_eviction():
     async with hub(Namespace(history_size=5000), Namespace(name="d", slow="drop_oldest")) as h:
         for channel in ("a", "d:1"):
             reader = await live(h, channel)
@@ -302,7 +302,7 @@ async def test_a_gap_larger_than_a_backlog_heals_and_evicts_nobody():
 
 
 @pytest.mark.parametrize("size", [300, 40_000])
-async def test_a_read_that_the_ring_has_overtaken_proves_nothing(size):
+async def test_read_overtaken_by_ring_causes_no_resync(size):
     async with hub(Namespace(history_size=5000)) as h:
         reader = await live(h, "a", max_queued=3000, max_queued_bytes=10**9)
         h.broker.gates["history_answer"] = asyncio.Event()
@@ -326,7 +326,7 @@ async def test_a_read_that_the_ring_has_overtaken_proves_nothing(size):
         assert reader.resyncs == []
 
 
-async def test_a_reset_that_comes_while_the_node_subscribes_is_not_forgotten():
+async def test_reset_during_subscribe_triggers_resync():
     async with hub() as h:
         await h.publish("a", 1)
         whole = type(h.broker).subscribe
@@ -342,7 +342,7 @@ async def test_a_reset_that_comes_while_the_node_subscribes_is_not_forgotten():
         assert reader.resyncs == ["epoch_reset"]
 
 
-async def test_a_client_that_is_ahead_of_its_node_in_a_new_epoch_gets_no_resync():
+async def test_client_ahead_of_node_gets_no_resync():
     async with hub() as h:
         holder = await live(h, "a")
         h.broker.holding = True
@@ -361,7 +361,7 @@ async def test_a_client_that_is_ahead_of_its_node_in_a_new_epoch_gets_no_resync(
 
 
 @pytest.mark.parametrize("size", [1000, 1, 0])
-async def test_what_is_published_behind_a_dropped_history_reaches_live_streams(size):
+async def test_live_streams_continue_after_history_removal(size):
     async with hub(Namespace(history_size=size)) as h:
         reader = await live(h, "a")
         await h.publish("a", 1)
@@ -379,7 +379,7 @@ async def test_what_is_published_behind_a_dropped_history_reaches_live_streams(s
         await late.events(2, 3, 4)
 
 
-async def test_what_comes_while_a_new_epoch_is_asked_for_is_not_lost_without_a_history():
+async def test_events_during_epoch_lookup_are_kept():
     async with hub(Namespace(history_size=0)) as h:
         reader = await live(h, "a")
         h.broker.gates["history"] = asyncio.Event()
@@ -392,7 +392,7 @@ async def test_what_comes_while_a_new_epoch_is_asked_for_is_not_lost_without_a_h
         assert reader.resyncs == ["epoch_reset"]
 
 
-async def test_a_new_epoch_of_more_than_a_page_is_whole_for_live_streams():
+async def test_multi_page_new_epoch_is_delivered_completely():
     async with hub(Namespace(history_size=5000)) as h:
         reader = await live(h, "a")
         await h.publish("a", 0)
@@ -402,7 +402,7 @@ async def test_a_new_epoch_of_more_than_a_page_is_whole_for_live_streams():
         assert reader.resyncs == ["epoch_reset"]
 
 
-async def test_a_snapshot_of_a_new_epoch_is_followed_by_what_was_published_behind_it():
+async def test_new_epoch_sends_snapshot_then_events():
     async with hub(Namespace(snapshot="stored")) as h:
         reader = await live(h, "a")
         await h.broker.remove_history("a")
@@ -414,7 +414,7 @@ async def test_a_snapshot_of_a_new_epoch_is_followed_by_what_was_published_behin
 
 @pytest.mark.parametrize("delivered", [(), (14,)], ids=["all messages", "the last one alone"])
 @pytest.mark.parametrize("anew", [True, False], ids=["new epoch", "lost tail"])
-async def test_what_a_store_gets_after_it_was_put_back_reaches_live_streams(anew, delivered):
+async def test_live_streams_continue_after_store_restore(anew, delivered):
     clock = ManualClock(1_000_000.0)
     async with hub(broker=HeldBroker(clock=clock)) as h:
         reader = await live(h, "a")
@@ -433,7 +433,7 @@ async def test_what_a_store_gets_after_it_was_put_back_reaches_live_streams(anew
         assert reader.resyncs == ["epoch_reset" if anew else "history_rewound"]
 
 
-async def test_a_stored_snapshot_that_is_older_than_the_gap_is_told_if_history_reaches_it():
+async def test_old_snapshot_is_sent_if_history_links():
     async with hub(Namespace(history_size=50, snapshot="stored")) as h:
         reader = await live(h, "a")
         h.broker.holding = True
@@ -446,7 +446,7 @@ async def test_a_stored_snapshot_that_is_older_than_the_gap_is_told_if_history_r
         assert reader.frames[3].prev == reader.frames[2].data["position"]
 
 
-async def test_a_channel_that_is_refused_keeps_its_place_in_the_cursor():
+async def test_denied_channel_keeps_its_cursor_slot():
     async with hub(Namespace(max_subscribers=1)) as h:
         first = await live(h, "a", "b")
         await h.publish("a", 1)
@@ -467,7 +467,7 @@ async def test_a_channel_that_is_refused_keeps_its_place_in_the_cursor():
         assert again.frames[0].data["channels"]["b"]["recovered"]
 
 
-async def test_a_channel_that_is_refused_to_a_damaged_cursor_is_a_resync_later():
+async def test_denied_channel_with_corrupt_cursor_resyncs_later():
     async with hub(Namespace(max_subscribers=1)) as h:
         other = await live(h, "b")
         back = await live(h, "a", "b", cursor="damaged")
@@ -478,7 +478,7 @@ async def test_a_channel_that_is_refused_to_a_damaged_cursor_is_a_resync_later()
         assert "b" in {frame.channel for frame in again.of("state_resync_required")}
 
 
-async def test_a_tail_of_more_than_a_page_is_whole():
+async def test_multi_page_tail_is_complete():
     async with hub(Namespace(history_size=3000)) as h:
         await h.publish("a", *(f"{number:04}" + "x" * 10_000 for number in range(1500)))
         reader = Reader(await h.joined("a", tail=1000))
@@ -486,7 +486,7 @@ async def test_a_tail_of_more_than_a_page_is_whole():
         assert [int(data[:4]) for data in reader.data] == list(range(500, 1500))
 
 
-async def test_a_latest_channel_never_tells_a_slow_start_that_events_are_gone():
+async def test_latest_recovery_never_resyncs_a_slow_start():
     async with hub(Namespace(recovery="latest")) as h:
         await h.publish("a", 0)
         reader = Reader(await h.joined("a", tail=1))
@@ -498,7 +498,7 @@ async def test_a_latest_channel_never_tells_a_slow_start_that_events_are_gone():
         await reader.until(lambda r: r.data[-1:] == [400])
 
 
-async def test_a_stream_whose_broker_is_away_ends_and_says_when_to_come_back():
+async def test_unavailable_broker_ends_stream_with_retry():
     async with hub(monotonic=(clock := ManualClock(0.0))) as h:
         holder = await live(h, "a")
         await h.publish("a", *range(400))

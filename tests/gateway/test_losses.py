@@ -57,7 +57,7 @@ async def test_a_resuming_client_gets_no_cached_event_that_the_broker_has_lost()
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("frequent_checks")
-async def test_a_client_that_was_away_during_a_restore_resyncs_on_a_quiet_channel():
+async def test_offline_client_resyncs_after_a_restore():
     with redis_server() as redis:
         async with create_gateway(redis.url) as other, other.subscribe("quiet") as events:
             cursor = (await anext(events)).cursor

@@ -4,13 +4,13 @@ from tidegate.metrics import METRICS
 from tidegate.stream import Drain
 
 
-async def test_a_gateway_knows_every_metric():
+async def test_gateway_reports_every_metric():
     async with hub() as h:
         expected = {name for name in METRICS if not name.startswith(("outbox_", "event"))}
         assert set(GatewayMetrics(h.node, Drain())()) == expected
 
 
-async def test_each_reading_looks_at_every_backlog_once():
+async def test_collection_scans_each_backlog_once():
     async with hub() as h:
         read = GatewayMetrics(h.node, Drain())
         idle, slow = await h.joined("a"), await h.joined("b")
@@ -24,7 +24,7 @@ async def test_each_reading_looks_at_every_backlog_once():
         assert read()["backlog_bytes"].sum > 300
 
 
-async def test_events_taken_inside_the_process_are_deliveries():
+async def test_in_process_events_count_as_deliveries():
     async with hub() as h:
         stream = await h.joined("a")
         await h.publish("a", 1, 2)

@@ -18,19 +18,19 @@ names = st.text(ALLOWED, min_size=1, max_size=200).filter(lambda name: name not 
 
 
 @given(names)
-def test_a_name_of_the_right_form_is_returned_as_it_is(name):
+def test_valid_name_is_returned_unchanged(name):
     assert is_channel_name(name)
     assert checked_name(name) is name
 
 
 @given(st.text(max_size=10))
-def test_of_texts_only_those_of_the_right_form_are_names(text):
+def test_is_channel_name_matches_the_grammar(text):
     right = bool(text) and set(text) <= set(ALLOWED) and text not in {".", ".."}
     assert is_channel_name(text) == right
 
 
 @pytest.mark.parametrize("name", ["a", ":", "...", ".a", "room:101", "u:a@b.c~-_", "x" * 200])
-def test_names(name):
+def test_valid_names(name):
     assert is_channel_name(name)
 
 
@@ -57,7 +57,7 @@ def test_names(name):
         "\ud800",
     ],
 )
-def test_what_is_no_name_is_refused_with_words_that_can_be_printed(name):
+def test_invalid_name_error_is_printable(name):
     assert not is_channel_name(name)
     with pytest.raises(InvalidChannelName) as refused:
         checked_name(name)
@@ -68,7 +68,7 @@ def test_what_is_no_name_is_refused_with_words_that_can_be_printed(name):
 
 
 @given(st.text(ALLOWED.replace(":", ""), max_size=20), st.text(ALLOWED, max_size=20))
-def test_the_namespace_is_what_stands_before_the_first_colon(namespace, rest):
+def test_namespace_precedes_the_first_colon(namespace, rest):
     assert namespace_of(f"{namespace}:{rest}") == namespace
     assert re.match(r"[^:]*", f"{namespace}:{rest}")[0] == namespace
 

@@ -28,7 +28,7 @@ def test_the_defaults():
     st.none() | st.floats(0, 1e9, exclude_min=True),
     st.sampled_from(["all", "latest"]),
 )
-def test_the_policy_says_what_a_broker_keeps(size, ttl, idempotency_ttl, recovery):
+def test_history_policy_follows_namespace_options(size, ttl, idempotency_ttl, recovery):
     policy = Namespace(
         history_size=size, history_ttl=ttl, idempotency_ttl=idempotency_ttl, recovery=recovery
     ).policy
@@ -46,7 +46,7 @@ def test_the_policy_says_what_a_broker_keeps(size, ttl, idempotency_ttl, recover
         ({"recovery": "latest"}, False),
     ],
 )
-def test_what_skips_on_purpose_is_not_linked(options, linked):
+def test_lossy_namespaces_are_not_linked(options, linked):
     assert Namespace(**options).linked == linked
 
 
@@ -84,25 +84,25 @@ def test_what_skips_on_purpose_is_not_linked(options, linked):
         ({"snapshot": 1}, TypeError),
     ],
 )
-def test_what_makes_no_sense_is_refused(options, error):
+def test_invalid_options_are_rejected(options, error):
     with pytest.raises(error) as refused:
         Namespace(**options)
     assert str(refused.value).isascii()
 
 
 @pytest.mark.parametrize("snapshot", ["stored", "http://x/y", "https://x/y", lambda name: None])
-def test_snapshots_come_from_where_they_may(snapshot):
+def test_supported_snapshot_sources(snapshot):
     assert Namespace(snapshot=snapshot).snapshot is snapshot
 
 
-def test_without_any_configured_all_are_served_with_the_defaults():
+def test_no_namespaces_means_defaults_for_all():
     namespaces = Namespaces()
     assert namespaces.of("room:1") == Namespace()
     assert namespaces.policy_of("room:1") == HistoryPolicy()
     assert namespaces.of("bare") == Namespace()
 
 
-def test_with_one_configured_unknown_ones_are_refused():
+def test_unknown_namespace_is_rejected():
     room = Namespace(name="room", history_size=5)
     namespaces = Namespaces([room])
     assert namespaces.of("room:1") is room
@@ -116,7 +116,7 @@ def test_with_one_configured_unknown_ones_are_refused():
 
 
 @pytest.mark.parametrize("take", [Namespaces, Gateway, partial(Publisher, broker="memory:")])
-def test_a_mere_name_is_no_namespace(take):
+def test_string_namespace_raises_type_error(take):
     with pytest.raises(TypeError, match=r"must be a Namespace\(name=\.\.\.\), not 'room'"):
         take(namespaces=["room"])
 
@@ -127,13 +127,13 @@ def test_the_default_namespace_is_configured_by_its_name():
     assert namespaces.of("default:x").history_size == 7
 
 
-def test_open_to_all_serves_unknown_ones_with_the_defaults():
+def test_open_to_all_accepts_unknown_namespaces():
     namespaces = Namespaces([Namespace(name="room", history_size=5)], open_to_all=True)
     assert namespaces.of("room:1").history_size == 5
     assert namespaces.of("other:1") == Namespace()
     assert namespaces.policy_of("other:1") == HistoryPolicy()
 
 
-def test_a_name_is_configured_once():
+def test_duplicate_namespace_is_rejected():
     with pytest.raises(ValueError, match="room is configured twice"):
         Namespaces([Namespace(name="room"), Namespace(name="room")])

@@ -24,7 +24,7 @@ async def test_idle_channels_are_compared_with_the_broker_in_one_call():
         stream.abort()
 
 
-async def test_behind_a_reconnect_every_head_is_compared():
+async def test_reconnect_compares_every_head():
     async with hub() as h:
         reader = Reader(await h.joined("a", "b")).take()
         h.node.on_disconnected()
@@ -39,7 +39,7 @@ async def test_behind_a_reconnect_every_head_is_compared():
 
 
 @simulated
-async def test_a_broker_that_does_not_answer_is_noticed_without_any_channel():
+async def test_probe_detects_outage_without_channels():
     async with hub() as h:
         assert h.node.available
         h.broker.failures["heads"] = unavailable()
@@ -51,7 +51,7 @@ async def test_a_broker_that_does_not_answer_is_noticed_without_any_channel():
 
 
 @simulated
-async def test_a_broker_that_fails_in_an_unknown_way_is_not_asked_all_the_time():
+async def test_unexpected_broker_error_backs_off():
     async with hub() as h:
         (await h.joined("a")).take()
         h.broker.failures["heads"] = ValueError("a bug")
@@ -79,7 +79,7 @@ async def test_stopping_ends_all_streams_and_tasks():
     await broker.stop()
 
 
-async def test_history_is_read_again_where_tasks_start_eagerly():
+async def test_history_reads_work_with_eager_tasks():
     loop = asyncio.get_running_loop()
     async with Gateway("memory:", open_to_all=True) as gateway:
         for number in range(3):

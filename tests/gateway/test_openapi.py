@@ -30,7 +30,7 @@ def operations():
                 yield path, method, operation, item.get("parameters", [])
 
 
-def test_it_is_json_and_new_each_time():
+def test_document_is_fresh_json():
     one, two = document(server="/live"), document()
     assert json.loads(json.dumps(one)) == one
     assert one["openapi"].startswith("3.1.")
@@ -40,14 +40,14 @@ def test_it_is_json_and_new_each_time():
     assert document()["paths"]
 
 
-def test_whatever_is_referred_to_is_there_and_the_rest_is_not():
+def test_schemas_match_references():
     whole = document()
     schemas = whole["components"]["schemas"]
     named = {reference.removeprefix("#/components/schemas/") for reference in references(whole)}
     assert named == set(schemas)
 
 
-def test_every_operation_has_a_name_of_its_own_and_answers():
+def test_operations_have_unique_ids_and_responses():
     names = [operation["operationId"] for _, _, operation, _ in operations()]
     assert len(names) == len(set(names))
     for _, _, operation, _ in operations():
@@ -58,7 +58,7 @@ def test_every_operation_has_a_name_of_its_own_and_answers():
             assert answer["content"]
 
 
-def test_what_stands_in_a_path_is_a_parameter_of_it():
+def test_path_parameters_are_declared():
     for path, _, operation, shared in operations():
         parameters = [*shared, *operation.get("parameters", [])]
         in_path = {one["name"] for one in parameters if one["in"] == "path"}
@@ -66,7 +66,7 @@ def test_what_stands_in_a_path_is_a_parameter_of_it():
         assert all(one["required"] for one in parameters if one["in"] == "path")
 
 
-def test_patterns_are_those_of_the_code():
+def test_patterns_match_the_validators():
     (channel,) = document()["paths"]["/v1/channels/{channel}"]["parameters"]
     pattern = channel["schema"]["pattern"]
     for name in ["a", "room:1", "x" * 200, "", "a b", "x" * 201, "é"]:
@@ -77,7 +77,7 @@ def test_patterns_are_those_of_the_code():
         assert bool(re.search(after["schema"]["pattern"], position)) is is_position(position)
 
 
-def test_what_a_body_may_hold_is_what_the_routes_take():
+def test_body_schema_matches_the_validators():
     schemas = document()["components"]["schemas"]
     publish = schemas["PublishBody"]["properties"]
     assert schemas["PublishBody"]["additionalProperties"] is False
@@ -107,5 +107,5 @@ def test_what_a_body_may_hold_is_what_the_routes_take():
         ("WireEvent", ["id", "v", "type", "channel", "epoch", "prev", "data", "_meta"]),
     ],
 )
-def test_shapes_say_what_must_be_there(name, required):
+def test_schemas_list_required_fields(name, required):
     assert document()["components"]["schemas"][name]["required"] == required

@@ -35,21 +35,21 @@ async def turns():
     turns.running = False
 
 
-async def test_a_loop_that_publishes_gives_others_their_turn(turns):
+async def test_publish_loop_yields_to_other_tasks(turns):
     pacer = Pacer()
     for number in range(3 * TURN_EVENTS):
         await turns.admit(pacer, number)
     assert turns.per_turn() == [TURN_EVENTS] * 3
 
 
-async def test_what_is_gathered_goes_in_its_order_and_no_faster(turns):
+async def test_concurrent_calls_are_paced_in_order(turns):
     pacer = Pacer()
     await asyncio.gather(*(turns.admit(pacer, number) for number in range(300)))
     assert [name for name, _ in turns.admitted] == list(range(300))
     assert max(turns.per_turn()) <= TURN_EVENTS
 
 
-async def test_who_comes_later_goes_behind_those_who_wait(turns):
+async def test_late_caller_queues_after_waiters(turns):
     pacer = Pacer()
     first = [asyncio.ensure_future(turns.admit(pacer, n)) for n in range(2 * TURN_EVENTS)]
     while len(turns.admitted) <= TURN_EVENTS:
@@ -61,7 +61,7 @@ async def test_who_comes_later_goes_behind_those_who_wait(turns):
     assert names[: 2 * TURN_EVENTS] == list(range(2 * TURN_EVENTS))
 
 
-async def test_bytes_count_as_well_and_the_first_goes_in_any_case(turns):
+async def test_byte_budget_always_admits_first_event(turns):
     pacer = Pacer()
     for number in range(3):
         await turns.admit(pacer, number, size=10 * TURN_BYTES)
@@ -73,7 +73,7 @@ async def test_bytes_count_as_well_and_the_first_goes_in_any_case(turns):
     assert turns.per_turn() == [2, 2]
 
 
-async def test_who_is_cancelled_while_waiting_holds_up_nobody(turns):
+async def test_cancelled_waiter_blocks_no_others(turns):
     pacer = Pacer()
     tasks = [asyncio.ensure_future(turns.admit(pacer, n)) for n in range(4 * TURN_EVENTS)]
     await asyncio.sleep(0)
@@ -86,7 +86,7 @@ async def test_who_is_cancelled_while_waiting_holds_up_nobody(turns):
     await asyncio.wait_for(pacer.admit(1, 0), 20)
 
 
-async def test_what_is_slow_never_waits(turns):
+async def test_calls_within_budget_do_not_wait(turns):
     pacer = Pacer()
     for number in range(5):
         await turns.admit(pacer, number)

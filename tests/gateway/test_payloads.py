@@ -45,14 +45,14 @@ def code(parse, *args, **options):
 # -- streams -------------------------------------------------------------------------------
 
 
-def test_a_query_says_all_of_a_stream():
+def test_stream_query_is_parsed():
     asked = stream_query("channel=a&channel=b:1&tail=3&tags=k:v&tags=x:y:z,u:w", "cursor")
     assert asked.channels == ("a", "b:1")
     assert (asked.cursor, asked.tail, asked.from_beginning) == ("cursor", 3, False)
     assert asked.tags == {"k": "v", "x": "y:z", "u": "w"}
 
 
-def test_a_body_says_the_same():
+def test_stream_body_is_parsed():
     asked = stream_body(
         {"channels": ["a", "b:1"], "from": "beginning", "tags": {"k": "v"}, "lastEventId": "c"}
     )
@@ -64,20 +64,20 @@ def test_a_body_says_the_same():
 
 @pytest.mark.parametrize("channel", ["a", ["a"]])
 @pytest.mark.parametrize("tags", ["k:v,x:y:z", ["k:v", "x:y:z"], {"k": "v", "x": "y:z"}])
-def test_a_body_may_have_the_names_and_forms_of_the_query(channel, tags):
+def test_stream_body_accepts_query_forms(channel, tags):
     asked = stream_body({"channel": channel, "tags": tags})
     assert asked == stream_query("channel=a&tags=k:v,x:y:z")
 
 
-def test_a_channel_named_twice_counts_once():
+def test_duplicate_channels_are_merged():
     assert stream_query("channel=a&channel=b&channel=a", max_channels=2).channels == ("a", "b")
 
 
-def test_what_a_page_adds_to_its_url_is_ignored():
+def test_unknown_query_parameters_are_ignored():
     assert stream_query("channel=a&_=17&ts=x&ts=y&%00=1").channels == ("a",)
 
 
-def test_the_headers_cursor_goes_before_the_bodys():
+def test_header_cursor_overrides_body_cursor():
     assert stream_body({"channels": ["a"], "lastEventId": "old"}, "new").cursor == "new"
     assert stream_body({"channels": ["a"], "lastEventId": ""}).cursor is None
 
@@ -116,7 +116,7 @@ def test_the_headers_cursor_goes_before_the_bodys():
         ("channel=a&tags=" + ",".join(f"k{n}:v" for n in range(17)), "invalid_tags"),
     ],
 )
-def test_a_query_that_makes_no_sense_is_refused(query, expected):
+def test_invalid_stream_query_is_rejected(query, expected):
     assert code(stream_query, query, max_channels=3) == expected
 
 
@@ -147,16 +147,16 @@ def test_a_query_that_makes_no_sense_is_refused(query, expected):
         ({"channels": ["a"], "tags": {"a:b": "v"}}, "invalid_tags"),
     ],
 )
-def test_a_body_that_makes_no_sense_is_refused(body, expected):
+def test_invalid_stream_body_is_rejected(body, expected):
     assert code(stream_body, body, max_channels=3) == expected
 
 
-def test_a_body_that_is_no_json_is_refused():
+def test_non_json_body_is_rejected():
     assert code(parse_stream_body, b"{", None, max_channels=3) == "invalid_json"
 
 
 @given(st.text(max_size=60))
-def test_no_query_gets_further_than_an_error(text):
+def test_arbitrary_query_raises_only_bad_input(text):
     try:
         asked = stream_query(text)
     except BadInput:
@@ -167,7 +167,7 @@ def test_no_query_gets_further_than_an_error(text):
 # -- publishes -----------------------------------------------------------------------------
 
 
-def test_one_event_or_an_array_may_be_published():
+def test_publish_body_accepts_event_or_array():
     (event,) = parse_publish(
         b'{"channel":"a","type":"m","data":[1],"idempotencyKey":"k","meta":{"x":1},'
         b'"tags":{"t":"v"},"version":2}'
@@ -205,7 +205,7 @@ def test_one_event_or_an_array_may_be_published():
         (b'{"channels":[],"type":"m"}', "channel_required"),
     ],
 )
-def test_a_publish_of_another_shape_is_refused_whole(body, expected):
+def test_invalid_publish_body_is_rejected(body, expected):
     assert code(parse_publish, body) == expected
 
 
@@ -220,7 +220,7 @@ def test_one_request_publishes_a_bounded_number_of_events():
     assert code(parse_publish, body(10, 101)) == "too_many_events"
 
 
-def test_an_outcome_says_where_the_event_is_or_why_not():
+def test_publish_outcome_serialization():
     def written(result):
         return json.loads(json_response(outcome(result)).body)
 
@@ -248,7 +248,7 @@ def test_an_outcome_says_where_the_event_is_or_why_not():
         ("limit=1000&_=1", (None, 1000)),
     ],
 )
-def test_a_page_is_asked_for_by_place_and_size(query, expected):
+def test_history_query_is_parsed(query, expected):
     assert parse_history_query(QueryParams(query)) == expected
 
 
@@ -264,11 +264,11 @@ def test_a_page_is_asked_for_by_place_and_size(query, expected):
         ("limit=1&limit=2", "invalid_limit"),
     ],
 )
-def test_a_page_that_cannot_be_is_refused(query, expected):
+def test_invalid_history_query_is_rejected(query, expected):
     assert code(parse_history_query, QueryParams(query)) == expected
 
 
-def test_a_snapshot_is_a_state_perhaps_at_a_position():
+def test_snapshot_position_is_optional():
     assert parse_snapshot(b'{"state":null}').position is None
     given = parse_snapshot(f'{{"state":[1],"position":"{POSITION}"}}'.encode())
     assert (given.state, given.position) == ([1], POSITION)
@@ -286,5 +286,5 @@ def test_a_snapshot_is_a_state_perhaps_at_a_position():
         (b"x", "invalid_json"),
     ],
 )
-def test_a_snapshot_of_another_shape_is_refused(body, expected):
+def test_invalid_snapshot_body_is_rejected(body, expected):
     assert code(parse_snapshot, body) == expected

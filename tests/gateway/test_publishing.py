@@ -49,7 +49,7 @@ def code(**fields):
 # -- the payload ---------------------------------------------------------------------------
 
 
-def test_the_payload_is_what_does_not_depend_on_the_place():
+def test_payload_holds_data_meta_and_tags():
     (request,) = encoded(
         data={"x": [1]}, meta={"k": 2}, tags={"a": "b"}, version=3, idempotency_key="once"
     )
@@ -61,11 +61,11 @@ def test_the_payload_is_what_does_not_depend_on_the_place():
     assert (request.tags, request.version, request.idempotency_key) == ({"a": "b"}, 3, "once")
 
 
-def test_what_is_not_given_is_not_there_but_data():
+def test_default_payload_has_null_data():
     assert payload() == {"data": None, "_meta": {"serverTimestamp": NOW}}
 
 
-def test_an_events_own_time_is_kept():
+def test_explicit_timestamp_is_kept():
     assert payload(meta={"serverTimestamp": 5})["_meta"] == {"serverTimestamp": 5}
     assert payload(meta={"serverTimestamp": True})["_meta"] == {"serverTimestamp": NOW}
 
@@ -94,7 +94,7 @@ class Model(pydantic.BaseModel):
         ({"é\u2028": "\n"}, {"é\u2028": "\n"}),
     ],
 )
-def test_data_is_written_by_what_it_holds(data, expected):
+def test_data_is_serialized_by_value(data, expected):
     assert payload(data=data)["data"] == expected
 
 
@@ -107,7 +107,7 @@ TEXT = st.text(st.characters(codec="utf-8"))
         lambda inner: st.lists(inner) | st.dictionaries(TEXT, inner),
     )
 )
-def test_any_json_comes_back_and_is_one_line(data):
+def test_json_round_trips_on_one_line(data):
     (request,) = encoded(data=data, limit=10**9)
     assert json.loads(request.payload)["data"] == data
     assert b"\n" not in request.payload
@@ -140,7 +140,7 @@ def cycle():
     ],
     ids=["object", "key", "cycle", "deep", "lf", "cr", "big"],
 )
-def test_what_is_no_json_is_refused(data):
+def test_unserializable_data_is_rejected(data):
     assert code(data=data) == "invalid_data"
 
 
@@ -148,12 +148,12 @@ def test_nesting_near_the_recursion_limit_is_refused():
     assert code(data=nested(find_max_depth() - 10)) == "invalid_data"
 
 
-def test_metadata_that_is_no_json_is_refused():
+def test_unserializable_metadata_is_rejected():
     assert code(meta={"a": object()}) == "invalid_data"
     assert code(meta=[1]) == "invalid_meta"
 
 
-def test_what_is_large_is_refused_by_what_it_takes_as_json():
+def test_size_limit_applies_to_encoded_json():
     size = len(encoded(data="x" * 100)[0].payload)
     assert encoded(data="x" * 100, limit=size)
     assert code(data="x" * 100, limit=size - 1) == "event_too_large"
@@ -164,12 +164,12 @@ def test_what_is_large_is_refused_by_what_it_takes_as_json():
 
 
 @pytest.mark.parametrize("reserved", sorted(RESERVED_TYPES))
-def test_the_servers_own_types_are_refused(reserved):
+def test_reserved_event_types_are_rejected(reserved):
     assert code(type=reserved) == "reserved_event_type"
 
 
 @pytest.mark.parametrize("bad", ["", "open", "error", "a b", "a" * 129, "é", "a\n", 1, None])
-def test_a_type_that_may_not_travel_is_refused(bad):
+def test_invalid_event_type_is_rejected(bad):
     assert code(type=bad) == "invalid_event_type"
 
 
@@ -177,19 +177,19 @@ class Kind(str, enum.Enum):  # noqa: UP042 - its str() is not its value
     MADE = "order.made"
 
 
-def test_a_type_of_a_class_of_its_own_is_its_characters():
+def test_str_subclass_type_is_encoded_by_value():
     (request,) = encoded(type=Kind.MADE, channel=Kind.MADE)
     assert type(request.type) is type(request.channel) is str
     assert (request.type, request.channel) == ("order.made", "order.made")
 
 
 @pytest.mark.parametrize("version", [0, 1, 2**53 - 1])
-def test_a_version_is_a_number(version):
+def test_valid_versions(version):
     assert encoded(version=version)[0].version == version
 
 
 @pytest.mark.parametrize("version", [-1, 2**53, True, 1.0, "1"])
-def test_anything_else_is_no_version(version):
+def test_invalid_version_is_rejected(version):
     assert code(version=version) == "invalid_version"
 
 
@@ -199,7 +199,7 @@ def test_an_idempotency_key_is_visible_ascii(key):
 
 
 @pytest.mark.parametrize("key", ["", "x" * 257, "a b", "é", "a\n", 1, b"a"])
-def test_anything_else_is_no_idempotency_key(key):
+def test_invalid_idempotency_key_is_rejected(key):
     assert code(idempotency_key=key) == "invalid_idempotency_key"
 
 
@@ -234,7 +234,7 @@ def test_tags_are_copied():
         7,
     ],
 )
-def test_tags_that_no_stream_could_name_are_refused(tags):
+def test_invalid_tags_are_rejected(tags):
     assert code(tags=tags) == "invalid_tags"
 
 
@@ -266,7 +266,7 @@ def test_each_channel_gets_the_policy_of_its_namespace():
 # -- handing over --------------------------------------------------------------------------
 
 
-async def test_a_long_batch_gives_readers_their_turn():
+async def test_long_batch_yields_to_readers():
     async with hub() as h:
         stream = await h.joined("c", max_queued=128)
         taken = []
@@ -286,6 +286,6 @@ async def test_a_long_batch_gives_readers_their_turn():
         assert not stream.evicted
 
 
-async def test_one_result_each_also_when_the_broker_is_away():
+async def test_unavailable_broker_returns_one_result_each():
     results = await publish_all(HeldBroker(), encoded() * 100)
     assert [result.code for result in results] == ["broker_unavailable"] * 100

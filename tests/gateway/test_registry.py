@@ -60,7 +60,7 @@ def opened(streams, name, *, user=None, token_id=None, **options):
     return stream
 
 
-async def test_at_a_limit_new_ones_are_refused_and_nobody_is_cut():
+async def test_limit_rejects_only_new_streams():
     streams = streams_of(per_user=2)
     there = [opened(streams, name, user="u") for name in "ab"]
     with pytest.raises(OpeningRefused) as refused:
@@ -71,7 +71,7 @@ async def test_at_a_limit_new_ones_are_refused_and_nobody_is_cut():
     opened(streams, "c", user="u")
 
 
-async def test_who_is_disconnected_is_told_when_to_come_back():
+async def test_disconnect_sends_retry_delay():
     streams = streams_of()
     one, other = (opened(streams, name) for name in "ab")
     assert await streams.disconnect([streams.get("a")]) == 1
@@ -79,7 +79,7 @@ async def test_who_is_disconnected_is_told_when_to_come_back():
     assert await streams.disconnect([]) == 0
 
 
-async def test_a_stream_that_does_not_end_by_itself_is_cut_within_a_second():
+async def test_disconnect_aborts_an_unresponsive_stream():
     streams = streams_of()
     stubborn = opened(streams, "a", stubborn=True)
     async with asyncio.timeout(5):
@@ -87,7 +87,7 @@ async def test_a_stream_that_does_not_end_by_itself_is_cut_within_a_second():
     assert stubborn.was_cut
 
 
-async def test_so_it_is_when_whoever_asked_for_it_gives_up():
+async def test_cancelled_dismiss_still_aborts_the_stream():
     streams = streams_of()
     stubborn = opened(streams, "a", stubborn=True)
     task = asyncio.create_task(streams.dismiss(streams.page()))
@@ -98,7 +98,7 @@ async def test_so_it_is_when_whoever_asked_for_it_gives_up():
     assert stubborn.was_cut
 
 
-async def test_thousands_end_without_holding_up_the_loop():
+async def test_mass_disconnect_yields_to_the_loop():
     streams = streams_of(per_address=None, per_second=None)
     several = [opened(streams, str(number)) for number in range(5000)]
     turns = 0
@@ -117,7 +117,7 @@ async def test_thousands_end_without_holding_up_the_loop():
     assert turns > 1
 
 
-async def test_who_was_revoked_does_not_come_in_again():
+async def test_revoked_token_cannot_open_a_stream():
     revocations = Revocations()
     streams = streams_of(revocations)
     revocations.revoke(token_id="t", until=float("inf"))
@@ -126,7 +126,7 @@ async def test_who_was_revoked_does_not_come_in_again():
     assert (denied.value.status, denied.value.code) == (403, "revoked")
 
 
-async def test_who_is_revoked_while_his_stream_opens_does_not_keep_it():
+async def test_revocation_during_open_ends_the_stream():
     revocations = Revocations()
     streams = streams_of(revocations)
     place = OpenStream(streams, Grant(user="u"), AWAY, ("a",))

@@ -120,7 +120,7 @@ def refused(answer, status, code):
 # -- streams -------------------------------------------------------------------------------
 
 
-def test_a_stream_has_the_head_that_the_wire_asks_for(served):
+def test_stream_headers_and_opening_frame(served):
     with served.stream("channel=head", "Accept: text/event-stream") as stream:
         (opened,) = stream.until("stream_open")
         data = json.loads(opened.data)["data"]
@@ -148,7 +148,7 @@ def test_a_stream_has_the_head_that_the_wire_asks_for(served):
         assert re.match(rb"retry: \d+\n\nid: ", unchunked(stream.received))
 
 
-def test_head_is_the_head_of_the_stream_and_no_stream(served):
+def test_head_request_opens_no_stream(served):
     for _ in range(3):
         answer = served.client.head("/v1/stream?channel=head-only")
         assert answer.status_code == 200
@@ -187,7 +187,7 @@ def test_a_publish_acknowledged_after_stream_open_is_delivered(served):
         assert opened.id != one.id != two.id
 
 
-def test_a_stream_goes_on_where_it_was_cut_off(served):
+def test_stream_resumes_from_its_cursor(served):
     channels = "channel=cut-a&channel=cut-b"
     with served.stream(channels) as stream:
         stream.until("stream_open")
@@ -212,7 +212,7 @@ def test_a_stream_goes_on_where_it_was_cut_off(served):
 @pytest.mark.parametrize(
     ("query", "expected"), [("tail=2", [2, 3]), ("from=beginning", [1, 2, 3]), ("tail=0", [])]
 )
-def test_a_new_stream_may_begin_in_the_past(served, query, expected):
+def test_new_stream_replays_history(served, query, expected):
     channel = "past-" + query.partition("=")[0] + str(len(expected))
     served.publish(channel, 1, 2, 3)
     with served.stream(f"channel={channel}&{query}") as stream:
@@ -220,7 +220,7 @@ def test_a_new_stream_may_begin_in_the_past(served, query, expected):
         assert [json.loads(e.data)["data"] for e in events if e.type == "m"] == expected
 
 
-def test_a_stream_may_ask_for_tags(served):
+def test_stream_filters_by_tags(served):
     with served.stream("channel=tagged&tags=k:v,x:y") as stream:
         opened = stream.until("stream_open")[0]
         assert json.loads(opened.data)["data"]["channels"]["tagged"]["linked"] is False
@@ -231,7 +231,7 @@ def test_a_stream_may_ask_for_tags(served):
         stream.until("stream_cursor")
 
 
-def test_a_body_may_describe_the_stream(served):
+def test_post_body_opens_a_stream(served):
     served.publish("body", 1, 2)
     body = {"channels": ["body"], "tail": 1}
     with served.client.stream("POST", "/v1/stream", json=body) as answer:
@@ -254,7 +254,7 @@ def test_a_body_may_describe_the_stream(served):
         assert answer.headers["last-event-id"] == cursor
 
 
-def test_a_client_that_does_not_read_is_cut_and_another_one_is_not():
+def test_only_the_stalled_client_is_evicted():
     gateway = Gateway()
     with (
         serve_app(gateway) as url,
@@ -300,18 +300,18 @@ BAD_STREAMS = {
 
 @pytest.mark.parametrize("accept", ["*/*", "text/event-stream"])
 @pytest.mark.parametrize("query", BAD_STREAMS)
-def test_a_stream_that_makes_no_sense_is_refused(served, query, accept):
+def test_invalid_stream_query_gets_400(served, query, accept):
     answer = served.client.get(f"/v1/stream?{query}", headers={"Accept": accept})
     refused(answer, 400, BAD_STREAMS[query])
 
 
 @pytest.mark.parametrize("accept", ["*/*", "text/event-stream"])
-def test_a_stream_that_gets_none_of_its_channels_is_forbidden(served, accept):
+def test_stream_without_allowed_channels_gets_403(served, accept):
     answer = served.client.get("/v1/stream?channel=none:1", headers={"Accept": accept})
     refused(answer, 403, "unknown_namespace")
 
 
-def test_a_hundred_channels_are_one_stream(served):
+def test_stream_carries_a_hundred_channels(served):
     with served.stream("&".join(f"channel=many-{n}" for n in range(100))) as stream:
         (opened,) = stream.until("stream_open")
         assert len(json.loads(opened.data)["data"]["channels"]) == 100
@@ -319,7 +319,7 @@ def test_a_hundred_channels_are_one_stream(served):
 
 
 @pytest.mark.parametrize("cursor", [b"rubbish", "é€".encode(), b"\xff\xfe", b"1" * 9000])
-def test_a_cursor_that_is_none_is_told_so(served, cursor):
+def test_invalid_cursor_triggers_resync(served, cursor):
     with socket.create_connection(served.url.address) as sock:
         sock.settimeout(20)
         sock.sendall(
@@ -332,7 +332,7 @@ def test_a_cursor_that_is_none_is_told_so(served, cursor):
 
 
 @pytest.mark.parametrize(("accept", "status"), [("*/*", 429), ("text/event-stream", 200)])
-def test_a_full_channel_is_a_refusal_for_now(served, accept, status):
+def test_full_channel_is_a_retryable_error(served, accept, status):
     with served.stream("channel=full:1") as stream:
         stream.until("stream_open")
         answer = served.client.get("/v1/stream?channel=full:1", headers={"Accept": accept})
@@ -347,7 +347,7 @@ def test_a_full_channel_is_a_refusal_for_now(served, accept, status):
 # -- publishing ----------------------------------------------------------------------------
 
 
-def test_a_publish_is_acknowledged_with_its_place(served):
+def test_publish_returns_its_position(served):
     answer = served.client.post("/v1/publish", json={"channel": "ack", "type": "m"})
     assert answer.status_code == 200
     (result,) = answer.json()["results"]
@@ -356,7 +356,7 @@ def test_a_publish_is_acknowledged_with_its_place(served):
     assert served.position("ack") == result["id"]
 
 
-def test_one_event_may_go_to_several_channels(served):
+def test_publish_to_several_channels(served):
     body = {"channels": ["several-a", "several-b", "several-a"], "type": "m", "data": 1}
     results = served.client.post("/v1/publish", json=body).json()["results"]
     assert [result["channel"] for result in results] == ["several-a", "several-b"]
@@ -371,7 +371,7 @@ def test_an_array_is_published_in_order(served):
     assert served.client.post("/v1/publish", json=[]).json() == {"results": []}
 
 
-def test_a_key_publishes_once_and_an_old_version_not_at_all(served):
+def test_publish_honours_idempotency_key_and_version(served):
     def result(**fields):
         body = {"channel": "once", "type": "m", **fields}
         return served.client.post("/v1/publish", json=body).json()["results"][0]
@@ -444,7 +444,7 @@ def test_a_body_over_one_mebibyte_is_refused(served):
 @given(st.binary(max_size=200))
 @example(b"[]")
 @settings(max_examples=30, deadline=None, suppress_health_check=list(HealthCheck))
-def test_no_body_is_a_failure_of_the_server(served, body):
+def test_arbitrary_body_never_gives_500(served, body):
     for method, path in [
         ("POST", "/v1/publish"),
         ("POST", "/v1/stream"),
@@ -458,7 +458,7 @@ def test_no_body_is_a_failure_of_the_server(served, body):
 
 @given(st.text(min_size=1, max_size=50))
 @settings(max_examples=30, deadline=None, suppress_health_check=list(HealthCheck))
-def test_no_name_is_a_failure_of_the_server(served, name):
+def test_arbitrary_channel_name_never_gives_500(served, name):
     path = "".join(f"%{byte:02x}" for byte in name.encode("utf-8", "replace"))
     answer = served.client.get(f"/v1/channels/{path}")
     assert answer.status_code in {200, 400, 404}, answer.text
@@ -506,7 +506,7 @@ def test_a_history_is_read_page_by_page(served):
     assert page["events"] == []
 
 
-def test_a_snapshot_is_stored_and_a_stream_goes_on_from_it(served):
+def test_stream_continues_from_stored_snapshot(served):
     refused(served.client.get("/v1/channels/snap/snapshot"), 404, "snapshot_not_found")
     one, two = served.publish("snap", 1, 2)
     stored = served.client.put(
@@ -528,21 +528,21 @@ def test_a_snapshot_is_stored_and_a_stream_goes_on_from_it(served):
         refused(answer, 409, "snapshot_ahead")
 
 
-def test_a_snapshot_may_be_computed(served):
+def test_snapshot_route_calls_the_provider(served):
     served.publish("computed:1", 1)
     snapshot = served.client.get("/v1/channels/computed:1/snapshot").json()
     assert snapshot["state"] == {"of": "computed:1"}
     assert snapshot["position"] == served.position("computed:1")
 
 
-def test_a_snapshot_that_cannot_be_computed_is_an_error_without_a_traceback(served, caplog):
+def test_provider_error_hides_the_traceback(served, caplog):
     answer = served.client.get("/v1/channels/broken:1/snapshot")
     refused(answer, 500, "snapshot_failed")
     assert "ZeroDivision" not in answer.text
     assert "ZeroDivision" in caplog.text
 
 
-def test_a_history_that_is_dropped_begins_a_new_epoch(served):
+def test_deleting_history_starts_a_new_epoch(served):
     with served.stream("channel=dropped") as stream:
         stream.until("stream_open")
         served.publish("dropped", 1)
@@ -589,7 +589,7 @@ def test_a_history_that_is_dropped_begins_a_new_epoch(served):
         ("DELETE", "/v1/channels/a/snapshot", 405, "method_not_allowed"),
     ],
 )
-def test_what_cannot_be_is_refused_with_a_code(served, method, path, status, code):
+def test_invalid_requests_get_error_codes(served, method, path, status, code):
     answer = served.client.request(method, path)
     refused(answer, status, code)
     if status == 405:
@@ -599,7 +599,7 @@ def test_what_cannot_be_is_refused_with_a_code(served, method, path, status, cod
 # -- the document --------------------------------------------------------------------------
 
 
-def test_the_document_knows_every_route_and_method(served):
+def test_openapi_covers_every_route_and_method(served):
     document = served.client.get("/v1/openapi.json").json()
     known = {
         (path, method.upper())
@@ -624,7 +624,7 @@ def entered(gateway):
     return lifespan
 
 
-def test_below_a_path_the_document_says_so():
+def test_openapi_reports_the_mount_path():
     gateway = Gateway()
     app = FastAPI(lifespan=entered(gateway))
     app.mount("/live", gateway)
@@ -639,7 +639,7 @@ def test_below_a_path_the_document_says_so():
             read_until(stream, b"event: m")
 
 
-def test_the_routes_may_stand_among_others():
+def test_routes_work_inside_another_app():
     gateway = Gateway()
     app = Starlette(routes=gateway.routes, lifespan=entered(gateway))
     with serve_app(app) as url, httpx.Client(base_url=str(url), trust_env=False) as client:
@@ -659,7 +659,7 @@ class Away(HeldBroker):
         return await super().publish(batch)
 
 
-def test_a_broker_that_is_away_is_said_so_everywhere():
+def test_routes_report_an_unavailable_broker():
     broker = Away()
     broker.failures = dict.fromkeys(["history", "heads", "subscribe"], unavailable())
     with (
@@ -686,7 +686,7 @@ def test_a_broker_that_is_away_is_said_so_everywhere():
 
 
 @pytest.mark.parametrize("accept", ["*/*", "text/event-stream"])
-def test_head_says_what_get_would_when_the_channels_are_full(served, accept):
+def test_head_matches_get_for_full_channels(served, accept):
     def both(query):
         answers = [
             served.client.request(method, f"/v1/stream?{query}", headers={"Accept": accept})
@@ -707,7 +707,7 @@ def test_head_says_what_get_would_when_the_channels_are_full(served, accept):
         assert served.client.head("/v1/stream?channel=full:other").status_code == 200
 
 
-async def test_head_says_what_get_would_when_the_broker_is_away():
+async def test_head_matches_get_for_unavailable_broker():
     broker = HeldBroker()
     gateway = Gateway(broker)
     async with (
@@ -736,7 +736,7 @@ async def test_head_says_what_get_would_when_the_broker_is_away():
         assert [one.channel for one in gateway.channels()] == ["here"]
 
 
-def test_a_broker_that_stores_a_part_answers_for_each_event():
+def test_partial_publish_returns_result_per_event():
     class Partly(HeldBroker):
         async def publish(self, batch):
             if any(request.channel == "bad" for request in batch):
@@ -758,7 +758,7 @@ def test_a_broker_that_stores_a_part_answers_for_each_event():
         assert bad["code"] == "broker_unavailable"
 
 
-def test_a_snapshot_that_does_not_come_is_not_waited_for(monkeypatch):
+def test_snapshot_provider_times_out(monkeypatch):
     monkeypatch.setattr("tidegate.gateway.http.routes._SNAPSHOT_SECONDS", 0.01)
 
     async def never(channel):
@@ -769,7 +769,7 @@ def test_a_snapshot_that_does_not_come_is_not_waited_for(monkeypatch):
         refused(client.get("/v1/channels/a/snapshot"), 503, "snapshot_timeout")
 
 
-def test_one_event_for_very_many_channels_is_bounded_in_bytes():
+def test_multi_channel_publish_is_bounded_in_bytes():
     names = [f"wide-{number}" for number in range(20)]
     event = {"channels": names, "type": "m", "data": "x" * 900_000}
     with serve_app(Gateway()) as url, httpx.Client(base_url=str(url), trust_env=False) as client:

@@ -13,12 +13,12 @@ from tests.servers import eventually, serve_app
 from tidegate.gateway.node.snapshots import fetch_snapshot, strip_line_breaks
 
 
-async def test_without_a_source_there_is_none():
+async def test_no_source_returns_no_snapshot():
     async with hub() as h:
         assert await fetch_snapshot(h.broker, Namespace(), "a") is None
 
 
-async def test_a_computed_state_stands_at_the_head_of_the_moment_it_was_asked_for():
+async def test_computed_snapshot_uses_head_before_the_call():
     async with hub() as h:
         (before,) = await h.publish("a", 1)
 
@@ -31,7 +31,7 @@ async def test_a_computed_state_stands_at_the_head_of_the_moment_it_was_asked_fo
         assert snapshot.position == before
 
 
-async def test_a_provider_may_name_the_position_or_have_none():
+async def test_provider_can_return_position_or_none():
     async with hub() as h:
         (first,) = await h.publish("a", 1)
         await h.publish("a", 2)
@@ -40,7 +40,7 @@ async def test_a_provider_may_name_the_position_or_have_none():
         assert await fetch_snapshot(h.broker, Namespace(snapshot=lambda _: None), "a") is None
 
 
-async def test_raw_json_is_put_on_one_line():
+async def test_raw_json_loses_line_breaks():
     raw = b'{"a":\r\n [1.10,\n"\\n"]}'
     assert strip_line_breaks(raw) == b'{"a":[1.10,"\\n"]}'
     assert strip_line_breaks(b'{"a": 1}') == b'{"a": 1}'
@@ -54,13 +54,13 @@ async def test_raw_json_is_put_on_one_line():
 
 
 @pytest.mark.parametrize("state", [b"\n", b'"a\nb"', b"[1,\n", b"1\n2", b"x\r"])
-def test_line_breaks_in_what_is_no_json_are_refused(state):
+def test_invalid_json_with_line_breaks_is_rejected(state):
     with pytest.raises(ValueError, match=r"JSON|truncated"):
         strip_line_breaks(state)
 
 
 @pytest.mark.parametrize("state", [{"n": 1}, [1, 2], "text", 0, False])
-async def test_a_provider_may_return_the_state_itself(state):
+async def test_provider_can_return_bare_state(state):
     async with hub() as h:
         (position,) = await h.publish("a", 1)
         snapshot = await fetch_snapshot(h.broker, Namespace(snapshot=lambda _: state), "a")
@@ -68,13 +68,13 @@ async def test_a_provider_may_return_the_state_itself(state):
 
 
 @pytest.mark.parametrize("state", [(), (1, "", 2)])
-async def test_a_provider_that_returns_another_tuple_is_told_what_is_wanted(state):
+async def test_wrong_provider_tuple_raises_type_error(state):
     async with hub() as h:
         with pytest.raises(TypeError, match=r"\(state,\)"):
             await fetch_snapshot(h.broker, Namespace(snapshot=lambda _: state), "a")
 
 
-async def test_one_call_of_a_slow_provider_serves_those_who_come_meanwhile():
+async def test_concurrent_resyncs_share_one_provider_call():
     calls, done = [], asyncio.Event()
 
     async def provide(channel):
@@ -96,7 +96,7 @@ async def test_one_call_of_a_slow_provider_serves_those_who_come_meanwhile():
         assert calls == ["a"]
 
 
-async def test_who_is_further_on_than_a_slow_providers_state_gets_one_of_his_own():
+async def test_newer_client_gets_a_fresh_snapshot():
     calls, done = [], asyncio.Event()
 
     async def provide(channel):
@@ -118,7 +118,7 @@ async def test_who_is_further_on_than_a_slow_providers_state_gets_one_of_his_own
         assert [frame.data["state"] for frame in later.of("channel_snapshot")] == [{"call": 2}]
 
 
-async def test_a_webhook_is_asked_with_the_channel_and_its_head():
+async def test_webhook_receives_channel_and_head():
     asked = []
 
     async def state(request):
@@ -175,7 +175,7 @@ PROVIDERS = {
 
 
 @pytest.mark.parametrize("provider", PROVIDERS.values(), ids=PROVIDERS)
-async def test_streams_go_on_after_a_provider_that_fails(provider):
+async def test_streams_survive_a_failing_provider(provider):
     async with hub(Namespace(name="default", history_size=3, snapshot=provider)) as h:
         first = Reader(await h.joined("a"))
         await h.publish("a", 1)
@@ -192,7 +192,7 @@ async def test_streams_go_on_after_a_provider_that_fails(provider):
             await reader.events(3, 4, 5, 6)
 
 
-async def test_nothing_is_begun_by_a_node_that_has_stopped():
+async def test_stopped_node_starts_no_tasks():
     async with hub() as h:
         await h.joined("a")
         await h.node.stop()

@@ -77,7 +77,7 @@ async def test_the_stream_opens_with_its_first_write():
         assert list(data["channels"]) == ["a", "b"]
 
 
-async def test_a_cursor_that_is_honoured_is_the_heads_too():
+async def test_valid_cursor_is_echoed_in_headers():
     async with hub() as h:
         async with Wire(h, "a") as wire:
             (opened,) = await wire.until("stream_open")
@@ -88,7 +88,7 @@ async def test_a_cursor_that_is_honoured_is_the_heads_too():
             assert wire.exchange.headers["last-event-id"] == opened.id
 
 
-async def test_the_clients_cursor_goes_before_the_subscriptions():
+async def test_client_cursor_overrides_subscription_cursor():
     async with hub() as h:
         async with Wire(h, "a") as wire:
             (opened,) = await wire.until("stream_open")
@@ -102,7 +102,7 @@ async def test_the_clients_cursor_goes_before_the_subscriptions():
             assert wire.exchange.headers["last-event-id"] == opened.id
 
 
-async def test_for_a_cursor_that_is_none_the_head_says_where_the_stream_starts():
+async def test_invalid_cursor_is_replaced_in_headers():
     async with hub() as h:
         await h.publish("a", 1)
         async with Wire(h, "a", query=b"lastEventId=rubbish") as wire:
@@ -112,7 +112,7 @@ async def test_for_a_cursor_that_is_none_the_head_says_where_the_stream_starts()
             assert json.loads(resync.data)["data"]["reason"] == "cursor_invalid"
 
 
-async def test_the_head_waits_for_the_broker():
+async def test_headers_wait_for_the_broker():
     broker = HeldBroker()
     gate = broker.gates["subscribe"] = asyncio.Event()
     async with hub(broker=broker) as h, Wire(h, "a") as wire:
@@ -123,7 +123,7 @@ async def test_the_head_waits_for_the_broker():
         assert wire.exchange.headers["last-event-id"] == opened.id
 
 
-async def test_the_head_does_not_wait_for_ever(monkeypatch):
+async def test_headers_are_sent_after_broker_timeout(monkeypatch):
     monkeypatch.setattr("tidegate.gateway.streams._HEAD_SECONDS", 0.01)
     broker = HeldBroker()
     gate = broker.gates["subscribe"] = asyncio.Event()
@@ -138,7 +138,7 @@ async def test_the_head_does_not_wait_for_ever(monkeypatch):
         await wire.until("stream_open", "m")
 
 
-async def test_what_a_stream_may_queue_is_the_responses_choice():
+async def test_response_sets_max_queued():
     async with hub() as h, Wire(h, "a", extra={"max_queued": 4}) as wire:
         await wire.until("stream_open")
         await wire.block(h)
@@ -148,7 +148,7 @@ async def test_what_a_stream_may_queue_is_the_responses_choice():
         assert h.node.statistics().evictions == {"queue_overflow": 1}
 
 
-async def test_what_a_stream_may_queue_is_else_the_subscriptions_choice():
+async def test_max_queued_falls_back_to_subscription():
     async with hub() as h, Wire(h, "a", request={"max_queued": 1000}) as wire:
         await wire.until("stream_open")
         await wire.block(h)
@@ -169,7 +169,7 @@ async def test_what_a_stream_may_queue_is_else_the_subscriptions_choice():
 
 
 @pytest.mark.parametrize(("accept", "status"), [(b"text/event-stream", 200), (b"*/*", 503)])
-async def test_a_broker_that_is_away_is_a_refusal_for_now(accept, status):
+async def test_unavailable_broker_is_a_retryable_error(accept, status):
     broker = HeldBroker()
     broker.failures["subscribe"] = unavailable()
     async with hub(broker=broker) as h:
@@ -180,7 +180,7 @@ async def test_a_broker_that_is_away_is_a_refusal_for_now(accept, status):
         assert h.node.statistics().streams == 0
 
 
-async def test_a_broker_that_fails_behind_the_head_ends_the_stream(monkeypatch):
+async def test_broker_failure_after_headers_ends_stream(monkeypatch):
     monkeypatch.setattr("tidegate.gateway.streams._HEAD_SECONDS", 0.01)
     broker = HeldBroker()
     gate = broker.gates["subscribe"] = asyncio.Event()
@@ -195,9 +195,7 @@ async def test_a_broker_that_fails_behind_the_head_ends_the_stream(monkeypatch):
 
 
 @pytest.mark.parametrize(("accept", "status"), [(b"text/event-stream", 200), (b"*/*", 503)])
-async def test_a_broker_that_does_not_come_back_is_a_refusal_also_for_who_resumes(
-    monkeypatch, accept, status
-):
+async def test_resume_during_outage_is_a_retryable_error(monkeypatch, accept, status):
     monkeypatch.setattr("tidegate.gateway.streams._HEAD_SECONDS", 0.05)
     broker = HeldBroker()
     async with hub(broker=broker) as h:
@@ -232,7 +230,7 @@ async def test_a_broker_that_does_not_come_back_is_a_refusal_also_for_who_resume
         (("full:1", "x:1"), 403, "access_denied"),
     ],
 )
-async def test_a_stream_of_nothing_is_no_stream(channels, status, code):
+async def test_stream_without_allowed_channels_is_rejected(channels, status, code):
     namespaces = [Namespace(name="full", max_subscribers=1), Namespace(name="a")]
     async with hub(*namespaces) as h:
         holder = await h.joined("full:1")
@@ -249,7 +247,7 @@ async def test_a_stream_of_nothing_is_no_stream(channels, status, code):
 # -- the end -------------------------------------------------------------------------------
 
 
-async def test_cancellation_while_it_joins_leaves_nothing():
+async def test_cancellation_during_join_releases_the_stream():
     broker = HeldBroker()
     gate = broker.gates["subscribe"] = asyncio.Event()
     async with hub(broker=broker) as h:
@@ -263,7 +261,7 @@ async def test_cancellation_while_it_joins_leaves_nothing():
         gate.set()
 
 
-async def test_the_drain_of_the_source_ends_the_stream_behind_what_waits():
+async def test_drain_flushes_queued_events_first():
     drain = Drain()
     async with hub() as h, Wire(h, "a", drain=drain) as wire:
         await wire.until("stream_open")
@@ -311,7 +309,7 @@ async def test_a_feed_hands_out_whole_frames():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tags", [None, {"t": "1"}])
-async def test_frames_that_were_put_back_come_again_as_if_they_had_not_been_taken(tags):
+async def test_put_back_frames_are_sent_again(tags):
     rng = random.Random(7)
     names = ("a", "b", "c")
     async with hub(Namespace(history_size=500)) as h:
@@ -358,7 +356,7 @@ async def test_frames_that_were_put_back_come_again_as_if_they_had_not_been_take
             feed.abort()
 
 
-async def test_what_was_passed_over_behind_frames_that_were_put_back_is_told_with_them():
+async def test_cursor_covers_events_filtered_after_put_back():
     async with hub() as h:
         stream = await h.joined("a", tags={"t": "1"})
         feed = stream
@@ -378,7 +376,7 @@ async def test_what_was_passed_over_behind_frames_that_were_put_back_is_told_wit
         assert parse_cursor(last.id).find("a")[0][1] == head
 
 
-async def test_last_words_name_the_first_event_that_is_dropped_for_them():
+async def test_eviction_frame_names_first_dropped_event():
     async with hub() as h:
         stream = await h.joined("a", "b", max_queued=16)
         stream.take()
@@ -390,7 +388,7 @@ async def test_last_words_name_the_first_event_that_is_dropped_for_them():
         assert (data["channel"], data["firstDroppedId"]) == ("b", first)
 
 
-async def test_a_stream_that_has_to_wait_for_history_is_counted_as_one_return():
+async def test_resume_awaiting_history_is_counted_once():
     async with hub() as h:
         first = await h.joined("a", "b")
         first.take()

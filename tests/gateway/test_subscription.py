@@ -15,7 +15,7 @@ async def slow(h, *channels, **options):
     return reader
 
 
-async def test_a_slow_stream_is_warned_and_then_cut_and_comes_back_without_loss():
+async def test_slow_stream_is_evicted_and_resumes_losslessly():
     async with hub() as h:
         reader = await slow(h, "a", max_queued=16)
         positions = await h.publish("a", *range(40))
@@ -38,7 +38,7 @@ async def test_a_slow_stream_is_warned_and_then_cut_and_comes_back_without_loss(
         assert reader.data + back.data == list(range(40))
 
 
-async def test_too_many_bytes_cut_a_stream_too():
+async def test_byte_overflow_evicts_a_stream():
     async with hub() as h:
         reader = await slow(h, "a", max_queued_bytes=10_000)
         await h.publish("a", *("x" * 3000 for _ in range(5)))
@@ -47,7 +47,7 @@ async def test_too_many_bytes_cut_a_stream_too():
         assert evicted.data["eventBytes"] > 3000
 
 
-async def test_an_evicted_stream_touches_no_other():
+async def test_eviction_does_not_affect_other_streams():
     async with hub() as h:
         reader = await slow(h, "a", max_queued=4)
         other = await slow(h, "a")
@@ -56,7 +56,7 @@ async def test_an_evicted_stream_touches_no_other():
         assert reader.stream.evicted
 
 
-async def test_a_conflating_channel_keeps_the_newest_that_waits():
+async def test_conflation_keeps_the_newest_queued_event():
     async with hub(Namespace(slow="conflate")) as h:
         reader = await slow(h, "a", "b")
         assert reader.frames[0].data["channels"]["a"]["linked"] is False
@@ -71,7 +71,7 @@ async def test_a_conflating_channel_keeps_the_newest_that_waits():
 
 
 @pytest.mark.parametrize("tags", [None, {"k": "v"}])
-async def test_a_conflating_channel_gives_the_newest_to_who_has_not_read_yet(tags):
+async def test_conflation_applies_before_the_first_read(tags):
     async with hub(Namespace(slow="conflate")) as h:
         reader = Reader(await h.joined("a", tags=tags))
         for number in range(20):
@@ -81,7 +81,7 @@ async def test_a_conflating_channel_gives_the_newest_to_who_has_not_read_yet(tag
         assert reader.data == ([19] if tags else ["of others"])
 
 
-async def test_a_conflating_channel_gives_the_newest_of_what_the_ring_has_let_go():
+async def test_conflation_works_beyond_the_ring():
     async with hub(Namespace(slow="conflate", history_size=0)) as h:
         reader = Reader(await h.joined("a"))
         await h.publish("a", *range(1000))
@@ -89,7 +89,7 @@ async def test_a_conflating_channel_gives_the_newest_of_what_the_ring_has_let_go
         assert reader.resyncs == []
 
 
-async def test_a_conflating_channel_drops_nothing_for_who_keeps_up():
+async def test_conflation_drops_nothing_for_fast_readers():
     async with hub(Namespace(slow="conflate")) as h:
         reader = await slow(h, "a")
         for number in range(20):
@@ -98,7 +98,7 @@ async def test_a_conflating_channel_drops_nothing_for_who_keeps_up():
         assert reader.data == list(range(20))
 
 
-async def test_drop_oldest_says_that_and_where_events_were_dropped():
+async def test_drop_oldest_reports_the_gap():
     async with hub(Namespace(slow="drop_oldest")) as h:
         reader = await slow(h, "a", max_queued=10)
         positions = await h.publish("a", *range(500))
@@ -114,7 +114,7 @@ async def test_drop_oldest_says_that_and_where_events_were_dropped():
         assert resync.data["earliestAvailableId"] == positions[490]
 
 
-async def test_drop_oldest_where_other_channels_take_the_room():
+async def test_drop_oldest_when_other_channels_fill_backlog():
     async with hub(Namespace(name="d", slow="drop_oldest"), Namespace(name="e")) as h:
         reader = await slow(h, "d:1", "e:1", max_queued=8)
         await h.publish("e:1", *range(8))
@@ -128,7 +128,7 @@ async def test_drop_oldest_where_other_channels_take_the_room():
         assert reader.of("state_resync_required")[0].data["earliestAvailableId"] is None
 
 
-async def test_drop_oldest_with_a_snapshot_goes_on_behind_it():
+async def test_drop_oldest_continues_after_snapshot():
     def provide(channel):
         return ("state",)
 
@@ -164,7 +164,7 @@ async def test_bytes_are_taken_in_bounded_pieces():
         assert 20_000 <= len(piece) <= 22_000
 
 
-async def test_an_ended_stream_has_a_last_word_and_takes_no_more():
+async def test_ended_stream_sends_closing_frame_last():
     async with hub() as h:
         reader = await slow(h, "a")
         await h.publish("a", 1)
@@ -179,7 +179,7 @@ async def test_an_ended_stream_has_a_last_word_and_takes_no_more():
         assert h.node.statistics().subscriptions == 0
 
 
-async def test_a_wire_is_woken_when_there_is_something_and_at_the_end():
+async def test_feed_wakes_on_event_and_end():
     async with hub() as h:
         reader = await slow(h, "a")
         woken = []
@@ -211,7 +211,7 @@ async def test_long_replays_and_busy_channels_take_turns():
 
 
 @pytest.mark.slow
-async def test_a_long_replay_does_not_cost_a_stream_its_busy_channel():
+async def test_long_replay_with_busy_channel_avoids_eviction():
     async with hub(Namespace(history_size=10_000)) as h:
         await h.publish("old", *range(5000))
         reader = Reader(await h.joined("new", "old", from_beginning=True))
@@ -237,7 +237,7 @@ async def test_conflation_of_large_events_is_bounded_in_bytes():
         assert reader.stream.evicted
 
 
-async def test_a_stream_of_many_channels_holds_few_pages_however_slow_it_is_read():
+async def test_slow_multi_channel_replay_bounds_memory():
     names = [f"c{number}" for number in range(12)]
     async with hub() as h:
         for name in names:

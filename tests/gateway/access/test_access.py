@@ -127,7 +127,7 @@ BAD = {
 
 @pytest.mark.parametrize("form", [EVENT_SOURCE, API], ids=["EventSource", "API client"])
 @pytest.mark.parametrize(("headers", "code"), BAD.values(), ids=BAD)
-def test_who_bears_nothing_that_counts_gets_401(served, headers, code, form):
+def test_missing_or_invalid_credentials_get_401(served, headers, code, form):
     for path in ("/v1/stream?channel=room:1", "/session/a/events", "/session", "/v1/channels"):
         answer = served.client.get(path, headers={**headers, **form})
         refused(answer, 401, code)
@@ -172,7 +172,7 @@ def test_a_forged_token_gets_401(public, text, form):
 
 
 @pytest.mark.parametrize("bears", ["Authorization: Bearer {}", "Cookie: a=b; tidegate_token={}"])
-def test_a_stream_gets_the_channels_that_are_for_its_client(served, bears):
+def test_stream_opens_only_permitted_channels(served, bears):
     header = bears.format(mine())
     opened = served.opened("channel=room:1&channel=user:ada&channel=user:bob&channel=x", header)
     assert set(opened["channels"]) == {"room:1", "user:ada"}
@@ -186,7 +186,7 @@ def test_a_stream_gets_the_channels_that_are_for_its_client(served, bears):
         assert answer.status_code == 403
 
 
-def test_a_page_of_another_origin_may_not_use_the_cookie(served):
+def test_cross_origin_cookie_is_rejected(served):
     cookie = f"tidegate_token={mine()}"
     for origin, status in (("https://evil.example", 403), (str(served.url), 200)):
         headers = {"Cookie": cookie, "Origin": origin}
@@ -218,7 +218,7 @@ ROUTES = {
 
 
 @pytest.mark.parametrize("right", ["subscribe", "publish", "presence", "admin"])
-def test_each_route_needs_its_right(served, right):
+def test_each_route_requires_its_permission(served, right):
     names = ["room:*", "session/a"]
     own = bearer(mine(tidegate={"admin": True} if right == "admin" else {right: names}))
     served.client.post("/session", json={"sessionId": "a"}, headers=bearer(KEY)).raise_for_status()
@@ -231,7 +231,7 @@ def test_each_route_needs_its_right(served, right):
             refused(answer, 403, "access_denied")
 
 
-def test_below_a_session_nothing_is_served_without_a_right(served):
+def test_session_subpaths_require_permission(served):
     for method in ("GET", "POST"):
         for path in ("/session/a/other", "/session/a/events/", "/session/a/b/events", "/session/"):
             refused(served.client.request(method, path), 401, "unauthorized")
@@ -240,7 +240,7 @@ def test_below_a_session_nothing_is_served_without_a_right(served):
             refused(served.client.request(method, path, headers=bearer(KEY)), 404, "not_found")
 
 
-def test_who_may_not_see_a_channel_does_not_learn_which_namespaces_there_are():
+def test_denial_does_not_reveal_namespaces():
     with serving(namespaces=(Namespace(name="room"),)) as served:
         known = [(method, path) for method, path in ROUTES if "/room:1" in path]
         for headers, status, code in (
@@ -256,7 +256,7 @@ def test_who_may_not_see_a_channel_does_not_learn_which_namespaces_there_are():
             refused(answer, 400, "unknown_namespace")
 
 
-def test_publishing_is_refused_event_by_event(served):
+def test_publish_is_authorized_per_event(served):
     body = [{"channel": "room:1", **EVENT}, {"channels": ["x", "room:2"], **EVENT}]
     own = bearer(mine(tidegate={"publish": ["room:*"]}))
     answer = served.client.post("/v1/publish", json=body, headers=own)
@@ -267,7 +267,7 @@ def test_publishing_is_refused_event_by_event(served):
     assert answer.json()["results"][0]["code"] == "access_denied"
 
 
-def test_who_may_make_sessions_of_any_name_may_leave_it_to_the_server(served):
+def test_generated_session_id_needs_wildcard_permission(served):
     one = bearer(mine(tidegate={"publish": ["session/b"]}))
     every = bearer(mine(tidegate={"publish": ["session/*"]}))
     refused(served.client.post("/session", headers=one), 403, "access_denied")
@@ -277,7 +277,7 @@ def test_who_may_make_sessions_of_any_name_may_leave_it_to_the_server(served):
     refused(served.client.post("/session", content=b"{", headers=every), 400, "invalid_json")
 
 
-def test_the_list_of_sessions_names_those_that_one_may_read(served):
+def test_session_list_is_filtered_by_permission(served):
     served.client.post("/session", json={"sessionId": "mine"}, headers=bearer(KEY))
     served.client.post("/session", json={"sessionId": "other"}, headers=bearer(KEY))
 
@@ -313,7 +313,7 @@ def test_the_tags_of_a_grant_are_enforced(served):
 # -- tickets ---------------------------------------------------------------------------------
 
 
-def test_a_ticket_opens_its_channels_again_and_again(served):
+def test_ticket_is_reusable_for_its_channels(served):
     now = time.time()
     made = served.ticket(["room:1", "user:ada"], mine())
     assert now + 3500 < made["expires"] <= now + 3700
@@ -326,7 +326,7 @@ def test_a_ticket_opens_its_channels_again_and_again(served):
     assert opened["denied"] == {"room:2": "access_denied"}
 
 
-def test_it_never_lasts_longer_than_the_grant(served):
+def test_ticket_expiry_is_capped_by_grant(served):
     ends = int(time.time()) + 600
     made = served.ticket(["room:1"], mine(exp=ends), ttl=86400)
     assert made["expires"] == ends
@@ -334,7 +334,7 @@ def test_it_never_lasts_longer_than_the_grant(served):
 
 
 @pytest.mark.parametrize("form", [EVENT_SOURCE, API], ids=["EventSource", "API client"])
-def test_a_stolen_or_changed_ticket_is_of_no_use(served, form):
+def test_misused_or_tampered_ticket_is_rejected(served, form):
     ticket = served.ticket(["room:1"], mine())["ticket"]
     old = Tickets(SECRET.encode()).make(Grant(user="ada"), ["room:1"], NOW - 1)
     for text, channel, status, code in (
@@ -350,7 +350,7 @@ def test_a_stolen_or_changed_ticket_is_of_no_use(served, form):
         refused(answer, status, code)
 
 
-def test_a_ticket_neither_changes_anything_nor_buys_another(served):
+def test_ticket_cannot_publish_or_issue_tickets(served):
     ticket = served.ticket(["room:1", "session/t"], bearer_everything())["ticket"]
     for path, body in (
         ("/v1/publish", {"channel": "room:1", **EVENT}),
@@ -366,7 +366,7 @@ def bearer_everything():
     return mine(tidegate=rights("**", publish=["**"]))
 
 
-def test_a_ticket_reads_a_session_too(served):
+def test_ticket_reads_a_session(served):
     served.client.post("/session", json={"sessionId": "t"}, headers=bearer(KEY))
     ticket = served.ticket(["session/t"], bearer_everything())["ticket"]
     with Stream(open_stream(served.url.address, f"/session/t/events?ticket={ticket}")) as stream:
@@ -390,11 +390,11 @@ def test_a_ticket_reads_a_session_too(served):
         ({"channels": ["room:1", "x"]}, 403, "access_denied"),
     ],
 )
-def test_what_no_ticket_is_made_for(served, body, status, code):
+def test_invalid_ticket_request_is_rejected(served, body, status, code):
     refused(served.client.post("/v1/tickets", json=body, headers=bearer(mine())), status, code)
 
 
-def test_who_asks_for_a_ticket_sends_no_large_body(served):
+def test_ticket_request_body_is_limited(served):
     names = [f"{'x' * 197}{number:03}" for number in range(100)]
     assert served.ticket(names, KEY)["ticket"]
     answer = served.client.post("/v1/tickets", content=b" " * 32769, headers=bearer(KEY))
@@ -402,7 +402,7 @@ def test_who_asks_for_a_ticket_sends_no_large_body(served):
     assert "32768" in answer.json()["error"]
 
 
-def test_with_the_server_s_token_there_are_tickets_too():
+def test_tickets_work_with_the_server_token():
     with serving(AccessConfig(), token="a-token") as served:
         made = served.ticket(["room:1"], "a-token")
         opened = served.opened(f"channel=room:1&channel=x&ticket={made['ticket']}")
@@ -417,7 +417,7 @@ def test_with_the_server_s_token_there_are_tickets_too():
 
 
 @pytest.mark.parametrize("named", [{"token_id": "7"}, {"user": "eve"}])
-def test_who_is_revoked_is_told_for_good(served, named):
+def test_revoked_client_gets_204(served, named):
     text = mine(sub="eve", jti="7")
     ticket = served.ticket(["room:1"], text)["ticket"]
     revocations = served.app.state.gateway.access.revocations
@@ -446,7 +446,7 @@ def test_who_is_revoked_is_told_for_good(served, named):
         ("", "channel_required"),
     ],
 )
-def test_a_stream_that_asks_for_nonsense_gets_400(served, query, code, form):
+def test_invalid_stream_query_gets_400(served, query, code, form):
     answer = served.client.get(f"/v1/stream?{query}", headers={**bearer(mine()), **form})
     refused(answer, 400, code)
 
@@ -458,7 +458,7 @@ def test_bad_json_gets_400(served, path, body):
     assert (answer.status_code, answer.json()["code"][:8]) == (400, "invalid_")
 
 
-def test_a_cursor_opens_no_other_channel_and_a_damaged_one_none(served):
+def test_cursor_grants_no_channel_access(served):
     own = f"Authorization: Bearer {mine()}"
     publish = {"json": {"channel": "secret", "type": "m"}, "headers": bearer(KEY)}
     served.client.post("/v1/publish", **publish).raise_for_status()
@@ -485,7 +485,7 @@ def test_a_cursor_opens_no_other_channel_and_a_damaged_one_none(served):
 # -- JWKS, a callable, a webhook --------------------------------------------------------------
 
 
-def test_the_keys_of_an_issuer_are_fetched_and_its_new_ones_found(monkeypatch):
+def test_jwks_keys_are_fetched_and_refreshed(monkeypatch):
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     keys = [jwk(private_key(), kid="one")]
     issuer = Answering(lambda request, body: JSONResponse({"keys": keys}))
@@ -502,7 +502,7 @@ def test_the_keys_of_an_issuer_are_fetched_and_its_new_ones_found(monkeypatch):
         refused(served.get("/v1/channels/a", **bearer(first)), 401, "unauthorized")
 
 
-def test_an_issuer_that_is_away_sends_nobody_away_for_good(monkeypatch, caplog):
+def test_unavailable_issuer_is_a_retryable_error(monkeypatch, caplog):
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     issuer = Answering(lambda request, body: Response("away", 500))
     with serve_app(issuer.app) as url, serving(AccessConfig(jwks_url=f"{url}/")) as served:
@@ -515,7 +515,7 @@ def test_an_issuer_that_is_away_sends_nobody_away_for_good(monkeypatch, caplog):
         assert 10 <= int(answer.headers["retry-after"]) <= 30
 
 
-def test_a_webhook_says_what_clients_may_do(monkeypatch):
+def test_webhook_authorizes_clients(monkeypatch):
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
 
     def answer(request, body):
@@ -545,7 +545,7 @@ async def authorize(request, channels):
             return Grant(user=user, subscribe=("user:{sub}",), publish=tuple(channels))
 
 
-def test_a_callable_of_the_application_s_says_what_clients_may_do(caplog):
+def test_authorize_callback_grants_permissions(caplog):
     gateway = Gateway(
         authorize=authorize,
         namespaces=[Namespace(name="user"), Namespace(name="news", anonymous=True)],
@@ -571,7 +571,7 @@ def test_a_callable_of_the_application_s_says_what_clients_may_do(caplog):
         assert served.opened(f"channel=user:ada&ticket={made['ticket']}")["denied"] == {}
 
 
-async def test_a_callable_that_fails_lets_nobody_in(caplog):
+async def test_failing_authorize_callback_denies_access(caplog):
     async def failing(request, channels):
         raise LookupError("no database")
 
@@ -592,7 +592,7 @@ def _request(**more):
     )
 
 
-async def test_what_the_application_has_put_into_the_scope_goes_before_all():
+async def test_grant_in_scope_takes_precedence():
     access = Access(Tickets(b""))
     with pytest.raises(NoCredentials):
         await access.grant(_request())
@@ -603,7 +603,7 @@ async def test_what_the_application_has_put_into_the_scope_goes_before_all():
         await access.grant(_request(**{"tidegate.grant": old}))
 
 
-def test_either_a_callable_or_an_access():
+def test_authorize_and_access_are_mutually_exclusive():
     with pytest.raises(ValueError, match="either"):
         Gateway(authorize=authorize, access=Access(Tickets(b"")))
 
@@ -611,7 +611,7 @@ def test_either_a_callable_or_an_access():
 # -- without any of it -----------------------------------------------------------------------
 
 
-def test_for_development_everybody_may_everything_and_what_is_borne_still_counts():
+def test_dev_mode_allows_anonymous_but_enforces_tokens():
     with serving(dev=True) as served:
         assert served.client.get("/v1/channels").status_code == 200
         assert served.client.post("/session").status_code == 201
@@ -628,7 +628,7 @@ def test_for_development_everybody_may_everything_and_what_is_borne_still_counts
 
 
 @pytest.mark.parametrize("end", ["%0A", "%0D%0A", "%00", "%09"])
-def test_a_control_character_in_a_path_leads_around_no_check(served, end):
+def test_control_character_in_path_is_rejected(served, end):
     served.client.post("/session", json={"sessionId": "victim"}, headers=bearer(KEY))
     nothing = bearer(mine(tidegate={}))
     for method, path, body in (
@@ -644,7 +644,7 @@ def test_a_control_character_in_a_path_leads_around_no_check(served, end):
         refused(answer, 400, "invalid_path")
 
 
-def test_a_revoked_token_stays_so_however_its_signature_is_written(served):
+def test_reencoded_signature_does_not_bypass_revocation(served):
     # A user of its own: other tests' tokens of the same second would be the same text.
     text = mine(sub="mallory")
     assert served.get("/v1/channels/room:1", **bearer(text)).status_code == 200
@@ -657,18 +657,18 @@ def test_a_revoked_token_stays_so_however_its_signature_is_written(served):
         assert answer.status_code in {401, 403}
 
 
-def test_a_grant_with_tags_reads_no_session(served):
+def test_tagged_grant_cannot_read_sessions(served):
     served.client.post("/session", json={"sessionId": "t"}, headers=bearer(KEY))
     red = bearer(mine(tidegate=rights("**", tags={"team": "red"})))
     refused(served.client.get("/session/t/events", headers=red), 403, "access_denied")
     refused(served.client.post("/session/t/load", headers=red), 403, "access_denied")
 
 
-def test_a_name_that_is_no_text_is_no_name(served):
+def test_surrogate_in_subject_is_rejected(served):
     refused(served.get("/v1/channels/room:1", **bearer(mine(sub="\ud800"))), 401, "unauthorized")
 
 
-def test_who_may_publish_as_a_reader_may_not_change_what_there_is():
+def test_client_publisher_cannot_modify_the_channel():
     space = Namespace(name="chat", publish_from_client=True, snapshot="stored")
     with serving(namespaces=(space,)) as served:
         reader = bearer(token(tidegate=rights("chat:1")))
@@ -681,7 +681,7 @@ def test_who_may_publish_as_a_reader_may_not_change_what_there_is():
         refused(answer, 403, "access_denied")
 
 
-def test_any_text_in_place_of_a_ticket_opens_nothing():
+def test_invalid_ticket_grants_nothing():
     space = Namespace(name="open", anonymous=True)
     with serving(AccessConfig(), token="sesame", namespaces=(space,)) as served:
         for query in ("", "?ticket=x"):
@@ -692,7 +692,7 @@ def test_any_text_in_place_of_a_ticket_opens_nothing():
         assert served.client.get(f"/v1/openapi.json?ticket={ticket}").status_code == 200
 
 
-def test_a_body_is_not_awaited_of_who_bears_nothing(served):
+def test_unauthenticated_request_is_rejected_before_its_body(served):
     for path in ("/v1/tickets", "/v1/stream", "/v1/publish"):
         with socket.create_connection(served.url.address, 20) as client:
             # The rest of the body never comes.
@@ -702,7 +702,7 @@ def test_a_body_is_not_awaited_of_who_bears_nothing(served):
 
 
 @pytest.mark.parametrize("origin", ["https://evil.example", "https://app.example", None])
-def test_where_authorize_goes_by_a_cookie_foreign_pages_change_nothing(origin):
+def test_cookie_authorization_rejects_cross_origin_writes(origin):
     async def authorize(request, channels):
         return Grant.everything(user=request.cookies["session"])
 

@@ -6,7 +6,7 @@ ONE, TWO = "1" * 32, "2" * 32
 HASHED = f"sha256:{hashlib.sha256(TWO.encode()).hexdigest()}"
 
 
-def test_who_presents_a_key_may_everything():
+def test_api_key_grants_full_access():
     keys = ApiKeys([ONE, HASHED])
     for key in (ONE, TWO):
         grant = keys.grant_of(key)
@@ -14,14 +14,14 @@ def test_who_presents_a_key_may_everything():
         assert grant.allows("publish", "room:1")
 
 
-def test_all_else_is_no_key():
+def test_unknown_api_key_grants_nothing():
     keys = ApiKeys([ONE, HASHED])
     for text in ("", ONE[:-1], HASHED, HASHED.removeprefix("sha256:"), "é", "\udc80"):
         assert keys.grant_of(text) is None
     assert ApiKeys(()).grant_of("") is None
 
 
-def test_each_has_a_name_of_its_own_that_tells_nothing_of_it():
+def test_token_id_is_unique_and_hides_key():
     keys = ApiKeys([ONE, TWO])
     names = {keys.grant_of(key).token_id for key in (ONE, TWO)}
     assert len(names) == 2

@@ -1,7 +1,7 @@
 from tidegate.gateway.access.cache import TTLCache
 
 
-def test_a_value_is_there_until_its_end():
+def test_entry_expires():
     memory = TTLCache(10)
     memory.put("a", 1, until=5.0)
     assert memory.get("a", 4.9) == 1
@@ -10,7 +10,7 @@ def test_a_value_is_there_until_its_end():
     assert len(memory) == 0
 
 
-def test_when_it_is_full_the_oldest_goes():
+def test_full_cache_evicts_oldest_entry():
     memory = TTLCache(2)
     for name in ("a", "b", "a", "c"):
         memory.put(name, name, until=1)

@@ -33,12 +33,12 @@ def test_claims_become_a_grant():
     )
 
 
-def test_without_the_claim_there_are_no_rights():
+def test_missing_claim_grants_no_permissions():
     assert parse_claims({}, now=0, token_id="digest") == Grant(token_id="digest")
     assert parse_claims({"sub": "", "exp": 1e400}, now=0) == Grant()
 
 
-def test_the_clocks_of_others_may_be_wrong_by_the_leeway():
+def test_leeway_tolerates_clock_skew():
     claims = {"exp": 100, "nbf": 90}
     assert parse_claims(claims, now=85, leeway=5).expires == 105
     assert parse_claims(claims, now=104, leeway=5).expires == 105
@@ -66,7 +66,7 @@ def test_the_clocks_of_others_may_be_wrong_by_the_leeway():
         ({"tidegate": {"only_on_mondays": True}}, "unauthorized"),
     ],
 )
-def test_what_does_not_count_or_does_not_fit_is_refused(claims, code):
+def test_expired_or_malformed_claims_are_rejected(claims, code):
     with pytest.raises(AccessDenied) as caught:
         parse_claims(claims, now=100)
     assert (caught.value.status, caught.value.code) == (401, code)

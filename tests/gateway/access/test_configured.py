@@ -24,12 +24,12 @@ def who(access, **headers):
         return denied.status
 
 
-def test_without_anything_everybody_may_everything():
+def test_default_config_grants_full_access():
     assert build_access(AccessConfig()).grant_now(scope()).admin
     assert who(build_access(AccessConfig(), everyone=False)) == 401
 
 
-def test_what_is_configured_is_needed():
+def test_configured_credentials_are_required():
     access = build_access(AccessConfig(jwt_key=SECRET, api_keys=(KEY,), audience="live"))
     assert who(access) == 401
     assert who(access, authorization=f"Bearer {token(aud='live')}") == "ada"
@@ -63,7 +63,7 @@ PRIVATE, PUBLIC = private_pem(private_key()), public_pem(private_key())
         ({"config": AccessConfig(api_keys=(KEY,))}, False),
     ],
 )
-def test_nodes_that_have_a_secret_in_common_take_each_others_tickets(options, alike):
+def test_shared_secret_makes_tickets_portable(options, alike):
     assert signed_alike(build_access(**options), build_access(**options)) is alike
 
 
@@ -72,7 +72,7 @@ def test_a_public_key_signs_no_tickets():
     assert not signed_alike(build_access(AccessConfig(ticket_key=PUBLIC)), access)
 
 
-def test_a_key_that_is_none_is_told_with_its_place():
+def test_invalid_key_error_names_the_setting():
     with pytest.raises(ConfigError, match=r"access\.jwt_key: the key has 5 bytes"):
         build_access(AccessConfig(jwt_key="short"))
     with pytest.raises(ConfigError, match="not both"):
@@ -80,7 +80,7 @@ def test_a_key_that_is_none_is_told_with_its_place():
 
 
 @pytest.mark.slow
-def test_a_package_that_is_missing_is_named(monkeypatch):
+def test_missing_package_raises_missing_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "httpx", None)
     with pytest.raises(MissingExtra, match="httpx"):
         build_access(AccessConfig(webhook="http://h/"))

@@ -21,11 +21,11 @@ def scope(query=b"", **headers):
         (b"", None),
     ],
 )
-def test_the_bearer_of_the_header(header, bearer):
+def test_bearer_token_is_parsed_from_header(header, bearer):
     assert bearer_of(scope(authorization=header)) == bearer
 
 
-def test_without_a_header_nothing_is_borne():
+def test_missing_headers_yield_no_credentials():
     assert bearer_of(scope()) is None
     assert cookie_of(scope(), "t") is None
 
@@ -43,7 +43,7 @@ def test_without_a_header_nothing_is_borne():
         (b"ticket=\xff", "ÿ"),
     ],
 )
-def test_the_ticket_of_the_query(query, ticket):
+def test_ticket_is_parsed_from_query(query, ticket):
     assert ticket_of(scope(query)) == ticket
 
 
@@ -56,7 +56,7 @@ def test_the_ticket_of_the_query(query, ticket):
         (b"tt=abc; =; t", None),
     ],
 )
-def test_the_cookie_among_others(header, cookie):
+def test_cookie_is_parsed_from_header(header, cookie):
     assert cookie_of(scope(cookie=header), "t") == cookie
 
 

@@ -24,7 +24,7 @@ API = {**STREAM, "headers": [(b"accept", b"application/json")]}
         (AccessDenied(503, "access_unavailable", "later"), API, "auto", 503),
     ],
 )
-def test_each_kind_of_client_is_told_in_its_form(denied, scope, form, status):
+def test_denial_format_matches_the_client(denied, scope, form, status):
     answer = denial_response(denied, scope, form=form, rng=lambda: 0.0)
     assert answer.status_code == status
     assert ("www-authenticate" in answer.headers) is (status == 401)
@@ -38,7 +38,7 @@ def test_each_kind_of_client_is_told_in_its_form(denied, scope, form, status):
 
 @pytest.mark.parametrize("path", ["/v1/publish", "/v1/tickets", "/session"])
 @pytest.mark.parametrize(("code", "status"), [("revoked", 403), ("access_unavailable", 503)])
-def test_who_does_not_ask_for_a_stream_is_told_by_the_status(path, code, status):
+def test_non_stream_request_gets_http_status(path, code, status):
     # Programs name every type that they can read.
     accept = (b"accept", b"application/json, text/event-stream")
     scope = {"method": "POST", "path": path, "headers": [accept]}
@@ -47,6 +47,6 @@ def test_who_does_not_ask_for_a_stream_is_told_by_the_status(path, code, status)
     assert json.loads(answer.body)["code"] == code
 
 
-def test_a_stream_that_is_asked_for_with_a_body_is_refused_as_one():
+def test_revoked_post_stream_gets_204():
     scope = {**EVENT_SOURCE, "method": "POST"}
     assert denial_response(AccessDenied(403, "revoked", "gone"), scope).status_code == 204

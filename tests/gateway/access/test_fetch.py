@@ -21,7 +21,7 @@ async def refusal(fetcher, *arguments):
     return str(caught.value)
 
 
-async def test_it_asks_and_returns_the_answer():
+async def test_request_returns_status_and_body():
     there = Answering(lambda request, body: JSONResponse(request.method))
     with serve_app(there.app) as url:
         fetcher = Fetcher(f"{url}/", seconds=10)
@@ -32,7 +32,7 @@ async def test_it_asks_and_returns_the_answer():
         await fetcher.aclose()
 
 
-async def test_another_status_is_none_unless_it_was_named():
+async def test_unexpected_status_is_an_error():
     there = Answering(lambda request, body: Response("no", 403))
     with serve_app(there.app) as url:
         fetcher = Fetcher(f"{url}/", seconds=10)
@@ -46,14 +46,14 @@ async def test_a_redirect_is_not_followed():
         assert "status 307" in await refusal(Fetcher(f"{url}/", seconds=10), "GET")
 
 
-async def test_an_answer_is_bounded():
+async def test_response_size_is_limited():
     there = Answering(lambda request, body: Response(b"x" * 1001))
     with serve_app(there.app) as url:
         told = await refusal(Fetcher(f"{url}/", seconds=10, max_bytes=1000), "GET")
         assert told == "the response has more than 1000 bytes"
 
 
-async def test_nobody_is_waited_for_longer_than_that():
+async def test_request_times_out():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://u:s3cret@127.0.0.1:{silent.getsockname()[1]}/"
         async with asyncio.timeout(20):
@@ -61,7 +61,7 @@ async def test_nobody_is_waited_for_longer_than_that():
     assert "no response" in told
 
 
-async def test_who_is_not_there_is_told_without_the_url():
+async def test_connect_error_omits_the_url():
     with socket.create_server(("127.0.0.1", 0)) as gone:
         port = gone.getsockname()[1]
     told = await refusal(Fetcher(f"http://u:s3cret@127.0.0.1:{port}/", seconds=10), "GET")

@@ -26,7 +26,7 @@ from tidegate.gateway.access.grant import Grant, matches
         ("", "", True),
     ],
 )
-def test_a_star_is_one_segment_and_sub_the_user(pattern, name, means):
+def test_pattern_matches_wildcard_and_sub(pattern, name, means):
     assert matches(pattern, name, "ada") is means
 
 
@@ -37,7 +37,7 @@ def test_a_users_name_cannot_reach_into_other_segments():
     assert not matches("user:{sub}", "user:bob", "*")
 
 
-def test_each_right_is_its_own():
+def test_permissions_are_independent():
     grant = Grant(user="ada", subscribe=("room:*",), publish=("user:{sub}",))
     assert grant.allows("subscribe", "room:1")
     assert not grant.allows("publish", "room:1")
@@ -46,7 +46,7 @@ def test_each_right_is_its_own():
     assert grant.denied("subscribe", ["room:1", "a", "user:ada"]) == ["a", "user:ada"]
 
 
-def test_everything_is_every_right():
+def test_everything_grant_has_all_permissions():
     grant = Grant.everything(user="root")
     assert grant.admin
     assert grant.user == "root"

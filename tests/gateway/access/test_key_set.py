@@ -53,7 +53,7 @@ async def settle(issuer):
     await eventually(lambda: issuer.set._task is None)
 
 
-async def test_keys_are_fetched_when_the_first_is_needed_and_kept():
+async def test_keys_are_fetched_lazily_and_cached():
     issuer = Issuer(named("a"), named("b", 1))
     assert issuer.set.find_now("a") is None
     (key,) = await issuer.set.find("a")
@@ -64,7 +64,7 @@ async def test_keys_are_fetched_when_the_first_is_needed_and_kept():
     assert issuer.asked == 1
 
 
-async def test_all_who_wait_share_one_request_and_one_may_go():
+async def test_shared_fetch_survives_a_cancelled_waiter():
     issuer = Issuer(named("a"))
     issuer.gate.clear()
     waiting = [asyncio.create_task(issuer.set.find("a")) for _ in range(20)]
@@ -78,7 +78,7 @@ async def test_all_who_wait_share_one_request_and_one_may_go():
     assert issuer.asked == 1
 
 
-async def test_a_new_key_counts_at_once():
+async def test_new_key_is_accepted_immediately():
     issuer = Issuer(named("a"))
     await issuer.set.find("a")
     for number, name in enumerate("bc", 1):
@@ -87,7 +87,7 @@ async def test_a_new_key_counts_at_once():
     assert issuer.asked == 3
 
 
-async def test_whatever_clients_send_there_are_few_requests():
+async def test_unknown_key_ids_are_rate_limited():
     issuer = Issuer(named("a"))
     await issuer.set.find("a")
 
@@ -107,7 +107,7 @@ async def test_whatever_clients_send_there_are_few_requests():
     assert await send_nonsense() == 12
 
 
-async def test_keys_are_renewed_in_the_background_and_old_ones_go():
+async def test_background_refresh_drops_withdrawn_keys():
     issuer = Issuer(named("a"))
     await issuer.set.find("a")
     issuer.keys = [named("b", 1)]
@@ -126,7 +126,7 @@ async def test_an_idle_node_refreshes_its_keys_before_it_accepts_a_token():
     assert await refusal(issuer.set, "a") == (401, "unauthorized")
 
 
-async def test_while_the_url_does_not_answer_the_old_keys_count_for_a_day():
+async def test_cached_keys_survive_one_day_of_outage():
     issuer = Issuer(named("a"))
     await issuer.set.find("a")
     issuer.away = True
@@ -138,7 +138,7 @@ async def test_while_the_url_does_not_answer_the_old_keys_count_for_a_day():
     assert await refusal(issuer.set, "a") == (503, "access_unavailable")
 
 
-async def test_a_url_that_never_answered_is_no_fault_of_the_client_s(caplog):
+async def test_unreachable_jwks_url_gives_503(caplog):
     issuer = Issuer(named("a"))
     issuer.away = True
     assert await refusal(issuer.set, "a") == (503, "access_unavailable")
@@ -167,7 +167,7 @@ async def test_a_url_that_never_answered_is_no_fault_of_the_client_s(caplog):
         b'{"keys": ' + b"[" * 9999,
     ],
 )
-async def test_an_answer_without_keys_changes_nothing(body):
+async def test_response_without_keys_keeps_the_cache(body):
     issuer = Issuer(named("a"))
     await issuer.set.find("a")
     issuer.now += 600
@@ -178,7 +178,7 @@ async def test_an_answer_without_keys_changes_nothing(body):
     assert issuer.set.find_now("a")
 
 
-async def test_what_is_under_way_ends_with_it():
+async def test_aclose_cancels_pending_lookups():
     issuer = Issuer(named("a"))
     issuer.gate.clear()
     waiting = asyncio.create_task(issuer.set.find("a"))
@@ -189,7 +189,7 @@ async def test_what_is_under_way_ends_with_it():
         await waiting
 
 
-async def test_it_tells_when_its_keys_have_changed():
+async def test_change_counter_tracks_key_changes():
     issuer = Issuer(named("a"))
     await issuer.set.find("a")
     assert issuer.set.changes == 1

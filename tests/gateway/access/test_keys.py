@@ -19,7 +19,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize(("kind", "algorithms"), KINDS.items())
-def test_a_key_is_for_the_algorithms_of_its_kind_alone(kind, algorithms):
+def test_key_type_determines_algorithms(kind, algorithms):
     key = private_key(kind)
     public, private = parse_key(public_pem(key)), parse_key(f"\n{private_pem(key)}\n")
     assert public.algorithms == private.algorithms == algorithms
@@ -32,7 +32,7 @@ def test_a_key_is_for_the_algorithms_of_its_kind_alone(kind, algorithms):
     ("length", "algorithms"),
     [(32, ("HS256",)), (48, ("HS256", "HS384")), (64, ("HS256", "HS384", "HS512"))],
 )
-def test_a_secret_is_for_those_that_it_is_long_enough_for(length, algorithms):
+def test_secret_length_determines_algorithms(length, algorithms):
     assert parse_key("x" * length).algorithms == algorithms
 
 
@@ -45,14 +45,14 @@ def test_a_secret_is_for_those_that_it_is_long_enough_for(length, algorithms):
         ("-----BEGIN CERTIFICATE-----\ns3cret", "in PEM format"),
     ],
 )
-def test_what_is_no_key_is_refused_without_being_shown(text, problem):
+def test_invalid_key_error_hides_the_key(text, problem):
     with pytest.raises(ConfigError, match=problem) as caught:
         parse_key(text)
     assert "s3cret" not in str(caught.value)
     assert caught.value.__cause__ is None
 
 
-def test_keys_that_are_too_weak_or_of_other_kinds_are_refused():
+def test_weak_or_unsupported_keys_are_rejected():
     with pytest.raises(ConfigError, match="1024 bits; it needs 2048"):
         parse_key(public_pem(private_key("short RSA")))
     with pytest.raises(ConfigError, match="in PEM format"):
@@ -64,18 +64,18 @@ def test_keys_that_are_too_weak_or_of_other_kinds_are_refused():
         parse_key(locked.decode())
 
 
-def test_a_pem_is_told_from_a_secret():
+def test_is_pem_distinguishes_secrets():
     assert is_pem(public_pem(private_key()))
     assert not is_pem(SECRET)
 
 
 @pytest.mark.parametrize("kind", ["RSA", "SECP256R1", "Ed25519"])
-def test_a_key_of_a_set_is_the_same(kind):
+def test_jwk_type_determines_algorithms(kind):
     key = parse_jwk(jwk(private_key(kind), use="sig"))
     assert key.algorithms == KINDS[kind]
 
 
-def test_one_that_names_its_algorithm_is_for_no_other():
+def test_jwk_alg_restricts_algorithms():
     assert parse_jwk(jwk(private_key(), alg="RS512")).algorithms == ("RS512",)
     assert parse_jwk(jwk(private_key(), alg="PS256")).algorithms == ("PS256",)
 
@@ -92,18 +92,18 @@ def test_one_that_names_its_algorithm_is_for_no_other():
         {},
     ],
 )
-def test_what_signs_no_tokens_is_left_out(wrong):
+def test_unusable_jwk_is_skipped(wrong):
     assert parse_jwk(wrong) is None
 
 
-def test_a_key_for_encrypting_or_with_a_foreign_algorithm_is_left_out():
+def test_encryption_or_weak_jwk_is_skipped():
     assert parse_jwk(jwk(private_key(), use="enc")) is None
     for algorithm in ("HS256", "none", "ES256", 5):
         assert parse_jwk(jwk(private_key(), alg=algorithm)) is None
     assert parse_jwk(jwk(private_key("short RSA"))) is None
 
 
-async def test_a_fixed_key_is_that_of_every_token():
+async def test_fixed_key_matches_any_key_id():
     key = parse_key(SECRET)
     fixed = FixedKey(key)
     assert list(fixed.find_now("any")) == list(await fixed.find(None)) == [key]

@@ -41,7 +41,7 @@ ADA = Grant(user="ada", subscribe=("chat:*", "doc:*"), publish=("doc:1",))
         (Grant(), "subscribe", "session/a", False),
     ],
 )
-def test_a_grant_and_the_options_of_the_namespace_say_what_may_be_done(grant, right, name, allowed):
+def test_policy_combines_grant_and_namespace_options(grant, right, name, allowed):
     assert DOOR.may(grant, right, name) is allowed
     assert DOOR.denied(grant, right, [name]) == ({} if allowed else {name: "access_denied"})
 
@@ -52,7 +52,7 @@ def test_an_anonymous_default_namespace_opens_no_session():
     assert not policy.may(Grant(), "subscribe", "session/a")
 
 
-def test_what_may_not_be_done_is_named():
+def test_denial_names_the_missing_permission():
     with pytest.raises(AccessDenied, match="no permission to publish to doc:2"):
         DOOR.check(ADA, "publish", ["doc:1", "doc:2"])
     with pytest.raises(AccessDenied, match="requires the admin permission"):
@@ -60,7 +60,7 @@ def test_what_may_not_be_done_is_named():
     DOOR.check_admin(Grant(admin=True))
 
 
-def test_the_tags_of_a_grant_are_added_to_those_that_are_asked_for():
+def test_grant_tags_merge_with_requested_tags():
     red = Grant(subscribe=("**",), tags={"team": "red"})
     asked = StreamRequest(channels=("a",), tags={"kind": "goal"})
     assert DOOR.restrict_stream(asked, red).tags == {"kind": "goal", "team": "red"}
@@ -69,7 +69,7 @@ def test_the_tags_of_a_grant_are_added_to_those_that_are_asked_for():
         DOOR.restrict_stream(StreamRequest(channels=("a",), tags={"team": "blue"}), red)
 
 
-def test_who_may_see_a_part_gets_no_state_of_all():
+def test_tagged_grant_cannot_read_unfiltered_state():
     red = Grant(subscribe=("**",), tags={"team": "red"})
     assert DOOR.restrict_stream(StreamRequest(channels=("doc:1", "a")), red).channels == ("a",)
     with pytest.raises(AccessDenied, match="tag-restricted"):

@@ -11,7 +11,7 @@ class Clock:
         return self.now
 
 
-def test_what_is_revoked_counts_no_more_until_it_would_have_ended():
+def test_revocation_applies_until_it_expires():
     clock = Clock()
     revocations = Revocations(clock=clock)
     ada, bob = Grant(user="ada", token_id="1"), Grant(user="bob", token_id="2")
@@ -28,7 +28,7 @@ def test_what_is_revoked_counts_no_more_until_it_would_have_ended():
     assert len(revocations) == 1
 
 
-def test_of_two_ends_the_later_one_counts():
+def test_later_revocation_expiry_wins():
     clock = Clock()
     revocations = Revocations(clock=clock)
     revocations.revoke(token_id="1", until=300)
@@ -37,7 +37,7 @@ def test_of_two_ends_the_later_one_counts():
     assert revocations.is_revoked(Grant(token_id="1"))
 
 
-def test_when_it_is_full_what_ends_first_goes():
+def test_full_store_evicts_earliest_expiry():
     clock = Clock()
     revocations = Revocations(2, clock=clock)
     revocations.revoke(token_id="1", until=float("inf"))
@@ -51,7 +51,7 @@ def test_when_it_is_full_what_ends_first_goes():
 
 
 @pytest.mark.parametrize("names", [{}, {"token_id": "1", "user": "ada"}])
-def test_one_thing_is_revoked_at_a_time(names):
+def test_revoke_requires_token_id_or_user(names):
     with pytest.raises(ValueError, match="either"):
         Revocations().revoke(**names, until=1)
 

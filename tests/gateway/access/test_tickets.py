@@ -24,7 +24,7 @@ def refusal(tickets, text, now=0):
     return caught.value.code
 
 
-def test_a_ticket_reads_its_channels_and_does_nothing_else():
+def test_ticket_grants_only_subscribe():
     ticket = Tickets(b"secret").make(GRANT, ["room:1", "session/a"], 100)
     # Another node with the same secret.
     assert Tickets(b"secret").grant_of(ticket, 99) == Grant(
@@ -36,21 +36,21 @@ def test_a_ticket_reads_its_channels_and_does_nothing_else():
     )
 
 
-def test_it_needs_no_encoding_in_a_url():
+def test_ticket_is_url_safe():
     ticket = Tickets(b"secret").make(GRANT, ["room:~?"], 100)
     assert set(ticket) <= set("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_.")
 
 
-def test_it_ends():
+def test_ticket_expires():
     tickets = Tickets(b"secret")
     assert refusal(tickets, tickets.make(GRANT, ["a"], 100), 100) == "token_expired"
 
 
-def test_a_ticket_of_another_secret_is_none():
+def test_ticket_with_wrong_secret_is_rejected():
     assert refusal(Tickets(b"other"), Tickets(b"secret").make(GRANT, ["a"], 100)) == "unauthorized"
 
 
-def test_not_one_character_may_be_another():
+def test_any_changed_character_invalidates_ticket():
     tickets = Tickets(b"secret")
     ticket = tickets.make(GRANT, ["room:1"], 100)
     for index, was in enumerate(ticket):
@@ -61,11 +61,11 @@ def test_not_one_character_may_be_another():
 
 
 @pytest.mark.parametrize("text", ["", ".", "a", "a.b", "é.é", "\udc80", "a.b.c", "." * 10_000])
-def test_what_was_never_one_is_none(text):
+def test_malformed_ticket_is_rejected(text):
     assert refusal(Tickets(b"secret"), text) == "unauthorized"
 
 
-def test_padding_is_not_another_way_to_write_it():
+def test_padded_signature_is_rejected():
     tickets = Tickets(b"secret")
     body, _, signature = tickets.make(GRANT, ["a"], 100).partition(".")
     padded = base64.urlsafe_b64encode(base64.urlsafe_b64decode(signature + "=")).decode()

@@ -44,7 +44,7 @@ def part(value):
         ("Ed25519", "EdDSA"),
     ],
 )
-async def test_what_the_key_has_signed_is_a_grant(kind, algorithm):
+async def test_signed_token_yields_a_grant(kind, algorithm):
     key = private_key(kind)
     tokens = verifier(public_pem(key))
     grant = tokens.grant_now(token(key, algorithm, tidegate=rights("room:*"), jti="7"))
@@ -54,13 +54,13 @@ async def test_what_the_key_has_signed_is_a_grant(kind, algorithm):
     await tokens.aclose()
 
 
-def test_what_was_signed_here_is_valid_here():
+def test_sign_and_verify_round_trip():
     for text in (SECRET, private_pem(private_key("Ed25519"))):
         key = parse_key(text)
         assert TokenVerifier(FixedKey(key)).grant_now(sign({"sub": "bob"}, key)).user == "bob"
 
 
-def test_a_token_that_has_been_seen_is_remembered_until_it_ends():
+def test_verified_token_is_cached_until_expiry():
     now = 1000.0
     tokens = verifier(clock=lambda: now)
     text = token(exp=2000)
@@ -72,7 +72,7 @@ def test_a_token_that_has_been_seen_is_remembered_until_it_ends():
     assert refusal(tokens, text).code == "token_expired"
 
 
-def test_a_public_key_is_no_shared_secret():
+def test_public_key_is_rejected_as_hmac_secret():
     """The classic: HS256 with the public key, which everybody can read, as the secret."""
     pem = public_pem(private_key())
     for secret in (pem, pem.strip()):
@@ -84,14 +84,14 @@ def test_a_public_key_is_no_shared_secret():
 
 @pytest.mark.parametrize("algorithm", ["none", "None", "", None, "HS256x", ["HS256"]])
 @pytest.mark.parametrize("key", [SECRET, "public"])
-def test_a_token_without_a_signature_is_none(key, algorithm):
+def test_unsigned_token_is_rejected(key, algorithm):
     tokens = verifier(public_pem(private_key()) if key == "public" else key)
     for signature in ("", "AAAA"):
         text = f"{part({'alg': algorithm, 'typ': 'JWT'})}.{part({'sub': 'eve'})}.{signature}"
         assert refusal(tokens, text).code == "unauthorized"
 
 
-def test_who_signed_with_another_key_is_refused():
+def test_wrong_signing_key_is_rejected():
     assert (
         "signature" in refusal(verifier(), token("another secret of 32 characters or more")).error
     )
@@ -109,17 +109,17 @@ def test_who_signed_with_another_key_is_refused():
         ({"aud": "live", "iss": "you"}, "another issuer"),
     ],
 )
-def test_a_token_for_others_or_of_others_is_refused(claims, problem):
+def test_wrong_audience_or_issuer_is_rejected(claims, problem):
     tokens = verifier(issuer="me", audience="live")
     assert problem in refusal(tokens, token(**claims)).error
     assert tokens.grant_now(token(aud=["x", "live"], iss="me")).user == "ada"
 
 
-def test_a_token_for_somebody_is_not_for_who_has_no_name():
+def test_unexpected_audience_is_rejected():
     assert "another audience" in refusal(verifier(), token(aud="live")).error
 
 
-def test_one_that_is_not_valid_yet_or_no_more():
+def test_nbf_and_exp_are_enforced():
     assert refusal(verifier(), token(nbf=time.time() + 60)).code == "unauthorized"
     assert refusal(verifier(), token(exp=int(time.time()) - 1)).code == "token_expired"
     assert verifier(leeway=60).grant_now(token(exp=int(time.time()) - 1))
@@ -140,13 +140,13 @@ def test_one_that_is_not_valid_yet_or_no_more():
         f"{base64.urlsafe_b64encode(b'[' * 5000).decode()}.a.a",
     ],
 )
-def test_what_is_no_token_is_refused_and_not_repeated(text):
+def test_malformed_token_error_is_short(text):
     told = refusal(verifier(), text)
     assert told.code == "unauthorized"
     assert len(told.error) < 120
 
 
-def test_claims_nobody_can_read_are_refused():
+def test_unparsable_claims_are_rejected():
     deep = "[" * 3000 + "]" * 3000
     text = jwt.api_jws.PyJWS().encode(f'{{"sub": {deep}}}'.encode(), SECRET, "HS256")
     assert refusal(verifier(), text).code == "unauthorized"
@@ -154,7 +154,7 @@ def test_claims_nobody_can_read_are_refused():
     assert refusal(verifier(), huge).code == "unauthorized"
 
 
-def test_what_a_withdrawn_key_has_signed_is_not_remembered():
+def test_key_withdrawal_invalidates_cached_tokens():
     keys = FixedKey(parse_key(SECRET))
     tokens = TokenVerifier(keys)
     text = token()

@@ -41,7 +41,7 @@ def refused(status, code):
     assert (caught.value.status, caught.value.code) == (status, code)
 
 
-async def test_it_is_told_who_asks_for_what_and_answers_with_claims():
+async def test_webhook_receives_request_and_returns_claims():
     other = Other(claims={"sub": "ada", "tidegate": {"subscribe": ["a"]}})
     sent = scope(authorization="Bearer t", cookie="c=d", accept="x")
     assert other.webhook.grant_now(sent, ["a", "b"]) is None
@@ -60,7 +60,7 @@ async def test_it_is_told_who_asks_for_what_and_answers_with_claims():
     assert other.asked is None
 
 
-async def test_an_answer_counts_for_a_while_for_the_same_question():
+async def test_response_is_cached_per_request():
     other = Other()
     grant = await other.webhook.grant(scope(cookie="a"), ["a"])
     assert other.webhook.grant_now(scope(cookie="a"), ["a"]) is grant
@@ -71,7 +71,7 @@ async def test_an_answer_counts_for_a_while_for_the_same_question():
     assert other.webhook.grant_now(scope(cookie="a"), ["a"]) is None
 
 
-async def test_it_does_not_count_longer_than_the_grant():
+async def test_cache_expires_with_the_grant():
     other = Other(claims={"exp": 1002})
     await other.webhook.grant(scope(), [])
     other.now += 2
@@ -79,7 +79,7 @@ async def test_it_does_not_count_longer_than_the_grant():
 
 
 @pytest.mark.parametrize(("status", "code"), [(401, "unauthorized"), (403, "access_denied")])
-async def test_a_refusal_counts_likewise(status, code):
+async def test_denial_is_cached(status, code):
     other = Other(status)
     with refused(status, code):
         await other.webhook.grant(scope(), [])
@@ -89,7 +89,7 @@ async def test_a_refusal_counts_likewise(status, code):
 
 
 @pytest.mark.parametrize(("status", "body"), [(500, b"{}"), (204, b""), (200, b"[]"), (200, b"x")])
-async def test_whatever_else_comes_lets_nobody_in(status, body, caplog):
+async def test_unexpected_response_gives_503(status, body, caplog):
     other = Other(status)
     other.body = body
     with refused(503, "access_unavailable"):
@@ -98,13 +98,13 @@ async def test_whatever_else_comes_lets_nobody_in(status, body, caplog):
     assert "access.webhook failed" in caplog.text
 
 
-async def test_claims_that_are_none_are_no_grant():
+async def test_invalid_claims_give_401():
     other = Other(claims={"tidegate": {"subscribe": 5}})
     with refused(401, "unauthorized"):
         await other.webhook.grant(scope(), [])
 
 
-async def test_an_answer_for_one_method_or_path_does_not_count_for_another():
+async def test_cache_key_includes_method_and_path():
     other = Other(claims={"tidegate": {"admin": True}})
     sent = scope(cookie="c=d")
     await other.webhook.grant(sent, [])

@@ -50,7 +50,7 @@ async def publish(broker, count=1, channel="a", **options):
     return results
 
 
-async def test_an_event_is_told_before_its_publish_returns_and_as_history_has_it(broker, sink):
+async def test_event_is_delivered_before_publish_returns(broker, sink):
     await broker.subscribe(["a"])
     for number in range(20):
         await publish(broker)
@@ -76,14 +76,14 @@ async def test_a_subscribe_among_publishes_misses_nothing_after_its_head(broker,
     assert told == sorted(told)
 
 
-async def test_subscribing_again_changes_nothing(broker, sink):
+async def test_subscribe_is_idempotent(broker, sink):
     first = await broker.subscribe(["a"])
     assert await broker.subscribe(["a", "a"]) == first
     await publish(broker)
     assert len(sink.positions("a")) == 1
 
 
-async def test_after_unsubscribing_no_more_is_told_and_subscribing_goes_on(broker, sink):
+async def test_unsubscribe_stops_delivery_until_resubscribe(broker, sink):
     await broker.subscribe(["a", "b"])
     await broker.unsubscribe(["a", "unknown"])
     await broker.heads(["a"])
@@ -98,7 +98,7 @@ async def test_after_unsubscribing_no_more_is_told_and_subscribing_goes_on(broke
     assert sink.positions("a") == [result.position]
 
 
-async def test_every_first_touch_makes_an_epoch_that_stays(broker):
+async def test_first_access_creates_a_stable_epoch(broker):
     touches = {
         "history": lambda: broker.history("history"),
         "heads": lambda: broker.heads(["heads"]),
@@ -118,7 +118,7 @@ async def test_every_first_touch_makes_an_epoch_that_stays(broker):
     assert (result.epoch, result.prev) == (heads["history"].epoch, NONE)
 
 
-async def test_a_page_ends_behind_the_event_that_fills_its_bytes(broker):
+async def test_history_page_is_bounded_in_bytes(broker):
     third = b'"' + b"x" * (PAGE_BYTES // 3 + 10) + b'"'
     await publish(broker, 5, payload=third)
     page = await broker.history("a")
@@ -128,7 +128,7 @@ async def test_a_page_ends_behind_the_event_that_fills_its_bytes(broker):
     assert (len(page.publications), page.complete) == (1, False)
 
 
-async def test_an_old_version_is_suppressed_and_tells_the_head(broker, sink):
+async def test_suppressed_version_returns_the_head(broker, sink):
     await broker.subscribe(["a"])
     first, second = await broker.publish([request(version=5), request()])
     old, same, new = await broker.publish([request(version=v) for v in (4, 5, 6)])
@@ -140,7 +140,7 @@ async def test_an_old_version_is_suppressed_and_tells_the_head(broker, sink):
     assert sink.positions("a") == [r.position for r in (first, second, new)]
 
 
-async def test_a_key_returns_the_first_result_also_within_a_batch(broker, sink, clock):
+async def test_idempotency_key_returns_the_first_result(broker, sink, clock):
     await broker.subscribe(["a"])
     first, again, other = await broker.publish(
         [request(idempotency_key=key, idempotency_ttl=10.0) for key in ("k", "k", "l")]
@@ -163,7 +163,7 @@ async def test_a_key_returns_the_first_result_also_within_a_batch(broker, sink, 
     assert renewed.prev == other.position
 
 
-async def test_a_key_remembers_that_its_publish_was_suppressed(broker):
+async def test_duplicate_of_suppressed_publish_stays_suppressed(broker):
     await publish(broker, version=3)
     first, again = await broker.publish([request(version=3, idempotency_key="k")] * 2)
     assert (first.suppressed, first.duplicate) == (True, False)
@@ -171,7 +171,7 @@ async def test_a_key_remembers_that_its_publish_was_suppressed(broker):
     assert again.position == first.position
 
 
-async def test_removing_a_history_begins_an_epoch_that_all_are_told_of(broker, sink):
+async def test_remove_history_starts_and_announces_new_epoch(broker, sink):
     await broker.subscribe(["a"])
     (old,) = await publish(broker, version=9, idempotency_key="k")
     await broker.put_snapshot("a", b"1", old.position)
@@ -191,7 +191,7 @@ async def test_removing_a_history_begins_an_epoch_that_all_are_told_of(broker, s
     assert sink.told[-1] != ("b", (await broker.heads(["b"]))["b"])
 
 
-async def test_the_numbers_go_on_growing_over_epochs_that_have_no_event(broker, clock):
+async def test_positions_grow_across_empty_epochs(broker, clock):
     (old,) = await publish(broker)
     clock.now -= 100.0
     await broker.remove_history("a")
@@ -207,7 +207,7 @@ async def test_a_snapshot_outlives_its_events(broker, clock):
     assert (await broker.get_snapshot("a")).position == result.position
 
 
-async def test_an_item_that_cannot_be_stored_does_not_touch_the_others(broker, clock, sink):
+async def test_failed_item_does_not_affect_others(broker, clock, sink):
     await broker.subscribe(["a", "b"])
     await publish(broker)
     now, clock.now = clock.now, 1e300
@@ -220,7 +220,7 @@ async def test_an_item_that_cannot_be_stored_does_not_touch_the_others(broker, c
     assert len(sink.positions("a")) == 2
 
 
-async def test_a_cancelled_publish_that_was_begun_is_stored_and_told(broker, sink):
+async def test_cancelled_publish_is_stored_and_delivered(broker, sink):
     await broker.subscribe(["a"])
     task = asyncio.ensure_future(broker.publish([request()]))
     await asyncio.sleep(0)
@@ -232,7 +232,7 @@ async def test_a_cancelled_publish_that_was_begun_is_stored_and_told(broker, sin
     assert sink.positions("a") == [page.publications[0].position, second.position]
 
 
-async def test_after_stop_nothing_is_taken(broker):
+async def test_calls_fail_after_stop(broker):
     await publish(broker)
     await broker.stop()
     await broker.stop()
@@ -252,6 +252,6 @@ async def test_after_stop_nothing_is_taken(broker):
             await call
 
 
-async def test_both_brokers_are_for_one_node(broker):
+async def test_local_brokers_are_not_shared(broker):
     assert broker.capabilities.durable == isinstance(broker, SqliteBroker)
     assert not broker.capabilities.shared

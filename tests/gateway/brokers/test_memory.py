@@ -28,7 +28,7 @@ def published(store, count, now=1000.0, **options):
     return [store.append(request(**options), now)[0] for _ in range(count)]
 
 
-def test_a_long_history_drops_the_oldest_one_by_one_and_keeps_its_slots_bounded():
+def test_trimming_keeps_entry_slots_bounded():
     store = MemoryStore()
     positions = [r.position for r in published(store, 5000, size=100)]
     page = store.history("a", 1000.0)
@@ -47,7 +47,7 @@ def test_every_event_of_a_long_history_is_found_by_its_position():
         assert [p.position for p in page.publications] == kept
 
 
-def test_expired_keys_are_let_go_of_while_others_come():
+def test_append_removes_expired_idempotency_keys():
     store = MemoryStore()
     for second in range(2000):
         store.append(request(idempotency_key=f"k{second}", idempotency_ttl=10.0), 1000.0 + second)
@@ -55,7 +55,7 @@ def test_expired_keys_are_let_go_of_while_others_come():
     assert store.retained_bytes <= 12 * 510
 
 
-def test_a_key_that_expires_and_comes_again_is_forgotten_once():
+def test_reused_idempotency_key_is_released_once():
     store = MemoryStore()
     for now in (0.0, 0.0, 5.0, 10.0, 10.0):
         store.append(request(idempotency_key="k", idempotency_ttl=5.0), now)
@@ -75,7 +75,7 @@ def test_a_sweep_looks_at_a_bounded_number_of_channels():
     assert len(store) == 0
 
 
-def test_a_channel_is_kept_as_long_as_a_key_of_it_is():
+def test_idempotency_key_keeps_its_channel_alive():
     store = MemoryStore()
     published(store, 1, now=0.0, idempotency_key="k", idempotency_ttl=30 * KEEP_SECONDS)
     published(store, 1, now=1.0)
@@ -85,14 +85,14 @@ def test_a_channel_is_kept_as_long_as_a_key_of_it_is():
     assert len(store) == 0
 
 
-def test_keep_seconds_is_a_day_or_what_the_policy_needs():
+def test_keep_seconds_follows_the_policy():
     assert keep_seconds(HistoryPolicy()) == 24 * 3600
     assert keep_seconds(HistoryPolicy(ttl=100_000)) == 200_000
     assert keep_seconds(HistoryPolicy(idempotency_ttl=300_000)) == 300_000
 
 
 @pytest.mark.parametrize("now", [1e300, float("inf"), float("nan")])
-def test_a_clock_without_sense_fails_the_publish_and_leaves_no_trace(now):
+def test_invalid_clock_fails_publish_cleanly(now):
     store = MemoryStore()
     (first,) = published(store, 1)
     result, publication = store.append(request(), now)
@@ -102,7 +102,7 @@ def test_a_clock_without_sense_fails_the_publish_and_leaves_no_trace(now):
     assert second.prev == first.position
 
 
-async def test_before_start_and_after_stop_nothing_is_published_and_all_else_raises():
+async def test_calls_fail_unless_running():
     broker = MemoryBroker()
     for words in ("has not started", "has stopped"):
         (result,) = await broker.publish([request()])
@@ -115,7 +115,7 @@ async def test_before_start_and_after_stop_nothing_is_published_and_all_else_rai
         await broker.stop()
 
 
-async def test_it_starts_once():
+async def test_second_start_raises():
     broker = MemoryBroker()
     await broker.start(Collector())
     with pytest.raises(RuntimeError):
@@ -123,7 +123,7 @@ async def test_it_starts_once():
     await broker.stop()
 
 
-async def test_the_timer_sweeps_all_but_what_is_subscribed():
+async def test_sweep_keeps_subscribed_channels():
     now = 1000.0
     broker = MemoryBroker(clock=lambda: now)
     await broker.start(Collector())
@@ -138,7 +138,7 @@ async def test_the_timer_sweeps_all_but_what_is_subscribed():
         await broker.stop()
 
 
-async def test_stop_lets_go_of_its_memory():
+async def test_stop_releases_memory():
     broker = MemoryBroker()
     sink = Collector()
     await broker.start(sink)

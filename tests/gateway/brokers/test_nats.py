@@ -108,7 +108,7 @@ async def test_competing_nodes_store_each_key_once(brokers):
         assert_linked(events, prev="")
 
 
-async def test_a_busy_writer_lets_others_in(brokers):
+async def test_busy_writer_does_not_starve_others(brokers):
     async def flood():
         while True:
             await publish(brokers[0])

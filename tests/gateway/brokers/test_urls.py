@@ -34,7 +34,7 @@ def test_sqlite(url, path):
     assert broker.path == path.resolve()
 
 
-async def test_the_option_reaches_the_file(tmp_path):
+async def test_synchronous_option_is_applied(tmp_path):
     for option in ("", "?synchronous=normal"):
         broker = broker_from_url(f"sqlite:///{tmp_path}/history.db{option}")
         await broker.start(Collector())
@@ -65,7 +65,7 @@ async def test_the_option_reaches_the_file(tmp_path):
         ("sqlite://[/a", "cannot be read"),
     ],
 )
-def test_what_names_no_broker_is_refused_with_what_does(url, words):
+def test_invalid_url_error_lists_supported_forms(url, words):
     with pytest.raises(ConfigError) as refused:
         broker_from_url(url)
     assert words in str(refused.value)
@@ -80,7 +80,7 @@ def test_an_invalid_nats_url_is_rejected_without_its_password(scheme):
 
 
 @given(st.text(max_size=30) | st.text(max_size=20).map(lambda rest: f"sqlite:///{rest}"))
-def test_any_text_is_a_broker_or_a_configuration_error(url):
+def test_arbitrary_url_raises_only_config_error(url):
     problem = ""
     try:
         broker_from_url(url)

@@ -81,7 +81,7 @@ def path(tmp_path):
 # What a restart keeps.
 
 
-async def test_after_a_restart_with_a_clock_that_is_behind_numbers_go_on(path):
+async def test_positions_grow_after_restart_with_earlier_clock(path):
     async with opened(path, clock=lambda: NOW) as broker:
         (old,) = await broker.publish([request()])
     async with opened(path, clock=lambda: NOW - 1e6) as broker:
@@ -90,7 +90,7 @@ async def test_after_a_restart_with_a_clock_that_is_behind_numbers_go_on(path):
     assert new.epoch == old.epoch
 
 
-async def test_a_restored_copy_goes_on_in_its_epoch_with_other_positions(path, tmp_path):
+async def test_restored_copy_keeps_epoch_with_new_positions(path, tmp_path):
     copy = tmp_path / "copy.db"
     async with opened(path, clock=lambda: NOW) as broker:
         (common,) = await broker.publish([request()])
@@ -203,7 +203,7 @@ asyncio.run(main(sys.argv[1]))
 
 
 @pytest.mark.slow
-async def test_one_process_has_the_file_until_it_is_killed(path):
+async def test_file_lock_is_released_on_kill(path):
     with spawn(HOLD, path) as process:
         assert process.stdout.readline() == "open\n"
         broker = SqliteBroker(path)
@@ -217,7 +217,7 @@ async def test_one_process_has_the_file_until_it_is_killed(path):
         await broker.heads(["a"])
 
 
-async def test_one_broker_has_the_file_also_by_another_name(path, tmp_path):
+async def test_file_lock_covers_symlinks(path, tmp_path):
     link = tmp_path / "link.db"
     link.symlink_to(path)
     async with opened(path):
@@ -231,7 +231,7 @@ async def test_one_broker_has_the_file_also_by_another_name(path, tmp_path):
 # The file.
 
 
-async def test_file_and_folder_are_made_for_their_owner_alone(tmp_path):
+async def test_file_and_folder_are_owner_only(tmp_path):
     path = tmp_path / "new" / "folder" / "history.db"
     async with opened(path) as broker:
         await broker.publish([request()])
@@ -252,7 +252,7 @@ async def test_file_and_folder_are_made_for_their_owner_alone(tmp_path):
     }
 
 
-async def test_a_folder_that_cannot_be_made_is_named(tmp_path):
+async def test_folder_creation_error_names_the_folder(tmp_path):
     (tmp_path / "file").touch()
     broker = SqliteBroker(tmp_path / "file" / "history.db")
     with pytest.raises(ConfigError, match=r"the folder .*file of the history file"):
@@ -260,7 +260,7 @@ async def test_a_folder_that_cannot_be_made_is_named(tmp_path):
     await broker.stop()
 
 
-async def test_a_file_that_is_no_history_is_named_and_left_alone(path):
+async def test_non_sqlite_file_is_rejected_unchanged(path):
     path.write_bytes(b"some text, and more of it " * 100)
     before = path.read_bytes()
     with pytest.raises(ConfigError, match=r"history\.db is not a SQLite database"):
@@ -275,7 +275,7 @@ def damage(path):
     path.write_bytes(content)
 
 
-async def test_a_damaged_file_fails_publishes_and_reads_with_its_name(path):
+async def test_corruption_errors_name_the_file(path):
     async with opened(path) as broker:
         await broker.publish([request(payload=b"x" * 5000) for _ in range(50)])
     damage(path)
@@ -302,7 +302,7 @@ async def test_a_file_whose_tables_are_damaged_is_not_opened(path):
 # What goes wrong while it runs.
 
 
-async def test_a_full_disk_fails_publishes_and_passes(path):
+async def test_publishes_recover_after_full_disk(path):
     sink = Collector()
     async with opened(path, sink) as broker:
         await broker.subscribe(["a"])
@@ -366,14 +366,14 @@ asyncio.run(main(sys.argv[1]))
 
 
 @pytest.mark.slow
-async def test_a_disk_that_fails_is_told_and_tried_again(path):
+async def test_disk_error_is_reported_and_retried(path):
     """Real errors of the system's calls: files may not grow in that process."""
     with spawn(LIMITED, path) as process:
         assert process.stdout.read() == "good\n"
     assert process.returncode == 0
 
 
-async def test_a_foreign_lock_on_the_file_fails_publishes_and_passes(path, monkeypatch):
+async def test_publishes_recover_after_foreign_lock(path, monkeypatch):
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.schema._BUSY_SECONDS", 0.05)
     async with opened(path) as broker:
         (first,) = await broker.publish([request()])
@@ -387,9 +387,7 @@ async def test_a_foreign_lock_on_the_file_fails_publishes_and_passes(path, monke
         assert second.prev == first.position
 
 
-async def test_tidying_up_that_is_locked_out_is_logged_once_and_comes_again(
-    path, monkeypatch, caplog
-):
+async def test_blocked_cleanup_logs_once_and_retries(path, monkeypatch, caplog):
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.schema._BUSY_SECONDS", 0.01)
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._LOG_SECONDS", 1000.0)
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_SECONDS", 0.001)
@@ -412,7 +410,7 @@ async def test_tidying_up_that_is_locked_out_is_logged_once_and_comes_again(
         assert not left
 
 
-async def test_a_bad_item_does_not_touch_others_of_its_transaction(path):
+async def test_bad_item_does_not_fail_its_transaction(path):
     sink = Collector()
     async with opened(path, sink) as broker:
         await broker.subscribe(["a"])
@@ -445,7 +443,7 @@ async def test_a_bad_item_does_not_touch_others_of_its_transaction(path):
 # Waiting.
 
 
-async def test_all_that_waits_is_one_transaction(path, monkeypatch):
+async def test_queued_publishes_share_one_transaction(path, monkeypatch):
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_STEP_SECONDS", 1000.0)
     async with opened(path) as broker:
         commits = []
@@ -470,7 +468,7 @@ async def test_readers_do_not_wait_for_the_writer(path):
             assert (await broker.get_snapshot("a")).state == b"1"
 
 
-async def test_over_the_bound_publishes_are_refused_at_once(path):
+async def test_full_queue_rejects_publishes(path):
     async with opened(path, max_waiting=5, max_waiting_bytes=1000) as broker:
         async with Gate(broker):
             waiting = [asyncio.ensure_future(broker.publish([request()])) for _ in range(4)]
@@ -488,7 +486,7 @@ async def test_over_the_bound_publishes_are_refused_at_once(path):
         assert [type(r) for r in results] == [PublishResult] * 20
 
 
-async def test_a_disk_that_does_not_answer_is_told_in_time_and_nothing_is_lost(path):
+async def test_stalled_disk_times_out_without_loss(path):
     sink = Collector()
     async with opened(path, sink, timeout=0.1) as broker:
         await broker.subscribe(["a"])
@@ -501,7 +499,7 @@ async def test_a_disk_that_does_not_answer_is_told_in_time_and_nothing_is_lost(p
         assert await positions(broker) == sink.positions("a")
 
 
-async def test_stop_waits_for_what_was_accepted(path):
+async def test_stop_finishes_accepted_publishes(path):
     sink = Collector()
     broker = SqliteBroker(path)
     await broker.start(sink)
@@ -520,7 +518,7 @@ async def test_stop_waits_for_what_was_accepted(path):
         assert await positions(again) == [r.position for r in results]
 
 
-async def test_a_cancelled_start_leaves_nothing_behind(path):
+async def test_cancelled_start_releases_the_file(path):
     for turns in range(6):
         broker = SqliteBroker(path)
         task = asyncio.ensure_future(broker.start(Collector()))
@@ -539,7 +537,7 @@ async def test_a_running_broker_cannot_be_started(path):
             await broker.start(Collector())
 
 
-async def test_its_threads_end_with_it(path):
+async def test_stop_ends_the_threads(path):
     before = set(threading.enumerate())
     async with opened(path):
         assert len(set(threading.enumerate()) - before) == 2
@@ -563,7 +561,7 @@ async def test_a_sink_that_raises_fails_its_own_publish_only(path, caplog):
 # Tidying up.
 
 
-async def test_what_has_expired_is_deleted_while_it_runs(path, monkeypatch):
+async def test_expired_rows_are_deleted_in_background(path, monkeypatch):
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_SECONDS", 0.01)
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_STEP_SECONDS", 0.001)
     now = NOW
@@ -619,7 +617,7 @@ async def test_the_file_stops_growing(path):
 
 
 @pytest.mark.slow
-async def test_the_file_stops_growing_where_channels_come_and_go(path, monkeypatch):
+async def test_file_size_is_bounded_under_channel_churn(path, monkeypatch):
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_SECONDS", 0.001)
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.workers._SWEEP_STEP_SECONDS", 0.001)
     now = NOW
@@ -643,7 +641,7 @@ async def test_the_file_stops_growing_where_channels_come_and_go(path, monkeypat
         assert sizes[-1] <= sizes[1] + 10
 
 
-async def test_the_option_for_the_disk_is_passed_on(path):
+async def test_synchronous_option_is_applied(path):
     for option, level in (("full", 2), ("normal", 1)):
         async with opened(path, synchronous=option) as broker:
             assert await in_writer(broker, "PRAGMA synchronous") == [(level,)]

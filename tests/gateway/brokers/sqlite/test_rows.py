@@ -40,13 +40,13 @@ def page(connection, now=1000.0, after=None, limit=100, newest_first=False):
     return read_page(connection, "a", now, after=after, limit=limit, newest_first=newest_first)
 
 
-def test_nothing_is_known_of_an_unknown_channel(connection):
+def test_unknown_channel_reads_return_none(connection):
     assert page(connection) is None
     assert read_heads(connection, ["a"], 0.0) is None
     assert read_snapshot(connection, "a") is None
 
 
-def test_what_has_expired_is_not_read_before_it_is_deleted(connection, publish):
+def test_expired_events_are_hidden_before_deletion(connection, publish):
     (result,) = publish(ttl=10.0)
     assert len(page(connection, 1009.0)[0].publications) == 1
     gone, used = page(connection, 1010.0)
@@ -55,7 +55,7 @@ def test_what_has_expired_is_not_read_before_it_is_deleted(connection, publish):
     assert connection.execute("SELECT count(*) FROM events").fetchone() == (1,)
 
 
-def test_heads_are_not_told_when_their_use_is_to_be_noted(connection, publish):
+def test_read_heads_returns_none_when_touch_due(connection, publish):
     (result,) = publish()
     expected = {"a": Head(result.epoch, result.position)}
     assert read_heads(connection, ["a"], 1000.0 + TOUCH_SECONDS) == expected

@@ -33,7 +33,7 @@ def pragma(connection, name):
     return connection.execute(f"PRAGMA {name}").fetchone()[0]
 
 
-def test_a_new_file_says_what_it_is(path):
+def test_new_file_has_expected_pragmas(path):
     with opened(path) as connection:
         assert pragma(connection, "application_id") == APPLICATION_ID
         assert pragma(connection, "user_version") == SCHEMA_VERSION
@@ -42,7 +42,7 @@ def test_a_new_file_says_what_it_is(path):
         assert pragma(connection, "synchronous") == 2
 
 
-def test_events_and_keys_are_found_by_their_place_alone(path):
+def test_lookups_use_indexes(path):
     with opened(path) as connection:
         plan = connection.execute(
             "EXPLAIN QUERY PLAN SELECT * FROM events WHERE channel = 1 AND position > 'x'"
@@ -78,21 +78,21 @@ def test_a_file_of_another_program_is_refused_and_left_alone(path, statement):
     assert path.read_bytes() == before
 
 
-def test_connecting_makes_no_file(path):
+def test_connect_does_not_create_the_file(path):
     with pytest.raises(sqlite3.OperationalError):
         connect(path)
     assert not path.exists()
 
 
 @pytest.mark.parametrize("name", ["with space.db", "50%.db", "a?b#c.db", "ä.db"])
-def test_any_name_of_a_file_will_do(tmp_path, name):
+def test_unusual_file_names_work(tmp_path, name):
     path = tmp_path / name
     with opened(path):
         assert path.exists()
     assert {file.name for file in tmp_path.iterdir()} == {name}
 
 
-def test_prepare_names_what_it_cannot_make(tmp_path):
+def test_create_file_error_names_the_path(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="the folder"):
         create_file(tmp_path / "file" / "history.db")
@@ -100,7 +100,7 @@ def test_prepare_names_what_it_cannot_make(tmp_path):
         create_file(tmp_path)
 
 
-def test_a_lock_is_held_by_one_until_it_is_released(path):
+def test_file_lock_is_exclusive(path):
     with FileLock(path) as lock:
         with pytest.raises(BrokerUnavailable, match=f"in use .*process {os.getpid()}"):
             FileLock(path)
@@ -111,7 +111,7 @@ def test_a_lock_is_held_by_one_until_it_is_released(path):
     assert stat.S_IMODE(path.with_name("history.db.lock").stat().st_mode) == 0o600
 
 
-def test_a_lock_that_cannot_be_made_is_named(tmp_path):
+def test_lock_error_names_the_lock_file(tmp_path):
     (tmp_path / "history.db.lock").mkdir()
     with pytest.raises(ConfigError, match=r"history\.db\.lock cannot be opened"):
         FileLock(tmp_path / "history.db")

@@ -108,7 +108,7 @@ def rows(store, table):
     return store.connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
 
 
-def test_a_careful_transaction_stores_all_but_the_bad_item(tmp_path):
+def test_careful_transaction_skips_the_bad_item(tmp_path):
     with opened(tmp_path) as transacted:
         store = transacted.store
         store.begin(isolated=True)
@@ -134,14 +134,14 @@ def test_a_careful_transaction_stores_all_but_the_bad_item(tmp_path):
         assert len(transacted.history("a", 1.0).publications) == 3
 
 
-def test_a_bad_item_fails_a_transaction_that_is_not_careful(tmp_path):
+def test_bad_item_fails_a_fast_transaction(tmp_path):
     with opened(tmp_path) as store:
         with pytest.raises(OverflowError):
             store.append(request(version=2**70), 1.0)
         assert rows(store, "channels") == 0
 
 
-def test_a_policy_that_shrinks_hides_at_once_and_deletes_step_by_step(tmp_path):
+def test_smaller_policy_hides_then_deletes_incrementally(tmp_path):
     with opened(tmp_path) as store:
         for _ in range(5):
             store.store.begin()
@@ -157,7 +157,7 @@ def test_a_policy_that_shrinks_hides_at_once_and_deletes_step_by_step(tmp_path):
         assert rows(store, "events") == 3
 
 
-def test_sweeping_goes_in_bounded_steps(tmp_path):
+def test_sweep_steps_are_bounded(tmp_path):
     with opened(tmp_path) as store:
         for number in range(6):
             for key in range(3):
@@ -182,7 +182,7 @@ def test_sweeping_goes_in_bounded_steps(tmp_path):
         assert store.connection.execute("SELECT name FROM channels").fetchall() == [("c3",)]
 
 
-def test_a_dropped_channel_takes_its_snapshot_along(tmp_path):
+def test_dropping_a_channel_deletes_its_snapshot(tmp_path):
     with opened(tmp_path) as store:
         store.put_snapshot("a", b"1", "", 1.0)
         while not store.sweep(31 * DAY, keep=()):
@@ -191,7 +191,7 @@ def test_a_dropped_channel_takes_its_snapshot_along(tmp_path):
         assert store.get_snapshot("a") is None
 
 
-def test_use_is_noted_once_an_hour(tmp_path):
+def test_last_use_is_recorded_hourly(tmp_path):
     with opened(tmp_path) as store:
         used = "SELECT used FROM channels"
         store.head("a", 1000.0)
@@ -203,7 +203,7 @@ def test_use_is_noted_once_an_hour(tmp_path):
         assert rows(store, "channels") == 1
 
 
-def test_many_channels_do_not_stay_in_memory_for_ever(tmp_path, monkeypatch):
+def test_channel_cache_is_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr("tidegate.gateway.brokers.sqlite.store._MAX_CACHED", 10)
     with opened(tmp_path) as store:
         firsts = [store.append(request(f"c{n}"), 1.0)[0] for n in range(30)]
@@ -213,7 +213,7 @@ def test_many_channels_do_not_stay_in_memory_for_ever(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_free_pages_are_given_back(tmp_path):
+def test_sweep_shrinks_the_file(tmp_path):
     with opened(tmp_path) as store:
         store.store.begin()
         for _ in range(300):
@@ -229,7 +229,7 @@ def test_free_pages_are_given_back(tmp_path):
         assert store.path.stat().st_size < size / 2
 
 
-def test_a_closed_store_says_so(tmp_path):
+def test_closed_store_raises(tmp_path):
     with opened(tmp_path) as store:
         store.close()
         with pytest.raises(sqlite3.ProgrammingError):

@@ -63,7 +63,7 @@ class Gate:
         assert self.release.wait(30)
 
 
-async def test_a_job_is_done_in_the_thread_and_its_result_finished_in_the_loop(thread):
+async def test_work_runs_in_thread_finish_in_loop(thread):
     where = []
 
     def work():
@@ -78,7 +78,7 @@ async def test_a_job_is_done_in_the_thread_and_its_result_finished_in_the_loop(t
     assert where == ["test", asyncio.get_running_loop()]
 
 
-async def test_what_the_work_raises_reaches_who_waits(thread):
+async def test_job_exception_reaches_the_caller(thread):
     def work():
         raise LookupError("gone")
 
@@ -88,7 +88,7 @@ async def test_what_the_work_raises_reaches_who_waits(thread):
     assert await thread.do(Job(lambda: 1)) == 1
 
 
-async def test_a_failure_is_told_as_the_job_says(thread):
+async def test_failure_uses_the_fail_callback(thread):
     def work():
         return JobThread.failure("broken", certain=True)
 
@@ -97,7 +97,7 @@ async def test_a_failure_is_told_as_the_job_says(thread):
         await thread.do(Job(work))
 
 
-async def test_a_workshop_that_breaks_down_fails_its_jobs_and_goes_on(thread, bench, caplog):
+async def test_thread_survives_a_worker_crash(thread, bench, caplog):
     def work():
         raise RuntimeError("a bug")
 
@@ -107,7 +107,7 @@ async def test_a_workshop_that_breaks_down_fails_its_jobs_and_goes_on(thread, be
     assert await thread.do(Job(lambda: 1)) == 1
 
 
-async def test_tidying_up_that_fails_does_not_end_the_thread(thread, bench, caplog):
+async def test_thread_survives_a_cleanup_failure(thread, bench, caplog):
     def idle():
         raise RuntimeError("a bug")
 
@@ -176,7 +176,7 @@ def batch(turns, name, sizes, **options):
 
 
 @pytest.mark.parametrize(("jobs", "items"), [(500, 1), (60, 10), (20, 30), (12, 50), (3, 300)])
-async def test_no_turn_of_the_loop_sees_more_than_its_share(wide, turns, jobs, items):
+async def test_results_per_loop_iteration_are_bounded(wide, turns, jobs, items):
     gate = Gate(wide)
     finished = []
     for name in range(jobs):
@@ -190,7 +190,7 @@ async def test_no_turn_of_the_loop_sees_more_than_its_share(wide, turns, jobs, i
     assert max(turns.counts) <= 2 * TURN_EVENTS
 
 
-async def test_results_that_are_handed_over_at_several_times_share_a_turn(wide, turns):
+async def test_separate_handoffs_share_an_iteration_budget(wide, turns):
     given = []
     for number in range(6):
         job = Job(lambda: None, finish=lambda _, number=number: turns.note(number), items=30)
@@ -203,7 +203,7 @@ async def test_results_that_are_handed_over_at_several_times_share_a_turn(wide, 
     assert max(turns.counts) <= 2
 
 
-async def test_a_turn_is_bounded_in_bytes_and_the_first_goes_in_any_case(wide, turns):
+async def test_byte_budget_always_admits_first_event(wide, turns):
     sizes = [10 * TURN_BYTES, 10 * TURN_BYTES, TURN_BYTES // 2, TURN_BYTES // 2, 1]
     wide._take_outcomes([(batch(turns, "a", sizes), "a")])
     assert turns.order == [("a", 0)]
@@ -211,13 +211,13 @@ async def test_a_turn_is_bounded_in_bytes_and_the_first_goes_in_any_case(wide, t
     assert max(turns.counts) <= 3
 
 
-async def test_who_waits_for_a_batch_hears_when_all_of_it_was_delivered(wide, turns):
+async def test_batch_finishes_after_all_deliveries(wide, turns):
     count = 3 * TURN_EVENTS
     assert await wide.do(batch(turns, "a", [1] * count, finish=lambda _: len(turns.order))) == count
     assert turns.order == [("a", number) for number in range(count)]
 
 
-async def test_a_delivery_that_fails_is_raised_at_who_waits_and_the_others_come(wide, caplog):
+async def test_failed_delivery_raises_and_others_continue(wide, caplog):
     delivered = []
 
     def deliver(_, number):
@@ -232,7 +232,7 @@ async def test_a_delivery_that_fails_is_raised_at_who_waits_and_the_others_come(
     assert await wide.do(Job(lambda: 1)) == 1
 
 
-async def test_of_a_job_that_failed_nothing_is_delivered(wide, turns):
+async def test_failed_job_delivers_nothing(wide, turns):
     def work():
         raise LookupError("gone")
 
@@ -247,14 +247,14 @@ async def test_of_a_job_that_failed_nothing_is_delivered(wide, turns):
     assert turns.order == []
 
 
-async def test_stop_waits_until_the_last_slice_is_handed_out(wide, turns):
+async def test_stop_waits_for_pending_deliveries(wide, turns):
     finished = []
     assert wide.submit(batch(turns, "a", [1] * 5 * TURN_EVENTS, finish=finished.append))
     await wide.stop()
     assert finished == ["a"]
 
 
-async def test_what_the_thread_calls_comes_in_turn_with_the_results(thread):
+async def test_callbacks_are_ordered_with_results(thread):
     happened = []
 
     def work():
@@ -264,7 +264,7 @@ async def test_what_the_thread_calls_comes_in_turn_with_the_results(thread):
     assert happened == ["called", "finished"]
 
 
-async def test_stop_does_what_was_accepted_and_no_more(thread, bench):
+async def test_stop_finishes_accepted_jobs_only(thread, bench):
     gate = Gate(thread)
     finished = []
     assert thread.submit(Job(lambda: 1, finish=finished.append))
@@ -281,7 +281,7 @@ async def test_stop_does_what_was_accepted_and_no_more(thread, bench):
     await thread.stop()
 
 
-async def test_stop_gives_up_on_a_thread_that_hangs_and_tells_who_waits(thread, caplog):
+async def test_stop_timeout_fails_waiting_jobs(thread, caplog):
     gate = Gate(thread)
     waiting = asyncio.ensure_future(thread.do(Job(int, fail=lambda *told: told)))
     await asyncio.sleep(0)
@@ -292,7 +292,7 @@ async def test_stop_gives_up_on_a_thread_that_hangs_and_tells_who_waits(thread, 
     await thread.stop()
 
 
-async def test_a_workshop_that_does_not_open_is_closed_and_says_why():
+async def test_failed_open_closes_worker_and_raises():
     bench = Bench(problem=LookupError("no bench"))
     thread = JobThread(bench, name="test")
     with pytest.raises(LookupError, match="no bench"):
@@ -301,11 +301,11 @@ async def test_a_workshop_that_does_not_open_is_closed_and_says_why():
     await thread.stop()
 
 
-async def test_it_may_be_stopped_before_it_was_started():
+async def test_stop_before_start_is_allowed():
     await JobThread(Bench(), name="test").stop()
 
 
-def test_the_end_of_the_loop_ends_nothing_but_the_waiting():
+def test_thread_closes_cleanly_after_loop_ends():
     bench = Bench()
 
     async def main():

@@ -86,7 +86,7 @@ def stored(reader, channel="a"):
     return [] if outcome is None else [p.position for p in outcome[0].publications]
 
 
-def test_what_a_job_is_refused_does_not_touch_the_others(writer, reader):
+def test_rejected_job_does_not_affect_others(writer, reader):
     outcomes = writer.do(
         [
             publishing(request()),
@@ -101,14 +101,14 @@ def test_what_a_job_is_refused_does_not_touch_the_others(writer, reader):
     assert stored(reader) == [outcomes[0][0].position, outcomes[2][0].position]
 
 
-def test_a_disk_error_fails_all_of_a_transaction_and_closes_the_file(writer, reader, told):
+def test_disk_error_fails_transaction_and_closes_file(writer, reader, told):
     outcomes = writer.do([publishing(request()), failing(disk_error())])
     assert all(isinstance(o, FAILURE) and o.certain for o in outcomes)
     assert told.states == [False]
     assert stored(reader) == []
 
 
-def test_until_it_is_tried_again_all_fails_at_once(writer, told):
+def test_jobs_fail_fast_until_the_retry(writer, told):
     writer.do([failing(disk_error())])
     (outcome,) = writer.do([publishing(request())])
     assert isinstance(outcome, FAILURE)
@@ -119,7 +119,7 @@ def test_until_it_is_tried_again_all_fails_at_once(writer, told):
 
 
 @pytest.mark.parametrize("by", ["idle", "do"])
-def test_a_file_that_is_there_again_is_opened_again(writer, reader, told, path, monkeypatch, by):
+def test_recovered_file_is_reopened(writer, reader, told, path, monkeypatch, by):
     (first,) = writer.do([publishing(request())])
     writer.do([failing(disk_error())])
     offset = 0.0
@@ -144,7 +144,7 @@ def test_a_file_that_is_there_again_is_opened_again(writer, reader, told, path, 
 
 
 @pytest.mark.parametrize("code", [sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY])
-def test_what_passes_by_itself_leaves_the_file_open(writer, told, code):
+def test_transient_error_keeps_the_file_open(writer, told, code):
     error = sqlite3.OperationalError("for now")
     error.sqlite_errorcode = code
     (outcome,) = writer.do([failing(error)])
@@ -153,7 +153,7 @@ def test_what_passes_by_itself_leaves_the_file_open(writer, told, code):
     assert isinstance(results[0], PublishResult)
 
 
-def test_what_fails_in_the_commit_is_not_certain(writer, told, monkeypatch):
+def test_commit_failure_is_uncertain(writer, told, monkeypatch):
     store = writer._store
 
     def commit():
@@ -176,7 +176,7 @@ def test_idle_sweeps_when_it_is_due(writer, reader, told, monkeypatch):
     assert count == (0,)
 
 
-def test_each_read_is_by_itself(writer, reader):
+def test_reads_fail_independently(writer, reader):
     writer.do([publishing(request())])
     outcomes = reader.do([failing(disk_error()), failing(UnicodeError()), Job(lambda *_: 1)])
     assert isinstance(outcomes[0], FAILURE)
@@ -193,9 +193,7 @@ def test_a_reader_cannot_write(writer, reader):
 
 
 @pytest.mark.parametrize("by", ["removed", "replaced"])
-def test_nothing_is_acknowledged_into_a_file_that_has_lost_its_name(
-    writer, told, path, monkeypatch, by
-):
+def test_publish_fails_after_file_is_unlinked(writer, told, path, monkeypatch, by):
     (first,) = writer.do([publishing(request())])
     offset = 0.0
     real = time.monotonic
@@ -216,9 +214,7 @@ def test_nothing_is_acknowledged_into_a_file_that_has_lost_its_name(
     assert second[0].prev == first[0].position
 
 
-def test_a_reader_goes_on_with_the_file_that_the_writer_goes_on_with(
-    writer, reader, path, monkeypatch
-):
+def test_reader_follows_writer_to_new_file(writer, reader, path, monkeypatch):
     writer.do([publishing(request())])
     assert len(stored(reader)) == 1
     offset = 0.0
@@ -233,7 +229,7 @@ def test_a_reader_goes_on_with_the_file_that_the_writer_goes_on_with(
     assert stored(reader) == [results[0].position]
 
 
-def test_nothing_is_acknowledged_into_a_file_that_was_emptied(writer, told, path):
+def test_publish_fails_after_file_is_truncated(writer, told, path):
     writer.do([publishing(request())])
     os.truncate(path, 0)
     (outcome,) = writer.do([publishing(request())])
