@@ -52,7 +52,7 @@ def answering(source, place, **scope):
     return exchange, response, exchange.start(response)
 
 
-async def test_it_is_taken_and_free_again_behind_the_stream():
+async def test_slot_is_taken_and_released():
     place = Place()
     exchange, response, task = answering(Channel(), place)
     await exchange.until(b"retry")
@@ -73,7 +73,7 @@ async def test_it_is_taken_and_free_again_behind_the_stream():
     ],
 )
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_without_a_place_the_client_is_refused(accept, refusal, status, method):
+async def test_denied_slot_rejects_the_client(accept, refusal, status, method):
     place, channel = Place(refusal), Channel()
     exchange, _, task = answering(channel, place, headers=[(b"accept", accept)], method=method)
     await task
@@ -85,13 +85,13 @@ async def test_without_a_place_the_client_is_refused(accept, refusal, status, me
 @pytest.mark.parametrize(
     "error", [OpeningRefused("broker_unavailable", "away"), OpeningDenied(403, "x", "no")]
 )
-async def test_a_stream_that_does_not_open_leaves_its_place(error):
+async def test_refused_open_releases_the_slot(error):
     place = Place()
     await answering(Broken(error), place)[2]
     assert place.told == ["taken", "ended"]
 
 
-async def test_so_does_one_that_fails_or_whose_request_is_cancelled():
+async def test_failure_or_cancellation_releases_the_slot():
     place = Place()
     with pytest.raises(ZeroDivisionError):
         await answering(Broken(ZeroDivisionError()), place)[2]
@@ -105,13 +105,13 @@ async def test_so_does_one_that_fails_or_whose_request_is_cancelled():
     assert place.told == ["taken", "ended"]
 
 
-async def test_whoever_asks_for_the_head_alone_does_not_keep_a_place():
+async def test_head_request_releases_the_slot():
     place = Place()
     await answering(Channel(), place, method="HEAD")[2]
     assert place.told == ["taken", "ended"]
 
 
-async def test_while_draining_no_place_is_taken():
+async def test_draining_takes_no_slot():
     drain, place = Drain(), Place()
     await drain.drain()
     exchange = Exchange()
@@ -119,7 +119,7 @@ async def test_while_draining_no_place_is_taken():
     assert place.told == []
 
 
-def test_a_detached_stream_has_its_place_until_all_is_written():
+def test_detached_stream_holds_slot_until_written():
     places, channels = [], []
 
     async def app(scope, receive, send):

@@ -59,14 +59,14 @@ class Stream:
         await asyncio.wait_for(self.task, 20)
 
 
-async def test_the_head_and_the_first_bytes_go_out_at_once():
+async def test_headers_and_preamble_are_sent_immediately():
     async with Stream() as stream:
         await stream.idle()
         assert stream.exchange.sent[0] == START
         assert stream.exchange.body == b": first\n\n"
 
 
-async def test_what_waits_already_goes_out_with_the_first_bytes():
+async def test_queued_events_join_the_first_write():
     async with Stream() as stream:
         stream.channel.publish("a")
         await stream.idle()
@@ -74,7 +74,7 @@ async def test_what_waits_already_goes_out_with_the_first_bytes():
         assert stream.exchange.body.startswith(b": first\n\nid: 1\n")
 
 
-async def test_events_that_queue_up_go_out_in_one_write():
+async def test_queued_events_share_one_write():
     async with Stream() as stream:
         await stream.block()
         for _ in range(5):
@@ -85,7 +85,7 @@ async def test_events_that_queue_up_go_out_in_one_write():
         assert len(stream.exchange.sent) == 4
 
 
-async def test_no_write_starts_before_the_last_one_has_ended():
+async def test_writes_never_overlap():
     async with Stream(heartbeat=0.01) as stream:
         await stream.block()
         stream.channel.publish("b")
@@ -93,7 +93,7 @@ async def test_no_write_starts_before_the_last_one_has_ended():
         assert stream.exchange.blocked == 1
 
 
-async def test_the_channels_end_is_a_clean_end_with_the_last_bytes():
+async def test_channel_close_completes_the_response():
     async with Stream() as stream:
         stream.channel.publish("a")
         stream.channel.close()
@@ -103,7 +103,7 @@ async def test_the_channels_end_is_a_clean_end_with_the_last_bytes():
         assert len(stream.exchange.sent) == 2
 
 
-async def test_silence_is_broken_by_a_comment_again_and_again():
+async def test_idle_stream_repeats_heartbeats():
     async with Stream(heartbeat=0.02) as stream:
         await eventually(lambda: stream.exchange.body.count(b": hb\n\n") >= 3)
 
@@ -116,7 +116,7 @@ async def test_there_is_no_heartbeat_while_events_flow():
         assert stream.exchange.body.count(b": hb") == 0
 
 
-async def test_a_heartbeat_that_is_due_when_an_event_comes_is_left_out():
+async def test_event_replaces_a_due_heartbeat():
     async with Stream() as stream:
         await stream.idle()
         stream.delivery._beat_due = True
@@ -125,7 +125,7 @@ async def test_a_heartbeat_that_is_due_when_an_event_comes_is_left_out():
         assert b": hb" not in stream.exchange.body
 
 
-async def test_a_blocked_write_evicts_after_its_time_and_cuts():
+async def test_write_timeout_evicts_and_resets():
     async with Stream(transport=True, write_timeout=0.05) as stream:
         await stream.block()
         await stream.ended()
@@ -155,7 +155,7 @@ async def test_a_blocked_head_evicts_as_well():
         assert stream.exchange.resets == 1
 
 
-async def test_where_nothing_can_cut_the_blocked_write_is_given_up():
+async def test_without_transport_blocked_write_is_abandoned():
     async with Stream(write_timeout=0.05) as stream:
         await stream.block()
         await stream.ended()
@@ -163,7 +163,7 @@ async def test_where_nothing_can_cut_the_blocked_write_is_given_up():
         assert not stream.exchange.complete
 
 
-async def test_where_nothing_can_cut_and_the_client_reads_again_the_response_is_completed():
+async def test_abandoned_write_completes_if_client_resumes():
     async with Stream(write_timeout=0.05) as stream:
         await stream.block()
         await eventually(lambda: stream.delivery._abandoned)
@@ -172,7 +172,7 @@ async def test_where_nothing_can_cut_and_the_client_reads_again_the_response_is_
         assert stream.exchange.complete
 
 
-async def test_a_write_that_ends_in_time_starts_the_clock_anew():
+async def test_completed_write_restarts_the_timeout():
     async with Stream(transport=True, heartbeat=0.03, write_timeout=0.3) as stream:
         await stream.block()
         await asyncio.sleep(0.1)
@@ -181,7 +181,7 @@ async def test_a_write_that_ends_in_time_starts_the_clock_anew():
         assert stream.exchange.resets == 0
 
 
-async def test_an_overflow_of_a_blocked_client_cuts_at_once():
+async def test_overflow_resets_a_blocked_client():
     async with Stream(transport=True, max_queued=4) as stream:
         await stream.block()
         for _ in range(5):
@@ -192,7 +192,7 @@ async def test_an_overflow_of_a_blocked_client_cuts_at_once():
         assert not stream.exchange.complete
 
 
-async def test_an_overflow_while_nothing_is_written_lets_the_client_read_to_the_end():
+async def test_overflow_while_idle_closes_gracefully():
     async with Stream(transport=True, max_queued=4) as stream:
         await stream.idle()
         for _ in range(6):
@@ -204,7 +204,7 @@ async def test_an_overflow_while_nothing_is_written_lets_the_client_read_to_the_
 
 
 @pytest.mark.parametrize("transport", [True, False])
-async def test_an_overflow_while_a_middleware_hands_over_lets_the_client_read_on(transport):
+async def test_overflow_during_middleware_send_closes_gracefully(transport):
     async with Stream(transport=transport, max_queued=4) as stream:
         if transport:  # Without one, a write that has only just started is not blocked.
             stream.delivery._transport["buffered"] = lambda: 0
@@ -217,7 +217,7 @@ async def test_an_overflow_while_a_middleware_hands_over_lets_the_client_read_on
         assert stream.exchange.complete
 
 
-async def test_an_evicted_client_that_takes_too_long_is_cut(monkeypatch):
+async def test_slow_evicted_client_is_reset(monkeypatch):
     monkeypatch.setattr("tidegate.stream.asgi_writer._EVICTION_SECONDS", 0.05)
     async with Stream(transport=True, max_queued=4) as stream:
         await stream.idle()
@@ -239,7 +239,7 @@ async def test_without_a_transport_an_old_write_counts_as_blocked(monkeypatch):
 
 
 @pytest.mark.parametrize("blocked", [False, True])
-async def test_a_client_that_has_gone_is_released_at_once(blocked):
+async def test_disconnected_client_is_released_immediately(blocked):
     async with Stream(transport=True) as stream:
         await (stream.block() if blocked else stream.idle())
         stream.delivery.gone()
@@ -250,7 +250,7 @@ async def test_a_client_that_has_gone_is_released_at_once(blocked):
         assert not stream.exchange.complete
 
 
-async def test_a_send_that_fails_with_an_oserror_means_that_the_client_has_gone():
+async def test_send_oserror_counts_as_disconnect():
     async with Stream() as stream:
         await stream.idle()
         stream.exchange.failure = ConnectionResetError()
@@ -258,7 +258,7 @@ async def test_a_send_that_fails_with_an_oserror_means_that_the_client_has_gone(
         await stream.ended()
 
 
-async def test_a_send_that_fails_otherwise_is_the_servers_to_hear_of():
+async def test_other_send_errors_propagate():
     async with Stream() as stream:
         await stream.idle()
         stream.exchange.failure = RuntimeError("of the server")
@@ -267,7 +267,7 @@ async def test_a_send_that_fails_otherwise_is_the_servers_to_hear_of():
             await stream.ended()
 
 
-async def test_a_failure_of_our_own_is_told_logged_and_ends_the_stream(caplog, monkeypatch):
+async def test_internal_error_is_logged_and_sent(caplog, monkeypatch):
     async with Stream() as stream:
         await stream.idle()
         monkeypatch.setattr(ChannelFeed, "chunk", lambda self: 1 / 0)
@@ -281,7 +281,7 @@ async def test_a_failure_of_our_own_is_told_logged_and_ends_the_stream(caplog, m
     assert "ZeroDivisionError" in caplog.text
 
 
-async def test_a_farewell_follows_what_waits_and_ends_the_stream():
+async def test_closing_frame_follows_queued_events():
     async with Stream() as stream:
         await stream.idle()
         stream.channel.publish("a")
@@ -294,14 +294,14 @@ async def test_a_farewell_follows_what_waits_and_ends_the_stream():
         stream.delivery.close_gracefully(b"event: late\ndata\n\n", 5)
 
 
-async def test_a_farewell_before_the_first_write_is_part_of_it():
+async def test_early_closing_frame_joins_first_write():
     async with Stream() as stream:
         stream.delivery.close_gracefully(b"event: bye\ndata\n\n", 5)
         await stream.ended()
         assert stream.exchange.body == b": first\n\nevent: bye\ndata\n\n"
 
 
-async def test_a_blocked_client_gets_no_farewell():
+async def test_blocked_client_gets_no_closing_frame():
     async with Stream(transport=True) as stream:
         await stream.block()
         stream.delivery.close_gracefully(b"event: bye\ndata\n\n", 5)
@@ -310,7 +310,7 @@ async def test_a_blocked_client_gets_no_farewell():
 
 
 @pytest.mark.parametrize("started", [True, False])
-async def test_a_farewell_that_cannot_be_written_in_time_cuts(started):
+async def test_closing_frame_timeout_resets(started):
     async with Stream(transport=True) as stream:
         if started:
             await stream.idle()
@@ -320,7 +320,7 @@ async def test_a_farewell_that_cannot_be_written_in_time_cuts(started):
         assert stream.exchange.resets == 1
 
 
-async def test_the_earlier_of_two_deadlines_counts():
+async def test_earlier_deadline_wins():
     async with Stream(transport=True, max_queued=4) as stream:
         await stream.idle()
         stream.exchange.open.clear()
@@ -342,7 +342,7 @@ async def test_a_later_deadline_does_not_put_off_an_earlier_one():
         assert stream.exchange.resets == 1
 
 
-async def test_the_end_waits_until_the_socket_took_the_last_bytes():
+async def test_end_waits_for_socket_flush():
     async with Stream(transport=True) as stream:
         await stream.idle()
         stream.exchange.unflushed = 7
@@ -354,7 +354,7 @@ async def test_the_end_waits_until_the_socket_took_the_last_bytes():
         assert stream.exchange.resets == 0
 
 
-async def test_a_client_that_does_not_read_the_last_bytes_is_cut():
+async def test_flush_timeout_resets():
     async with Stream(transport=True, write_timeout=0.05) as stream:
         await stream.idle()
         stream.exchange.unflushed = 7
@@ -363,7 +363,7 @@ async def test_a_client_that_does_not_read_the_last_bytes_is_cut():
         assert stream.exchange.resets == 1
 
 
-async def test_cutting_twice_is_cutting_once():
+async def test_disconnect_is_idempotent():
     async with Stream(transport=True) as stream:
         await stream.idle()
         stream.delivery.disconnect()
@@ -375,7 +375,7 @@ async def test_cutting_twice_is_cutting_once():
         assert stream.exchange.resets == 1
 
 
-async def test_cancellation_comes_through_and_leaves_no_timer():
+async def test_cancellation_propagates_and_cancels_timer():
     async with Stream() as stream:
         await stream.idle()
         stream.task.cancel()
@@ -385,7 +385,7 @@ async def test_cancellation_comes_through_and_leaves_no_timer():
         assert stream.subscription.on_ready is None
 
 
-async def test_a_write_that_goes_on_slowly_is_not_blocked():
+async def test_slow_progress_avoids_write_timeout():
     async with Stream(transport=True, write_timeout=0.2, heartbeat=0.05) as stream:
         unsent = iter(range(10**6, 0, -1))
         stream.exchange.scope["extensions"]["tidegate.transport"]["buffered"] = lambda: next(unsent)
@@ -398,7 +398,7 @@ async def test_a_write_that_goes_on_slowly_is_not_blocked():
         assert stream.exchange.resets == 1
 
 
-async def test_a_peer_that_has_vanished_is_cut():
+async def test_dead_peer_is_reset():
     async with Stream(transport=True, heartbeat=0.05) as stream:
         await stream.idle()
         stream.exchange.scope["extensions"]["tidegate.transport"]["vanished"] = lambda _: True
@@ -406,7 +406,7 @@ async def test_a_peer_that_has_vanished_is_cut():
         assert stream.exchange.resets == 1
 
 
-async def test_a_client_that_is_gone_before_it_begins_is_no_trouble():
+async def test_disconnect_before_start_sends_nothing():
     async with Stream() as stream:
         stream.delivery.gone()
         await stream.ended()

@@ -9,11 +9,11 @@ def last_words(data):
     return [json.loads(event.data)["data"] for event in decoder.feed(data)], decoder.retry
 
 
-def test_whose_credentials_have_expired_is_told_so():
+def test_token_expired_frame_has_retry():
     (told,), retry = last_words(token_expired_bytes(3000, 1))
     assert (told["errorKind"], retry) == ("token_expired", 3000)
 
 
-def test_who_has_been_revoked_is_not_told_when_to_come_back():
+def test_revoked_frame_has_no_retry():
     (told,), retry = last_words(revoked_bytes(1))
     assert (told["errorKind"], retry) == ("revoked", None)

@@ -51,7 +51,7 @@ def test_decimal_digits_are_a_cursor(header, number):
         f"e-{TOP + 1}".encode(),
     ],
 )
-def test_anything_else_is_no_cursor_and_is_reported(header):
+def test_malformed_cursor_is_reported(header):
     cursor = parse_cursor(header)
     assert cursor.last_event_id is None
     assert cursor.epoch is None
@@ -59,7 +59,7 @@ def test_anything_else_is_no_cursor_and_is_reported(header):
 
 
 @pytest.mark.parametrize(("header", "query"), [(None, None), (b"", None), (b"", ""), (None, "")])
-def test_nothing_given_is_silent(header, query):
+def test_missing_cursor_is_not_reported(header, query):
     assert parse_cursor(header, query) == Cursor()
 
 
@@ -68,14 +68,14 @@ def test_an_epoch_cursor_is_split_at_its_last_dash():
     assert parse_cursor(b"e--1") == Cursor(1, "e-")
 
 
-def test_the_header_goes_before_the_query_unless_it_is_empty():
+def test_nonempty_header_overrides_query():
     assert parse_cursor(b"3", "4") == Cursor(3)
     assert parse_cursor(b"", "4") == Cursor(4)
     assert parse_cursor(None, "e-4") == Cursor(4, "e")
     assert parse_cursor(b"junk", "4").last_event_id is None
 
 
-def test_the_epoch_of_a_plain_cursor_comes_from_the_header_else_from_the_query():
+def test_epoch_header_overrides_epoch_query():
     def epoch(header, query, cursor=b"1"):
         return parse_cursor(cursor, epoch_header=header, epoch_query=query).epoch
 
@@ -86,7 +86,7 @@ def test_the_epoch_of_a_plain_cursor_comes_from_the_header_else_from_the_query()
     assert epoch("h", "q", b"own-1") == "own"
 
 
-def test_an_epoch_that_can_be_nobodys_is_not_ours():
+def test_invalid_epoch_never_matches():
     assert parse_cursor(b"1", epoch_header="no spaces", epoch_query="q") == Cursor(1, "")
     assert parse_cursor(b"1", epoch_query="x" * 129) == Cursor(1, "")
 
@@ -101,13 +101,13 @@ def test_a_header_is_decoded_as_utf8_with_replacement():
 
 
 @given(st.binary(max_size=300))
-def test_what_is_reported_is_safe_and_short(header):
+def test_rejected_value_is_sanitized(header):
     rejected = parse_cursor(header).rejected
     assert rejected is None or re.fullmatch(r"[\x20-\x7e]{1,82}", rejected)
 
 
 @given(st.integers(0, TOP), st.from_regex(r"[A-Za-z0-9._~-]{1,128}", fullmatch=True))
-def test_what_a_stream_sends_as_id_comes_back_as_its_cursor(number, epoch):
+def test_event_id_round_trips_as_cursor(number, epoch):
     assert parse_cursor(f"{epoch}-{number}".encode()) == Cursor(number, epoch)
     assert parse_cursor(str(number).encode()) == Cursor(number)
 
@@ -150,5 +150,5 @@ def test_a_bad_max_queued_is_refused_with_its_range(values):
         (b"\xff", None, "\ufffd"),
     ],
 )
-def test_what_is_given_as_a_cursor_is_the_header_or_else_the_query(header, query, given):
+def test_given_cursor_prefers_header(header, query, given):
     assert given_cursor(header, query) == given

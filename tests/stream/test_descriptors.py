@@ -33,7 +33,7 @@ RAISE = "from tidegate.stream.descriptors import raise_limit\nprint(raise_limit(
 
 
 @pytest.mark.slow
-def test_the_soft_limit_becomes_the_hard_one_and_the_log_says_so():
+def test_soft_limit_is_raised_and_logged():
     logged, returned, then = limited(
         RAISE + "import resource; print(resource.getrlimit(resource.RLIMIT_NOFILE))"
     )
@@ -43,13 +43,13 @@ def test_the_soft_limit_becomes_the_hard_one_and_the_log_says_so():
 
 
 @pytest.mark.slow
-def test_a_limit_that_is_high_already_stays():
+def test_maximal_limit_is_unchanged():
     logged, returned = limited(RAISE, "ulimit -n 200")
     assert returned == "200"
     assert logged == f"open files: limited to 200 (was 200){ADVICE}"
 
 
-def test_a_limit_that_cannot_be_raised_is_told(monkeypatch, caplog):
+def test_failed_raise_logs_a_warning(monkeypatch, caplog):
     def refuse(kind, limits):
         raise ValueError("current limit exceeds maximum limit")
 
@@ -61,7 +61,7 @@ def test_a_limit_that_cannot_be_raised_is_told(monkeypatch, caplog):
     assert "limit from 256" in record.getMessage()
 
 
-def test_where_there_is_no_limit_there_is_no_number(monkeypatch):
+def test_unlimited_returns_none(monkeypatch):
     unlimited = (resource.RLIM_INFINITY, resource.RLIM_INFINITY)
     monkeypatch.setattr(resource, "getrlimit", lambda kind: unlimited)
     assert descriptors.raise_limit() is None
@@ -70,7 +70,7 @@ def test_where_there_is_no_limit_there_is_no_number(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.server
-def test_tidegate_serve_raises_its_own():
+def test_serve_raises_its_descriptor_limit():
     serve = shlex.join([sys.executable, "-m", "tidegate", "serve", "--port", "0"])
     with serve_command("/bin/sh", "-c", f"ulimit -n 900; ulimit -Sn 300; exec {serve}") as url:
         limits = Path(f"/proc/{url.process.pid}/limits").read_text(encoding="ascii")
@@ -78,7 +78,7 @@ def test_tidegate_serve_raises_its_own():
     assert line.split()[3:5] == ["900", "900"]
 
 
-def test_every_open_file_is_one_less():
+def test_open_files_reduce_descriptors_left():
     before = descriptors_left()
     opened = [os.dup(0) for _ in range(50)]
     try:
@@ -90,7 +90,7 @@ def test_every_open_file_is_one_less():
 
 
 @pytest.mark.slow
-def test_with_nothing_left_it_says_so_and_does_not_fail():
+def test_exhausted_descriptors_report_zero():
     counted = limited(
         """
 import os
@@ -117,7 +117,7 @@ class Clock:
         return self.now
 
 
-def test_a_system_that_shows_no_count_is_listed_seldom(tmp_path):
+def test_directory_listing_fallback_is_cached(tmp_path):
     def fill(number):
         for name in range(number):
             (tmp_path / str(name)).touch()
@@ -142,7 +142,7 @@ def test_a_system_that_shows_no_count_is_listed_seldom(tmp_path):
     assert count() == 8
 
 
-def test_a_system_that_shows_nothing_has_no_number(tmp_path, monkeypatch):
+def test_missing_fd_directory_returns_none(tmp_path, monkeypatch):
     count = DescriptorCount(str(tmp_path / "no" / "such"))
     assert count() is None
     monkeypatch.setattr(descriptors, "_count", count)
@@ -161,7 +161,7 @@ class Left:
         return self.left
 
 
-def test_streams_have_room_until_the_reserve_is_reached_and_again_when_some_have_gone():
+def test_budget_keeps_the_reserve():
     left = Left(1000)
     room = FdBudget(left, reserve=64)
     taken = 0
@@ -178,7 +178,7 @@ def test_streams_have_room_until_the_reserve_is_reached_and_again_when_some_have
     assert not room.take()
 
 
-def test_who_takes_two_for_each_stream_stays_above_nothing():
+def test_budget_handles_two_descriptors_per_stream():
     left = Left(1000)
     room = FdBudget(left, reserve=64)
     while room.take():
@@ -186,7 +186,7 @@ def test_who_takes_two_for_each_stream_stays_above_nothing():
     assert 60 <= left.left <= 64
 
 
-def test_without_a_limit_there_is_always_room():
+def test_unlimited_budget_always_admits():
     left = Left(None)
     room = FdBudget(left)
     assert all(room.take() for _ in range(1000))

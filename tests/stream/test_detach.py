@@ -123,7 +123,7 @@ STACKS = {
 
 @LOOPS
 @pytest.mark.parametrize("name", STACKS)
-def test_under_any_middleware_its_headers_come_first_and_our_bytes_behind(name, loop, caplog):
+def test_detach_keeps_middleware_headers(name, loop, caplog):
     build, expected = STACKS[name]
     taker = Taker()
     path = "/sub/app/" if name == "mounted" else "/"
@@ -146,7 +146,7 @@ def test_under_any_middleware_its_headers_come_first_and_our_bytes_behind(name, 
 
 @LOOPS
 @pytest.mark.parametrize("accepted", ["gzip", "identity"])
-def test_a_start_that_is_held_back_is_waited_for_and_a_coding_in_it_respected(loop, accepted):
+def test_detach_respects_delayed_start_and_content_encoding(loop, accepted):
     class Plain(Taker):
         def __init__(self):
             super().__init__()
@@ -166,7 +166,7 @@ def test_a_start_that_is_held_back_is_waited_for_and_a_coding_in_it_respected(lo
         assert body == WRITTEN
 
 
-def test_a_middleware_may_take_the_extension_away():
+def test_middleware_can_remove_the_extension():
     taker = Taker()
     with serve_app(Hiding(taker)) as url:
         assert parted(ask(url))[1] == BY_ASGI
@@ -174,7 +174,7 @@ def test_a_middleware_may_take_the_extension_away():
 
 
 @pytest.mark.parametrize("http", [HttpToolsProtocol, H11Protocol])
-def test_other_protocols_do_not_offer_it(http):
+def test_other_protocols_do_not_offer_detach(http):
     taker = Taker()
     with serve_app(taker, http=http) as url:
         assert parted(ask(url))[1] == BY_ASGI
@@ -191,5 +191,5 @@ def test_other_protocols_do_not_offer_it(http):
         {"extensions": {"tidegate.detach": {}}},
     ],
 )
-def test_without_it_or_with_another_version_nothing_is_offered(scope):
+def test_missing_or_incompatible_extension_returns_none(scope):
     assert detach_of(scope) is None

@@ -45,7 +45,7 @@ def signals():
         signal.signal(number, handler)
 
 
-async def test_every_stream_gets_a_farewell_with_its_own_retry():
+async def test_closing_frames_have_jittered_retry():
     draws = iter([0.0, 0.5])
     drain = Drain(retry_ms=1000, rng=lambda: next(draws), clock=lambda: 2.0)
     one, two = Stream(drain), Stream(drain)
@@ -61,7 +61,7 @@ async def test_every_stream_gets_a_farewell_with_its_own_retry():
     assert decoder.retry == 1100
 
 
-async def test_new_streams_are_refused_from_the_first_moment_on():
+async def test_drain_rejects_new_streams_immediately():
     drain = Drain(farewell_seconds=5)
     assert not drain.draining
     stream = Stream(drain, ends_at="never")
@@ -73,7 +73,7 @@ async def test_new_streams_are_refused_from_the_first_moment_on():
     assert drain.draining
 
 
-async def test_a_stream_that_does_not_end_in_time_is_cut():
+async def test_drain_timeout_aborts_stream():
     drain = Drain(farewell_seconds=0.02)
     good, bad = Stream(drain), Stream(drain, ends_at="cut")
     await drain.drain()
@@ -88,7 +88,7 @@ async def test_a_drain_is_bounded_even_if_a_stream_never_ends(caplog, monkeypatc
     assert "streams still open after the drain timeout: 1" in caplog.text
 
 
-async def test_the_ends_are_spread_over_the_time_given():
+async def test_closes_are_spread_over_drain_duration():
     drain = Drain(seconds=0.2, retry_ms=1000, rng=lambda: 0.5)
     times = []
     loop = asyncio.get_running_loop()
@@ -109,7 +109,7 @@ async def test_the_ends_are_spread_over_the_time_given():
     assert waits == [1050, 1150, 1250, 1350]
 
 
-async def test_a_spread_drain_returns_when_all_have_gone_by_themselves():
+async def test_spread_drain_returns_early_when_empty():
     drain = Drain(seconds=1000)
     streams = [Stream(drain, ends_at="never") for _ in range(3)]
     task = asyncio.ensure_future(drain.drain())
@@ -120,7 +120,7 @@ async def test_a_spread_drain_returns_when_all_have_gone_by_themselves():
     assert streams[2].frames == []
 
 
-async def test_two_drains_at_once_wait_for_the_same_end():
+async def test_concurrent_drains_share_completion():
     drain = Drain(farewell_seconds=5)
     stream = Stream(drain, ends_at="never")
     tasks = [asyncio.ensure_future(drain.drain()) for _ in range(2)]
@@ -132,7 +132,7 @@ async def test_two_drains_at_once_wait_for_the_same_end():
     assert len(stream.frames) == 1
 
 
-async def test_a_stream_that_comes_while_it_drains_ends_at_once():
+async def test_stream_added_during_drain_ends_immediately():
     drain = Drain()
     await drain.drain()
     late = Stream(drain)
@@ -156,7 +156,7 @@ async def test_a_drain_can_be_restarted_but_not_nested(signals):
         assert drain.draining
 
 
-async def test_the_former_handlers_come_back(signals):
+async def test_exit_restores_signal_handlers(signals):
     before = signal.getsignal(signal.SIGTERM)
     async with Drain():
         assert signal.getsignal(signal.SIGTERM) is not before
@@ -176,7 +176,7 @@ async def test_the_first_signal_drains_and_then_reaches_the_former_handler(signa
         await eventually(lambda: signals == [number])
 
 
-async def test_a_second_signal_cuts_and_goes_straight_through(signals):
+async def test_second_signal_aborts_and_is_forwarded(signals):
     async with Drain(farewell_seconds=5) as drain:
         stream = Stream(drain, ends_at="cut")
         signal.raise_signal(signal.SIGTERM)
@@ -208,7 +208,7 @@ async def test_a_handler_that_python_cannot_call_is_left_alone(signals, monkeypa
         assert signals == [signal.SIGTERM]
 
 
-async def test_who_chained_in_front_of_it_keeps_its_place_and_is_served(signals):
+async def test_later_chained_handler_is_preserved(signals):
     async with Drain():
         ours = signal.getsignal(signal.SIGTERM)
         theirs = partial(ours)
@@ -218,7 +218,7 @@ async def test_who_chained_in_front_of_it_keeps_its_place_and_is_served(signals)
     assert signals == [signal.SIGTERM]
 
 
-def test_after_its_loop_has_closed_signals_go_straight_through(signals):
+def test_signals_are_forwarded_after_loop_closes(signals):
     async def leave_a_chain():
         async with Drain():
             ours = signal.getsignal(signal.SIGTERM)
@@ -229,7 +229,7 @@ def test_after_its_loop_has_closed_signals_go_straight_through(signals):
     assert signals == [signal.SIGTERM]
 
 
-async def test_a_former_handler_that_is_the_systems_default_gets_the_signal(signals, monkeypatch):
+async def test_signal_is_forwarded_to_default_handler(signals, monkeypatch):
     raised = []
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     async with Drain() as drain:
@@ -241,7 +241,7 @@ async def test_a_former_handler_that_is_the_systems_default_gets_the_signal(sign
         assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 
 
-async def test_leaving_waits_for_a_drain_that_a_signal_began(signals):
+async def test_exit_waits_for_signal_triggered_drain(signals):
     async with Drain(farewell_seconds=5) as drain:
         Stream(drain, ends_at="cut")
         signal.raise_signal(signal.SIGTERM)
@@ -251,7 +251,7 @@ async def test_leaving_waits_for_a_drain_that_a_signal_began(signals):
     await eventually(lambda: signals == [signal.SIGTERM])
 
 
-def test_in_another_thread_no_handler_is_touched():
+def test_non_main_thread_installs_no_handlers():
     before = signal.getsignal(signal.SIGTERM)
     seen = []
 
@@ -268,7 +268,7 @@ def test_in_another_thread_no_handler_is_touched():
     assert seen == [before, 1]
 
 
-def test_it_is_found_in_the_lifespans_state():
+def test_drain_of_reads_lifespan_state():
     drain = Drain()
     assert drain_of({"state": {STATE_KEY: drain}}) is drain
     assert drain_of({"state": {STATE_KEY: "something else"}}) is None

@@ -64,7 +64,7 @@ class Answer:
 # -- the head ------------------------------------------------------------------------------
 
 
-async def test_the_head_says_what_the_wire_asks_for_and_no_more(channel):
+async def test_response_headers(channel):
     async with Answer(channel) as exchange:
         assert exchange.status == 200
         stream_id = exchange.headers.pop("tidegate-stream-id", None) or ""
@@ -79,13 +79,13 @@ async def test_the_head_says_what_the_wire_asks_for_and_no_more(channel):
         assert stream_id
 
 
-async def test_every_stream_has_an_id_of_its_own(channel):
+async def test_stream_ids_are_unique(channel):
     one, two = (EventStream(channel, make_request()) for _ in range(2))
     assert one.stream_id != two.stream_id
     assert one.headers["tidegate-stream-id"] == one.stream_id
 
 
-async def test_further_headers_and_cookies_may_be_given(channel):
+async def test_extra_headers_and_cookies_are_sent(channel):
     response = EventStream(channel, make_request(), headers={"X-More": "1", "Content-Type": "x"})
     response.set_cookie("a", "b")
     assert response.headers["x-more"] == "1"
@@ -132,13 +132,13 @@ async def test_the_cursor_of_the_header_resumes(channel):
         {"query": b"lastEventId=1", "headers": [(b"Tidegate-Epoch", b"old")]},
     ],
 )
-async def test_a_cursor_of_another_epoch_is_told_so(channel, scope):
+async def test_cursor_from_another_epoch_triggers_resync(channel, scope):
     channel.publish("a")
     (_, first), *_ = await replayed(channel, **scope)
     assert first == "state_resync_required"
 
 
-async def test_ids_with_epoch_are_given_on_request_and_come_back(channel):
+async def test_epoch_ids_are_optional_and_resumable(channel):
     channel.publish("a")
     frames = await replayed(channel, query=b"ids=epoch&lastEventId=e0-0")
     assert frames == [("e0-1", "a"), ("e0-1", "replay_complete"), ("e0-2", "end")]
@@ -152,14 +152,14 @@ async def test_ids_with_epoch_are_given_on_request_and_come_back(channel):
         ("auto", b"ids=other", "1"),
     ],
 )
-async def test_the_server_may_decide_the_form_of_ids(channel, ids, query, expected):
+async def test_server_can_choose_id_format(channel, ids, query, expected):
     async with Answer(channel, extra={"ids": ids}, query=query) as exchange:
         channel.publish("a")
         await exchange.until(b"event: a")
         assert parse(exchange.body)[0].id == expected
 
 
-async def test_a_cursor_that_is_none_leaves_one_breadcrumb(channel, caplog):
+async def test_invalid_cursor_emits_one_diagnostic(channel, caplog):
     channel.publish("a")
     assert await replayed(channel, headers=[(b"Last-Event-ID", "é\n".encode())]) == [("2", "end")]
     lines = [r.getMessage() for r in caplog.records if r.levelname == "WARNING"]
@@ -175,7 +175,7 @@ async def test_control_frames_carry_no_id_line(channel):
 # -- sources and options -------------------------------------------------------------------
 
 
-async def test_what_has_a_channel_is_a_source(channel):
+async def test_object_with_channel_is_a_valid_source(channel):
     class Holder:
         pass
 
@@ -187,7 +187,7 @@ async def test_what_has_a_channel_is_a_source(channel):
 
 
 @pytest.mark.parametrize("source", [None, "c", object()])
-def test_anything_else_is_none(source):
+def test_invalid_source_is_rejected(source):
     with pytest.raises(TypeError, match="source must be or have a Channel"):
         EventStream(source, make_request())
 
@@ -198,18 +198,18 @@ def test_durations_are_positive(channel, option):
         EventStream(channel, make_request(), **{option: 0})
 
 
-def test_an_epoch_that_cannot_go_into_an_id_is_refused():
+def test_invalid_epoch_is_rejected():
     with pytest.raises(ValueError, match="epoch"):
         EventStream(Channel(epoch="a b"), make_request())
 
 
-async def test_the_constructor_takes_no_place(channel):
+async def test_constructor_does_not_subscribe(channel):
     EventStream(channel, make_request())
     assert channel.statistics().subscribers == 0
 
 
 @pytest.mark.parametrize(("max_queued", "warned_at"), [(4, 3), (None, 9)])
-async def test_the_cap_is_the_streams_or_the_channels(max_queued, warned_at):
+async def test_max_queued_comes_from_stream_or_channel(max_queued, warned_at):
     channel = Channel(max_queued=12, ring_size=0)
     async with Answer(channel, extra={"max_queued": max_queued}) as exchange:
         for _ in range(10):
@@ -219,7 +219,7 @@ async def test_the_cap_is_the_streams_or_the_channels(max_queued, warned_at):
         assert json.loads(warning.data)["data"]["queueSize"] == warned_at
 
 
-async def test_without_a_word_the_cap_is_the_sources(channel):
+async def test_max_queued_defaults_to_the_source(channel):
     for source, cap in ((Channel(max_queued=12, ring_size=0), 12), (Channel(ring_size=0), 256)):
         async with Answer(source) as exchange:
             await exchange.until(b"retry")
@@ -239,7 +239,7 @@ async def test_a_background_task_runs_after_the_end(channel):
     assert ran == [0]
 
 
-async def test_a_closed_channel_is_a_stream_that_ends(channel):
+async def test_closed_channel_ends_the_stream(channel):
     channel.close()
     async with Answer(channel) as exchange:
         await eventually(lambda: exchange.complete)
@@ -247,7 +247,7 @@ async def test_a_closed_channel_is_a_stream_that_ends(channel):
 
 
 @pytest.mark.slow
-def test_without_starlette_the_error_says_what_to_install():
+def test_missing_starlette_names_the_extra():
     code = """
 import sys
 sys.modules["starlette"] = None
@@ -295,7 +295,7 @@ async def test_while_draining_a_client_is_refused(channel, accept, status, metho
 
 
 @pytest.mark.parametrize("given", [True, False])
-async def test_a_drain_is_an_argument_or_in_the_state(channel, given):
+async def test_drain_comes_from_argument_or_state(channel, given):
     drain = Drain()
     extra, state = ({"drain": drain}, {}) if given else ({}, {STATE_KEY: drain})
     async with Answer(channel, extra=extra, state=state) as exchange:
@@ -349,7 +349,7 @@ async def test_cancellation_before_the_first_byte_releases_everything(channel):
     assert channel.statistics().subscribers == 0
 
 
-async def test_a_response_that_never_starts_leaves_nothing(channel):
+async def test_unstarted_response_leaks_nothing(channel):
     exchange = Exchange()
     task = exchange.start(EventStream(channel, exchange.request))
     task.cancel()
@@ -397,7 +397,7 @@ class Wires:
         ({"query": b"lastEventId=q", "headers": [(b"Last-Event-ID", b"")]}, "q"),
     ],
 )
-async def test_such_a_source_gets_the_cursor_as_it_was_sent(channel, scope, cursor):
+async def test_custom_source_receives_raw_cursor(channel, scope, cursor):
     source = Wires(channel)
     async with Answer(source, **scope) as exchange:
         assert source.cursors == [cursor]
@@ -409,7 +409,7 @@ async def test_such_a_source_gets_the_cursor_as_it_was_sent(channel, scope, curs
     assert channel.statistics().subscribers == 0
 
 
-async def test_head_gets_the_head_of_a_stream_and_no_place(channel):
+async def test_head_returns_headers_without_subscribing(channel):
     async with Answer(channel) as exchange:
         wanted = exchange.headers
     async with Answer(channel, method="HEAD") as exchange:
@@ -422,7 +422,7 @@ async def test_head_gets_the_head_of_a_stream_and_no_place(channel):
         assert channel.statistics().subscribers == 0
 
 
-async def test_head_does_not_open_what_may_have_to_be_made(channel):
+async def test_head_does_not_open_a_lazy_source(channel):
     source = Wires(channel)
     async with Answer(source, method="HEAD") as exchange:
         assert exchange.status == 200
@@ -430,14 +430,14 @@ async def test_head_does_not_open_what_may_have_to_be_made(channel):
         assert source.cursors == []
 
 
-async def test_head_is_refused_where_a_stream_is():
+async def test_head_is_rejected_like_get():
     channel = Channel("c", max_subscribers=1)
     async with channel.subscribe(), Answer(channel, method="HEAD") as exchange:
         assert exchange.status == 429
 
 
 @pytest.mark.parametrize("takes", [False, True])
-async def test_a_drain_that_begins_while_the_socket_is_taken_ends_the_stream(channel, takes):
+async def test_drain_during_detach_ends_the_stream(channel, takes):
     drain = Drain()
     ours, theirs = socket.socketpair()
 
@@ -473,7 +473,7 @@ async def test_a_drain_that_begins_while_the_socket_is_taken_ends_the_stream(cha
         ),
     ],
 )
-async def test_what_it_refuses_is_answered(channel, error, accept, status, code):
+async def test_source_refusal_becomes_a_response(channel, error, accept, status, code):
     async with Answer(Wires(channel, error), headers=[(b"Accept", accept)]) as exchange:
         assert exchange.status == status
         assert code in exchange.body
@@ -481,7 +481,7 @@ async def test_what_it_refuses_is_answered(channel, error, accept, status, code)
     assert channel.statistics().subscribers == 0
 
 
-async def test_a_drain_that_begins_while_it_opens_refuses_the_stream(channel):
+async def test_drain_during_open_rejects_the_stream(channel):
     source = Wires(channel, drain=Drain())
     source.gate.clear()
     exchange = Exchange(headers=[(b"Accept", b"*/*")])
@@ -494,7 +494,7 @@ async def test_a_drain_that_begins_while_it_opens_refuses_the_stream(channel):
     assert channel.statistics().subscribers == 0
 
 
-async def test_cancellation_while_it_opens_leaves_nothing(channel):
+async def test_cancellation_during_open_leaks_nothing(channel):
     source = Wires(channel)
     source.gate.clear()
     exchange = Exchange()
@@ -507,7 +507,7 @@ async def test_cancellation_while_it_opens_leaves_nothing(channel):
 
 
 @pytest.mark.parametrize("given", [True, False])
-async def test_its_drain_is_the_streams_unless_another_is_given(channel, given):
+async def test_source_drain_is_the_default(channel, given):
     own, other = Drain(), Drain()
     extra = {"drain": other} if given else {}
     async with Answer(Wires(channel, drain=own), extra=extra):
@@ -538,7 +538,7 @@ STACKS = {
 
 
 @pytest.mark.parametrize("stack", STACKS.values(), ids=STACKS)
-def test_events_arrive_at_once_and_an_idle_client_that_leaves_is_released(channel, stack):
+def test_live_delivery_and_idle_disconnect(channel, stack):
     with serve_app(app_of(channel, *stack)) as url:
         with open_stream(url.address, "/events", "Accept-Encoding: gzip") as client:
             read_until(client, b"retry: ")
@@ -550,7 +550,7 @@ def test_events_arrive_at_once_and_an_idle_client_that_leaves_is_released(channe
 
 
 @pytest.mark.parametrize("stack", STACKS.values(), ids=STACKS)
-def test_the_channels_end_is_a_complete_response(channel, stack):
+def test_channel_close_completes_the_response(channel, stack):
     with serve_app(app_of(channel, *stack)) as url:
         with httpx.stream("GET", f"{url}/events", trust_env=False) as response:
             lines = response.iter_lines()
@@ -561,7 +561,7 @@ def test_the_channels_end_is_a_complete_response(channel, stack):
 
 
 @pytest.mark.parametrize("http", ["httptools", "h11"])
-def test_it_works_under_uvicorns_own_protocols(channel, http):
+def test_works_with_stock_uvicorn_protocols(channel, http):
     with serve_app(app_of(channel), http=http, loop="asyncio") as url:
         with open_stream(url.address, "/events") as client:
             read_until(client, b"retry: ")
@@ -571,7 +571,7 @@ def test_it_works_under_uvicorns_own_protocols(channel, http):
 
 
 @pytest.mark.slow
-def test_two_hundred_clients_that_reset_before_their_first_byte_leave_no_subscriber(channel):
+def test_early_resets_leak_no_subscribers(channel):
     with serve_app(app_of(channel)) as url:
         for _ in range(200):
             client = open_stream(url.address, "/events")
@@ -613,7 +613,7 @@ def check_cut(client, way, words):
 
 
 @pytest.mark.parametrize("way", ["detached", "asgi"])
-def test_a_stalled_client_is_warned_then_cut_and_others_are_not(way):
+def test_only_stalled_client_is_warned_and_evicted(way):
     reports = []
     channel = Channel(
         "c",
@@ -688,7 +688,7 @@ def test_an_explicit_drain_ends_the_streams_of_a_server_in_a_thread(channel):
         assert 10 <= int(refused.headers["retry-after"]) <= 30
 
 
-def test_a_drain_cuts_a_client_that_left_a_little_unread(channel):
+def test_drain_resets_client_with_unread_bytes(channel):
     """So little that no write is blocked: only the last bytes never leave."""
     drain = Drain(farewell_seconds=0.1)
     offered = []
@@ -717,7 +717,7 @@ def test_a_drain_cuts_a_client_that_left_a_little_unread(channel):
             read_to_end(stalled)
 
 
-def test_a_fastapi_route_may_return_it(channel):
+def test_fastapi_route_can_return_event_stream(channel):
     app = FastAPI()
 
     @app.get("/events")
@@ -746,7 +746,7 @@ def test_a_fastapi_route_may_return_it(channel):
     ],
 )
 @pytest.mark.parametrize("detached", [True, False])
-def test_a_stream_ends_with_the_credentials_or_of_age_whichever_is_first(options, kind, detached):
+def test_stream_ends_at_expiry_or_max_age(options, kind, detached):
     channel = Channel(max_subscribers=9)
 
     async def route(request):

@@ -32,7 +32,7 @@ def types(data):
     return [event.type for event in Decoder().feed(data)]
 
 
-def test_the_rest_is_all_batches_at_once(feed_of):
+def test_rest_returns_all_batches(feed_of):
     channel = Channel("c", max_queued=1000)
     feed = feed_of(channel.subscribe())
     for _ in range(200):
@@ -41,7 +41,7 @@ def test_the_rest_is_all_batches_at_once(feed_of):
     assert feed.rest() == b""
 
 
-def test_a_replay_over_budget_ends_the_stream_behind_replay_complete(feed_of):
+def test_replay_over_budget_ends_after_replay_complete(feed_of):
     channel = Channel("c", replay_budget_bytes=150)
     for number in range(5):
         channel.publish("a", "x" * 50 + str(number))
@@ -52,7 +52,7 @@ def test_a_replay_over_budget_ends_the_stream_behind_replay_complete(feed_of):
     assert channel.statistics().subscribers == 0
 
 
-def test_a_users_event_of_that_name_ends_nothing(feed_of):
+def test_user_event_named_replay_complete_is_ordinary(feed_of):
     channel = Channel("c", replay_budget_bytes=1)
     channel.publish("replay_complete")
     channel.publish("a")
@@ -73,7 +73,7 @@ def test_an_unserializable_event_is_reported_by_the_wire(feed_of):
     assert reports == ["event_unserializable"]
 
 
-def test_last_words_name_the_first_event_that_is_dropped_for_them(channel, feed_of):
+def test_eviction_frame_names_first_dropped_event(channel, feed_of):
     feed = feed_of(channel.subscribe())
     channel.publish("a")
     assert types(feed.chunk()) == ["a"]
@@ -86,7 +86,7 @@ def test_last_words_name_the_first_event_that_is_dropped_for_them(channel, feed_
 
 
 @given(sent=st.lists(st.integers(0, 4)), replayed=st.integers(0, 5), live=st.integers(0, 8))
-def test_frames_that_were_put_back_come_again_byte_for_byte(sent, replayed, live):
+def test_put_back_frames_are_byte_identical(sent, replayed, live):
     channel = Channel("c", epoch="e", max_queued=8, clock=lambda: 1.0)
     for _ in range(replayed):
         channel.publish("old")

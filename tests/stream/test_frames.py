@@ -9,7 +9,7 @@ from tidegate.stream.frames import event_bytes, retry_bytes
 
 
 @given(st.text(max_size=50) | st.dictionaries(st.text(max_size=9), st.integers()))
-def test_an_event_frame_is_what_the_encoder_would_write(data):
+def test_event_frame_matches_the_encoder(data):
     event = Channel("c", epoch="e").publish("m", data)
     body = event.to_json()
     assert event_bytes(event, body, b"e-") == encode(id="e-1", event="m", data=body.decode())
@@ -23,5 +23,5 @@ def test_an_unserializable_event_keeps_its_id():
     assert (parsed.id, parsed.type) == ("1", "event_unserializable")
 
 
-def test_retry_is_a_whole_number_of_milliseconds():
+def test_retry_is_integer_milliseconds():
     assert retry_bytes(2999.6) == b"retry: 3000\n\n"

@@ -113,7 +113,7 @@ def watched_by_epoll():
 
 
 @LOOPS
-def test_a_unix_socket_can_be_taken(loop, tmp_path):
+def test_unix_socket_can_be_detached(loop, tmp_path):
     taker = Taker()
     path = str(tmp_path / "s")
     listener = socket.socket(socket.AF_UNIX)
@@ -127,7 +127,7 @@ def test_a_unix_socket_can_be_taken(loop, tmp_path):
     assert taker.taken[0].peer == "unix"
 
 
-def test_a_peer_of_ip_6_is_told_in_brackets():
+def test_ipv6_peer_is_bracketed():
     taker = Taker()
     listener = socket.create_server(("::1", 0), family=socket.AF_INET6)
     with serve_app(taker, listener=listener) as url, connected(url) as client:
@@ -137,7 +137,7 @@ def test_a_peer_of_ip_6_is_told_in_brackets():
 
 
 @LOOPS
-def test_it_may_be_any_request_of_a_connection(loop):
+def test_later_keep_alive_request_can_detach(loop):
     asked = 0
 
     class Third(Taker):
@@ -162,7 +162,7 @@ def test_it_may_be_any_request_of_a_connection(loop):
 
 
 @LOOPS
-def test_a_body_that_was_read_does_not_stand_in_the_way(loop):
+def test_consumed_body_allows_detach(loop):
     async def read(scope, receive, send):
         message = await receive()
         while message["more_body"]:
@@ -179,7 +179,7 @@ def test_a_body_that_was_read_does_not_stand_in_the_way(loop):
 
 
 @LOOPS
-def test_a_head_that_the_client_is_slow_to_read_is_written_whole_first(loop):
+def test_head_is_flushed_before_detach(loop):
     fill = b"f" * 3_000_000
     taker = Taker(headers=[(b"x-fill", fill)], timeout=20, empty_first=False)
     with (
@@ -196,7 +196,7 @@ def test_a_head_that_the_client_is_slow_to_read_is_written_whole_first(loop):
 
 
 @LOOPS
-def test_a_second_take_finds_nothing_and_the_transports_extension_does_no_harm(loop):
+def test_second_take_and_transport_calls_are_harmless(loop):
     scopes = []
 
     async def remember(scope, receive, send):
@@ -217,7 +217,7 @@ def test_a_second_take_finds_nothing_and_the_transports_extension_does_no_harm(l
         assert parted(read_to_end(client))[1] == WRITTEN
 
 
-def test_an_application_that_fails_afterwards_hurts_nobody(caplog):
+def test_app_failure_after_detach_is_harmless(caplog):
     class Failing(Taker):
         async def __call__(self, scope, receive, send):
             await super().__call__(scope, receive, send)
@@ -242,7 +242,7 @@ def test_an_application_that_fails_afterwards_hurts_nobody(caplog):
         (200, (b"content-length", b"%d" % len(BY_ASGI))),
     ],
 )
-def test_a_response_of_another_kind_stays(status, header):
+def test_other_response_kinds_are_not_detached(status, header):
     taker = Taker(status=status, headers=[header])
     with serve_app(taker) as url:
         assert parted(ask(url, "connection: close"))[1] == BY_ASGI
@@ -250,14 +250,14 @@ def test_a_response_of_another_kind_stays(status, header):
     assert taker.taken == [None]
 
 
-def test_what_has_no_body_stays():
+def test_bodyless_response_is_not_detached():
     taker = Taker()
     with serve_app(taker) as url:
         assert ask(url, "connection: close", method="HEAD").endswith(b"\r\n\r\n")
     assert taker.prepared == [False]
 
 
-def test_after_the_head_it_is_too_late_to_prepare():
+def test_prepare_after_head_fails():
     late = []
 
     async def prepare(scope, receive, send):
@@ -269,7 +269,7 @@ def test_after_the_head_it_is_too_late_to_prepare():
 
 
 @LOOPS
-def test_a_request_that_is_not_complete_stays(loop):
+def test_incomplete_request_is_not_detached(loop):
     taker = Taker()
     with serve_app(taker, loop=loop) as url, connected(url) as client:
         client.sendall(b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 3\r\n\r\nab")
@@ -282,7 +282,7 @@ PIPELINED = pytest.mark.parametrize("behind", [REQUEST, b"G", b"GET / HTTP/1.1\r
 
 @LOOPS
 @PIPELINED
-def test_with_a_request_behind_it_it_stays_and_the_next_is_answered(loop, behind):
+def test_pipelined_request_prevents_detach(loop, behind):
     taker = Taker()
     with serve_app(taker, loop=loop) as url, connected(url) as client:
         client.sendall(REQUEST + behind)
@@ -295,7 +295,7 @@ def test_with_a_request_behind_it_it_stays_and_the_next_is_answered(loop, behind
 
 @LOOPS
 @PIPELINED
-def test_what_comes_behind_it_before_it_is_taken_makes_it_stay(loop, behind):
+def test_late_pipelined_data_prevents_detach(loop, behind):
     urls = []
     taker = Taker(before_take=condition_of(urls, lambda protocol: protocol.begun > 1))
     with serve_app(taker, loop=loop) as url, connected(url) as client:
@@ -313,7 +313,7 @@ def test_what_comes_behind_it_before_it_is_taken_makes_it_stay(loop, behind):
 
 
 @LOOPS
-def test_a_head_that_does_not_come_in_time_leaves_the_response_to_asgi(loop):
+def test_late_head_falls_back_to_asgi(loop):
     class Holding(Taker):
         async def __call__(self, scope, receive, send):
             held = []
@@ -337,7 +337,7 @@ def test_a_head_that_does_not_come_in_time_leaves_the_response_to_asgi(loop):
 
 
 @LOOPS
-def test_a_head_that_the_client_does_not_read_in_time_leaves_the_response_to_asgi(loop):
+def test_unread_head_falls_back_to_asgi(loop):
     taker = Taker(headers=[(b"x-fill", b"f" * 3_000_000)], timeout=0.05, empty_first=False)
     with (
         serve_app(taker, loop=loop) as url,
@@ -350,7 +350,7 @@ def test_a_head_that_the_client_does_not_read_in_time_leaves_the_response_to_asg
 
 @LOOPS
 @pytest.mark.parametrize("leave", ["close", "half"])
-def test_a_client_that_has_gone_is_not_taken(loop, leave):
+def test_disconnected_client_is_not_detached(loop, leave):
     urls = []
     gone = condition_of(urls, lambda protocol: protocol.transport.is_closing())
     taker = Taker(before_take=gone)
@@ -367,7 +367,7 @@ def test_a_client_that_has_gone_is_not_taken(loop, leave):
 
 
 @LOOPS
-def test_a_client_that_goes_while_the_head_is_waited_for_ends_the_wait(loop):
+def test_disconnect_ends_the_wait_for_head(loop):
     waiting = []
 
     class Never(Taker):
@@ -388,7 +388,7 @@ def test_a_client_that_goes_while_the_head_is_waited_for_ends_the_wait(loop):
 
 
 @LOOPS
-def test_a_take_that_is_cancelled_has_taken_nothing(loop):
+def test_cancelled_take_does_not_detach(loop):
     class Cancelled(Taker):
         async def __call__(self, scope, receive, send):
             detach = detach_of(scope)
@@ -407,7 +407,7 @@ def test_a_take_that_is_cancelled_has_taken_nothing(loop):
 
 @LOOPS
 @pytest.mark.parametrize("version", ["1.1", "1.0"])
-def test_without_a_descriptor_left_it_stays(loop, version):
+def test_descriptor_exhaustion_prevents_detach(loop, version):
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
 
     async def use_up(scope, receive, send):
@@ -439,7 +439,7 @@ def test_without_a_descriptor_left_it_stays(loop, version):
 
 @LOOPS
 @pytest.mark.parametrize("version", ["1.1", "1.0"])
-def test_tls_stays(loop, version, tmp_path):
+def test_tls_is_not_detached(loop, version, tmp_path):
     certificate, key = make_certificate(tmp_path)
     taker = Taker()
     context = ssl.create_default_context(cafile=certificate)
@@ -457,7 +457,7 @@ def test_tls_stays(loop, version, tmp_path):
     assert (b"transfer-encoding: chunked" in head) is (version == "1.1")
 
 
-def test_without_epoll_it_stays(monkeypatch):
+def test_missing_epoll_prevents_detach(monkeypatch):
     monkeypatch.setattr(handover, "_HAS_EPOLL", False)
     taker = Taker()
     with serve_app(taker) as url:
@@ -466,7 +466,7 @@ def test_without_epoll_it_stays(monkeypatch):
 
 
 @pytest.mark.parametrize("names", ["_PROTOCOL_ATTRIBUTES", "_CYCLE_ATTRIBUTES"])
-def test_a_uvicorn_that_has_not_got_what_is_needed_is_told_once(names, monkeypatch, caplog):
+def test_incompatible_uvicorn_warns_once(names, monkeypatch, caplog):
     monkeypatch.setattr(handover, names, (*getattr(handover, names), "no_such_thing"))
     handover._warn_once.cache_clear()
     taker = Taker()
@@ -479,7 +479,7 @@ def test_a_uvicorn_that_has_not_got_what_is_needed_is_told_once(names, monkeypat
     assert "no_such_thing" in record.getMessage()
 
 
-def test_what_cannot_be_referred_to_weakly_is_kept():
+def test_object_without_weakref_support_is_kept():
     slotted = object()
     assert handover.Handover(None, slotted, 1)._cycle() is slotted
 
@@ -508,7 +508,7 @@ def test_http_1_0_gets_an_identity_body_through_asgi_too(loop):
 
 
 @LOOPS
-def test_http_1_0_that_cannot_be_taken_gets_one_as_well(loop):
+def test_http_1_0_fallback_uses_identity_body(loop):
     taker = Taker()
     with serve_app(taker, loop=loop) as url, connected(url) as client:
         client.sendall(b"POST / HTTP/1.0\r\ncontent-length: 3\r\n\r\nab")
@@ -527,7 +527,7 @@ class Probe:
 
 @LOOPS
 @pytest.mark.parametrize("detached", [True, False])
-def test_nothing_waits_for_the_garbage_collector(loop, detached):
+def test_detach_needs_no_garbage_collection(loop, detached):
     """Neither of a request that was taken nor of a connection that ended as usual."""
     remains = []
     urls = []
@@ -559,7 +559,7 @@ def test_nothing_waits_for_the_garbage_collector(loop, detached):
     assert (taker.taken[0] is not None) is detached
 
 
-def test_a_server_stops_at_once_with_sockets_taken_from_it():
+def test_detached_sockets_do_not_delay_shutdown():
     taker = Taker(keep=True)
     with serve_app(taker, timeout_graceful_shutdown=None) as url:
         client = connected(url)
@@ -571,7 +571,7 @@ def test_a_server_stops_at_once_with_sockets_taken_from_it():
         assert WRITTEN in read_to_end(client)
 
 
-def test_websockets_go_on_through_the_watched_transport():
+def test_websockets_work_through_watched_transport():
     async def app(scope, receive, send):
         assert scope["type"] == "websocket"
         await receive()

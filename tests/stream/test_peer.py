@@ -27,14 +27,14 @@ def test_a_borrowed_descriptor_stays_open(pair):
     wait_until(lambda: theirs.recv(2, socket.MSG_PEEK) == b"xy")
 
 
-def test_who_owes_nothing_has_not_vanished(pair):
+def test_idle_peer_is_alive(pair):
     ours, theirs = pair
     ignore_all_that_comes(theirs)
     assert not has_vanished(ours.fileno(), 0.0)
 
 
 @pytest.mark.slow
-def test_who_does_not_acknowledge_has_vanished_after_a_while(pair):
+def test_unacknowledging_peer_is_dead_after_timeout(pair):
     ours, theirs = pair
     ignore_all_that_comes(theirs)
     ours.send(b"x")
@@ -43,7 +43,7 @@ def test_who_does_not_acknowledge_has_vanished_after_a_while(pair):
 
 
 @pytest.mark.slow
-def test_who_does_not_read_has_not_vanished(pair):
+def test_non_reading_peer_is_alive(pair):
     ours, _ = pair
     ours.setblocking(False)
     with contextlib.suppress(BlockingIOError):
@@ -56,7 +56,7 @@ def test_who_does_not_read_has_not_vanished(pair):
 
 
 @pytest.mark.slow
-def test_who_vanished_behind_a_closed_window_is_missed(pair):
+def test_dead_peer_with_closed_window_is_detected(pair):
     ours, theirs = pair
     ours.setblocking(False)
     with contextlib.suppress(BlockingIOError):
@@ -66,7 +66,7 @@ def test_who_vanished_behind_a_closed_window_is_missed(pair):
     wait_until(lambda: has_vanished(ours.fileno(), 0.5))
 
 
-def test_who_has_only_just_been_sent_something_has_not_vanished(pair):
+def test_peer_with_recent_send_is_alive(pair):
     ours, theirs = pair
     time.sleep(0.1)  # he has not been heard of for so long
     ignore_all_that_comes(theirs)
@@ -74,7 +74,7 @@ def test_who_has_only_just_been_sent_something_has_not_vanished(pair):
     assert not has_vanished(ours.fileno(), 0.05)
 
 
-def test_other_descriptors_never_vanish():
+def test_non_tcp_descriptors_are_never_dead():
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.send(b"x")
@@ -82,7 +82,7 @@ def test_other_descriptors_never_vanish():
         assert not has_vanished(os.open("/dev/null", os.O_RDONLY), 0.0)
 
 
-def test_what_is_unread_is_counted(pair):
+def test_unread_bytes_are_counted(pair):
     ours, theirs = pair
     ignore_all_that_comes(theirs)
     ours.send(b"x" * 1000)

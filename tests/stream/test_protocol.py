@@ -44,7 +44,7 @@ class App:
 
 
 @LOOPS
-def test_every_request_is_offered_to_be_detached(loop):
+def test_every_request_offers_detach(loop):
     seen = []
 
     async def endpoint(request):
@@ -78,7 +78,7 @@ def test_a_reset_reaches_a_client_that_never_reads(loop):
 
 
 @LOOPS
-def test_a_flush_ends_when_the_client_has_read_on(loop):
+def test_flush_ends_when_client_reads(loop):
     app = App()
     with (
         serve_app(app, loop=loop) as url,
@@ -97,7 +97,7 @@ def test_a_flush_ends_when_the_client_has_read_on(loop):
 
 
 @LOOPS
-def test_a_flush_ends_when_the_connection_is_gone(loop):
+def test_flush_ends_on_disconnect(loop):
     app = App()
     with serve_app(app, loop=loop) as url:
         with open_stream(url.address, "/", receive_buffer=4096) as client:
@@ -113,7 +113,7 @@ def test_a_flush_ends_when_the_connection_is_gone(loop):
 
 
 @LOOPS
-def test_a_flush_that_is_cancelled_says_so_though_the_connection_is_gone(loop):
+def test_cancelled_flush_raises_despite_disconnect(loop):
     app = App()
     with serve_app(app, loop=loop) as url:
         with open_stream(url.address, "/", receive_buffer=4096) as client:
@@ -171,14 +171,14 @@ def test_a_reset_truncates_the_response_on_a_unix_socket(loop, tmp_path):
         client.close()
 
 
-def test_nothing_of_uvicorns_own_protocol_is_changed():
+def test_uvicorn_protocol_is_not_patched():
     for name in ("on_headers_complete", "data_received", "on_response_complete"):
         assert getattr(HttpToolsProtocol, name) is not getattr(DetachProtocol, name)
         assert getattr(HttpToolsProtocol, name).__module__ == HttpToolsProtocol.__module__
     assert "_reset" not in vars(HttpToolsProtocol)
 
 
-def test_after_a_failed_self_check_streams_go_through_asgi(monkeypatch):
+def test_failed_self_check_falls_back_to_asgi(monkeypatch):
     monkeypatch.setattr("tidegate.stream._uvicorn.protocol.can_detach", lambda protocol: False)
     taker = Taker()
     with serve_app(taker) as url:
@@ -187,7 +187,7 @@ def test_after_a_failed_self_check_streams_go_through_asgi(monkeypatch):
     assert taker.prepared == [False]
 
 
-def test_what_a_client_sends_behind_a_stream_through_asgi_is_bounded_too(monkeypatch):
+def test_client_input_on_asgi_stream_is_bounded(monkeypatch):
     monkeypatch.setattr("tidegate.stream._uvicorn.protocol.can_detach", lambda protocol: False)
     channel = Channel("c")
 
@@ -206,7 +206,7 @@ def test_what_a_client_sends_behind_a_stream_through_asgi_is_bounded_too(monkeyp
         wait_until(lambda: url.call(channel.statistics).subscribers == 0)
 
 
-def test_a_scope_that_is_made_elsewhere_goes_without(monkeypatch):
+def test_foreign_scope_gets_no_extensions(monkeypatch):
     monkeypatch.setattr(HttpToolsProtocol, "on_headers_complete", lambda self: None)
     protocol = DetachProtocol.__new__(DetachProtocol)
     protocol.scope = None
@@ -214,7 +214,7 @@ def test_a_scope_that_is_made_elsewhere_goes_without(monkeypatch):
     assert protocol.scope is None
 
 
-def test_a_transport_without_a_socket_is_aborted_all_the_same():
+def test_transport_without_socket_is_aborted():
     class Transport:
         aborted = False
 
@@ -232,7 +232,7 @@ def test_a_transport_without_a_socket_is_aborted_all_the_same():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("missing", ["uvicorn", "httptools"])
-def test_without_its_packages_it_says_what_to_install_and_streams_work(missing):
+def test_missing_packages_name_extra_and_streams_work(missing):
     code = f"""
 import sys
 sys.modules[{missing!r}] = None
@@ -248,7 +248,7 @@ else:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_the_package_has_no_other_names():
+def test_unknown_package_attribute_raises():
     with pytest.raises(AttributeError, match="has no attribute 'nothing'"):
         tidegate.stream.nothing  # noqa: B018
 
@@ -256,7 +256,7 @@ def test_the_package_has_no_other_names():
 @pytest.mark.parametrize(
     "garbage", [b"GARBAGE\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n", b"\x16\x03\x01\r\n\r\n"]
 )
-def test_what_is_no_http_is_answered_in_the_form_of_all_errors(garbage):
+def test_invalid_http_gets_a_json_error(garbage):
     with serve_app(App()) as url, socket.create_connection(url.address, 20) as client:
         client.sendall(garbage)
         head, _, body = read_to_end(client).partition(b"\r\n\r\n")
@@ -267,7 +267,7 @@ def test_what_is_no_http_is_answered_in_the_form_of_all_errors(garbage):
     assert answer["error"]
 
 
-def test_where_tasks_start_eagerly_streams_are_detached_too():
+def test_detach_works_with_eager_tasks():
     taker = Taker()
 
     async def app(scope, receive, send):

@@ -85,18 +85,18 @@ def test_a_connection_without_a_request_is_closed(url):
 
 
 @pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\nHost: a\r\nX-Y: " + b"z" * 9999, b"G" * 9999])
-def test_a_head_that_comes_byte_by_byte_is_not_awaited(url, data):
+def test_trickled_request_head_times_out(url, data):
     with connected(url) as sock:
         answer = dribble(sock, data)
     assert answer.startswith((b"HTTP/1.1 408 Request Timeout\r\n", b"HTTP/1.1 400 Bad Request"))
 
 
-def test_blank_lines_are_no_head(url):
+def test_blank_lines_do_not_extend_head_timeout(url):
     with connected(url) as sock:
         assert dribble(sock, b"\r\n") == b""
 
 
-def test_the_second_head_of_a_connection_has_no_more_time_than_the_first(url):
+def test_second_request_has_same_head_timeout(url):
     with connected(url) as sock:
         for _ in range(3):
             sock.sendall(REQUEST)
@@ -107,7 +107,7 @@ def test_the_second_head_of_a_connection_has_no_more_time_than_the_first(url):
     assert json.loads(body)["code"] == "head_too_slow"
 
 
-def test_a_head_in_pieces_that_comes_in_time_is_served_and_the_connection_kept(url):
+def test_fragmented_head_within_timeout_is_served(url):
     with connected(url) as sock:
         for _ in range(2):
             for part in (REQUEST[:5], REQUEST[5:20], REQUEST[20:]):
@@ -120,7 +120,7 @@ def test_a_head_in_pieces_that_comes_in_time_is_served_and_the_connection_kept(u
         read_until(sock, b"hello")
 
 
-def test_an_answer_may_take_longer_than_a_head_also_with_another_head_begun(url):
+def test_slow_response_outlives_head_timeout(url):
     with connected(url) as sock:
         sock.sendall(b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n" + REQUEST[:10])
         time.sleep(2 * Hasty.head_seconds)
@@ -128,7 +128,7 @@ def test_an_answer_may_take_longer_than_a_head_also_with_another_head_begun(url)
         assert b"slow" in read_until(sock, b"hello")
 
 
-def test_a_head_without_end_is_refused_by_its_size(url):
+def test_oversized_head_is_rejected(url):
     with connected(url) as sock:
         sock.sendall(b"GET / HTTP/1.1\r\nX: ")
         time.sleep(0.02)
@@ -142,7 +142,7 @@ def test_a_head_without_end_is_refused_by_its_size(url):
     assert answer == b"" or answer.startswith(b"HTTP/1.1 431 ")
 
 
-def test_a_head_without_end_behind_a_request_ends_that_too(url):
+def test_oversized_pipelined_head_closes_connection(url):
     with connected(url) as sock:
         sock.sendall(b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\nGET / HTTP/1.1\r\nX: ")
         time.sleep(0.02)
@@ -150,7 +150,7 @@ def test_a_head_without_end_behind_a_request_ends_that_too(url):
             sock.sendall(b"z" * 50_000_000)
 
 
-def test_what_is_left_of_a_body_that_was_refused_is_not_awaited(url):
+def test_rest_of_rejected_body_is_not_awaited(url):
     with connected(url) as sock:
         sock.sendall(b"POST /early HTTP/1.1\r\nHost: a\r\nContent-Length: 99999\r\n\r\n")
         read_until(sock, b"no")
@@ -163,7 +163,7 @@ def test_a_client_that_has_read_a_large_response_keeps_its_connection(url):
         assert read_until(sock, b"slow").count(b"200 OK") == 2
 
 
-def test_who_does_not_read_an_answer_is_cut_and_who_reads_slowly_is_not(url):
+def test_stalled_reader_is_reset_but_slow_kept(url):
     with (
         open_stream(url.address, "/large", receive_buffer=4096) as stalled,
         open_stream(url.address, "/large", receive_buffer=65536) as slowly,

@@ -20,7 +20,7 @@ def returns(count, seconds, retry_ms, *, alone):
     retry_ms=st.integers(1, 60_000),
     alone=st.booleans(),
 )
-def test_clients_return_one_after_the_other_in_equal_steps(count, seconds, retry_ms, alone):
+def test_reconnect_delays_are_evenly_spaced(count, seconds, retry_ms, alone):
     times = returns(count, seconds, retry_ms, alone=alone)
     step = (times[-1] - times[0]) / (count - 1)
     for number, time in enumerate(times):
@@ -30,19 +30,19 @@ def test_clients_return_one_after_the_other_in_equal_steps(count, seconds, retry
 
 
 @given(seconds=st.floats(0, 300), place=st.floats(0, 1), count=st.integers(1, 100_000))
-def test_nobody_returns_to_a_node_that_still_drains_if_there_is_no_other(seconds, place, count):
+def test_single_node_reconnects_wait_for_drain(seconds, place, count):
     wait = reconnect_delay_ms(place, count, seconds=seconds, retry_ms=1000, alone=True)
     assert seconds * place + wait / 1000 >= seconds
 
 
-def test_without_a_time_to_spread_the_wait_is_the_usual_one():
+def test_no_spread_uses_default_delay():
     waits = [
         reconnect_delay_ms(p, 10, seconds=0, retry_ms=3000, alone=True) for p in (0.0, 0.5, 1.0)
     ]
     assert waits == pytest.approx([2400, 3000, 3600])
 
 
-def test_where_there_are_other_nodes_a_long_drain_keeps_nobody_away_for_long():
+def test_cluster_caps_delay_during_long_drain():
     assert reconnect_delay_ms(1.0, 1000, seconds=300, retry_ms=3000, alone=False) == pytest.approx(
         12_400
     )

@@ -21,7 +21,7 @@ from tidegate.stream.responses import accepts_event_stream, refuse, retry_after
         b"text/event-stream;q=junk",
     ],
 )
-def test_who_names_the_type_accepts_event_streams(accept):
+def test_accept_header_detects_event_source(accept):
     assert accepts_event_stream([accept])
 
 
@@ -39,7 +39,7 @@ def test_who_names_the_type_accepts_event_streams(accept):
         b'application/x; p="text/event-stream"',
     ],
 )
-def test_who_does_not_name_it_is_no_event_source(accept):
+def test_other_accept_header_is_not_event_source(accept):
     assert not accepts_event_stream([accept])
 
 
@@ -53,7 +53,7 @@ def refused(accept, **options):
     return refuse(scope, "draining", "bye", rng=lambda: 0.5, clock=lambda: 1.5, **options)
 
 
-def test_an_event_source_is_refused_by_a_stream_that_ends():
+def test_event_source_refusal_is_a_stream():
     answer = refused(b"text/event-stream")
     assert answer.status_code == 200
     assert answer.headers["content-type"] == "text/event-stream"
@@ -81,14 +81,14 @@ def test_an_event_source_is_refused_by_a_stream_that_ends():
         ("access_unavailable", 503),
     ],
 )
-def test_any_other_client_is_refused_by_a_status(kind, status):
+def test_other_clients_get_an_http_status(kind, status):
     answer = refuse(make_scope(), kind, "no", rng=lambda: 0.0)
     assert answer.status_code == status
     assert answer.headers["retry-after"] == "10"
     assert json.loads(answer.body) == {"error": "no", "code": kind}
 
 
-def test_the_plain_status_can_be_had_for_everyone():
+def test_plain_status_can_be_forced():
     assert refused(b"text/event-stream", form="status").status_code == 503
 
 

@@ -58,12 +58,12 @@ async def test_a_body_is_counted_whatever_is_declared(length):
     assert len(request.read) == 3
 
 
-async def test_a_body_that_does_not_come_is_not_waited_for():
+async def test_body_read_times_out():
     with pytest.raises(BodyTooSlow):
         await read_body(request_of(b"ab", ends=False), 4, seconds=0.01)
 
 
-async def test_a_client_that_goes_is_told_apart():
+async def test_disconnect_is_a_distinct_error():
     async def receive():
         return {"type": "http.disconnect"}
 
@@ -71,7 +71,7 @@ async def test_a_client_that_goes_is_told_apart():
         await read_body(Request(make_scope(method="POST"), receive), 4)
 
 
-async def test_a_drain_interrupts_a_body_that_is_still_coming():
+async def test_drain_interrupts_a_pending_body():
     drain = Drain()
     task = asyncio.create_task(read_body(request_of(b"ab", ends=False), 4, seconds=60, drain=drain))
     async with asyncio.timeout(20):
@@ -115,7 +115,7 @@ async def test_a_body_read_can_be_interrupted_repeatedly():
         await task
 
 
-async def test_a_body_that_was_read_is_forgotten_by_the_drain():
+async def test_finished_body_is_removed_from_drain():
     drain = Drain()
     assert await read_body(request_of(b"ab"), 4, drain=drain) == b"ab"
     assert drain.open_streams == 0
@@ -129,21 +129,21 @@ async def test_a_body_that_was_read_is_forgotten_by_the_drain():
         (BodyTooSlow(), 408, b"body_too_slow"),
     ],
 )
-def test_each_failure_has_its_answer(error, status, code):
+def test_each_failure_maps_to_a_response(error, status, code):
     answer = body_error_response(error, rng=lambda: 0.0)
     assert answer.status_code == status
     assert code in answer.body
     assert answer.headers.get("retry-after") == ("10" if status == 503 else None)
 
 
-async def test_who_may_send_a_body_is_asked_again_when_it_has_come():
+async def test_authorization_is_rechecked_after_body():
     request = request_of(b"ab")
     request.scope[RECHECK] = lambda: request.read.append("asked")
     assert await read_body(request, 4) == b"ab"
     assert request.read[-1] == "asked"
 
 
-async def test_a_body_of_one_who_may_not_any_more_is_not_read():
+async def test_unauthorized_body_is_not_read():
     def refuse():
         raise AccessDenied(403, "revoked", "gone")
 

@@ -12,11 +12,11 @@ def code(call, *args):
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\xff", b'{"n":1} x', b"[" * 100_000])
-def test_what_is_no_json_is_refused(body):
+def test_invalid_json_is_rejected(body):
     assert code(decoded, msgspec.json.Decoder(), body) == "invalid_json"
 
 
-def test_what_is_nested_so_deeply_that_it_might_not_be_encoded_is_refused():
+def test_deeply_nested_json_is_rejected():
     def nested(levels):
         value = None
         for _ in range(levels):
@@ -27,7 +27,7 @@ def test_what_is_nested_so_deeply_that_it_might_not_be_encoded_is_refused():
     assert code(check_depth, nested(100_000)) == "invalid_json"
 
 
-def test_what_is_shown_is_escaped_and_short():
+def test_echoed_input_is_escaped_and_truncated():
     assert shown("a\x1b") == "'a\\x1b'"
     assert len(shown("é" * 1000)) < 400
     assert shown("x" * 81).endswith("...")

@@ -18,7 +18,7 @@ async def test_http_errors_become_json(status, code):
     assert json.loads(answer.body)["code"] == code
 
 
-async def test_a_failure_tells_the_client_nothing_of_its_reason():
+async def test_internal_error_hides_its_cause():
     answer = await json_errors()[Exception](None, ValueError("secret"))
     assert answer.status_code == 500
     assert json.loads(answer.body)["code"] == "internal"

@@ -43,7 +43,7 @@ def received():
         signal.signal(number, handler)
 
 
-async def test_all_that_a_loop_has_to_drain_is_told_at_once(received):
+async def test_signal_starts_all_drains_together(received):
     works = [Work(), Work()]
     chain = chain_of_loop()
     for work in works:
@@ -61,7 +61,7 @@ async def test_all_that_a_loop_has_to_drain_is_told_at_once(received):
     assert chain_of_loop() is not chain
 
 
-async def test_a_second_signal_cuts_all_and_goes_through_once(received):
+async def test_second_signal_aborts_all_and_forwards_once(received):
     works = [Work(), Work()]
     chain = chain_of_loop()
     for work in works:
@@ -76,7 +76,7 @@ async def test_a_second_signal_cuts_all_and_goes_through_once(received):
         chain.remove(work)
 
 
-async def test_what_a_workers_parent_repeats_is_no_second_signal(received, monkeypatch):
+async def test_signal_repeated_by_parent_is_ignored(received, monkeypatch):
     monkeypatch.setattr(signals, "parent_process", object)
     work = Work()
     chain = chain_of_loop()
@@ -93,7 +93,7 @@ async def test_what_a_workers_parent_repeats_is_no_second_signal(received, monke
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_a_handler_that_the_loop_calls_by_itself_has_to_wait_as_well(received, new_loop):
+def test_loop_signal_handler_waits_for_drain(received, new_loop):
     """As some servers do it: the loop runs once for the lifespan's start, and then to serve."""
     loop = new_loop()
     heard = []
@@ -127,7 +127,7 @@ def test_a_handler_that_the_loop_calls_by_itself_has_to_wait_as_well(received, n
         loop.close()
 
 
-async def test_a_loops_handler_that_was_not_kept_from_a_signal_hears_it_once(received):
+async def test_undeferred_loop_handler_runs_once(received):
     heard = []
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, heard.append, 1)

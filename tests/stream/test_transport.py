@@ -2,7 +2,7 @@ from tests.stream.driver import make_scope
 from tidegate.stream.transport import transport_of
 
 
-def test_the_extension_is_found_or_none():
+def test_transport_extension_lookup():
     offered = {"reset": None, "buffered": None, "flush": None, "hold": None}
     assert transport_of(make_scope()) is None
     assert transport_of(make_scope(extensions=None)) is None

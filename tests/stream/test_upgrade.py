@@ -59,7 +59,7 @@ SMUGGLED = post("/smuggled", b"{}")
     ),
     st.lists(st.integers(0, 2000), max_size=6),
 )
-def test_an_offer_changes_nothing_however_the_bytes_are_cut(requests, places):
+def test_upgrade_offer_is_ignored_at_any_split(requests, places):
     data = b"".join(
         post(f"/{number}", body, *(OFFER if offers else ()), chunked=chunked)
         for number, (body, offers, chunked) in enumerate(requests)
@@ -74,19 +74,19 @@ def test_an_offer_changes_nothing_however_the_bytes_are_cut(requests, places):
     ]
 
 
-def test_a_request_without_a_body_is_whole_behind_its_head():
+def test_bodyless_request_completes_after_head():
     log = Log()
     log.parser.feed_data(b"GET /a HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n")
     assert log.requests == [[b"/a", 1, b"", True]]
 
 
-def test_an_offer_that_is_taken_is_told():
+def test_accepted_upgrade_is_reported():
     log = Log(takes_offer=True)
     with pytest.raises(httptools.HttpParserUpgrade):
         log.parser.feed_data(b"GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
 
 
-def test_a_mistake_behind_an_offer_is_one():
+def test_parse_error_after_upgrade_offer_raises():
     log = Log()
     with pytest.raises(httptools.HttpParserError):
         log.parser.feed_data(post("/", b"{}", *OFFER) + b"\x01\x02\r\n")

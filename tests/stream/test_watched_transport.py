@@ -55,7 +55,7 @@ def cut(data, places):
         (b"", False, False),
     ],
 )
-def test_a_head_tells_whether_another_can_write_the_body(head, suitable, chunked):
+def test_head_determines_whether_body_is_detachable(head, suitable, chunked):
     watch = HeadWatch(identity=False)
     assert watch.suitable is None
     assert watch.passed(head) == head
@@ -83,7 +83,7 @@ def test_a_body_without_chunks_is_left_alone(field):
 
 
 @given(st.binary(max_size=200))
-def test_no_head_is_so_odd_that_it_raises_or_is_changed(data):
+def test_arbitrary_head_passes_unchanged(data):
     watch = HeadWatch(identity=False)
     assert watch.passed(data) == data
 
@@ -96,7 +96,7 @@ def test_no_head_is_so_odd_that_it_raises_or_is_changed(data):
     st.lists(st.integers(0, 1000), max_size=8),
     st.booleans(),
 )
-def test_chunks_come_off_however_they_are_cut(chunks, places, ended):
+def test_dechunking_works_at_any_split(chunks, places, ended):
     encoded = b"".join(b"%x\r\n%b\r\n" % (len(chunk), chunk) for chunk in chunks)
     if ended:
         encoded += b"0\r\n\r\n"
@@ -107,11 +107,11 @@ def test_chunks_come_off_however_they_are_cut(chunks, places, ended):
         assert unchunker.feed(b"trailer: x\r\n\r\n") == b""
 
 
-def test_a_chunks_extension_is_no_body():
+def test_chunk_extension_is_dropped():
     assert Unchunker().feed(b"3;x=y\r\nabc\r\n") == b"abc"
 
 
-def test_a_size_that_is_none_is_refused():
+def test_invalid_chunk_size_is_rejected():
     with pytest.raises(ValueError, match="invalid literal"):
         Unchunker().feed(b"no\r\n")
 
@@ -138,7 +138,7 @@ CALLS = [
 
 
 @pytest.mark.parametrize("call", CALLS, ids=lambda call: call[0])
-def test_every_call_reaches_the_loops_transport(call):
+def test_calls_reach_the_wrapped_transport(call):
     name, *args = call
     inner = Recorder()
     answer = getattr(WatchedTransport(inner), name)(*args)
@@ -146,7 +146,7 @@ def test_every_call_reaches_the_loops_transport(call):
     assert answer == (name if name.startswith(("get", "is", "can")) else None)
 
 
-def test_no_method_of_a_transport_is_forgotten():
+def test_every_transport_method_is_wrapped():
     public = {name for name in dir(asyncio.Transport) if not name.startswith("_")}
     assert {call[0] for call in CALLS} == public - {"writelines"}
 
@@ -157,7 +157,7 @@ def test_lines_are_written_as_one_piece():
     assert inner.calls == [("write", b"ab")]
 
 
-def test_without_chunks_every_piece_is_changed():
+def test_identity_mode_dechunks_every_write():
     inner = Recorder()
     transport = WatchedTransport(inner)
     transport.watch(HeadWatch(identity=True))
@@ -166,7 +166,7 @@ def test_without_chunks_every_piece_is_changed():
     assert b"".join(data for _, data in inner.calls) == HEAD + b"\r\nabc"
 
 
-def test_let_go_it_is_a_closed_transport_that_never_complains():
+def test_released_transport_acts_closed():
     inner = Recorder()
     transport = WatchedTransport(inner)
     gone = asyncio.Protocol()

@@ -5,7 +5,7 @@ from tests.stream.engine.pairs import clients_of, feed_of, filled
 from tidegate.stream.engine import Engine
 
 
-async def test_one_that_fails_when_it_is_due_leaves_the_others_their_heartbeats(caplog):
+async def test_timer_failure_spares_other_heartbeats(caplog):
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
         clients = [add(feed_of(filled()), heartbeat=0.1) for _ in range(40)]
@@ -17,7 +17,7 @@ async def test_one_that_fails_when_it_is_due_leaves_the_others_their_heartbeats(
         assert caplog.text.count("a stream failed") == 1
 
 
-async def test_one_that_fails_at_the_end_of_all_leaves_the_others_theirs(caplog):
+async def test_failing_end_callback_spares_other_streams(caplog):
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
         channel = filled()

@@ -28,7 +28,7 @@ async def stall(channel, client):
         await asyncio.sleep(0.001)
 
 
-async def test_what_comes_first_then_replay_then_live(add):
+async def test_preamble_precedes_replay_and_live_events(add):
     channel = filled()
     channel.publish("n")
     client = add(feed_of(channel, last_event_id=0), first=[retry_bytes(7)])
@@ -39,7 +39,7 @@ async def test_what_comes_first_then_replay_then_live(add):
 
 
 @pytest.mark.parametrize("chunked", [True, False])
-async def test_a_clean_end_has_the_last_chunk_if_the_body_is_chunked(add, chunked):
+async def test_clean_end_sends_last_chunk_if_chunked(add, chunked):
     channel = filled()
     client = add(feed_of(channel), chunked=chunked)
     channel.publish("n")
@@ -50,7 +50,7 @@ async def test_a_clean_end_has_the_last_chunk_if_the_body_is_chunked(add, chunke
     assert not client.reset
 
 
-async def test_a_cut_has_no_last_chunk_and_is_a_reset(add):
+async def test_disconnect_resets_without_last_chunk(add):
     channel = filled()
     client = add(feed_of(channel))
     channel.publish("n")
@@ -74,7 +74,7 @@ async def test_a_client_that_closes_or_half_closes_is_released(add, leave):
     assert client.record.fd == -1
 
 
-async def test_what_a_client_sends_is_thrown_away_and_too_much_of_it_is_the_end(add):
+async def test_client_input_is_discarded_up_to_limit(add):
     channel = filled()
     client = add(feed_of(channel))
     for _ in range(64):
@@ -87,12 +87,12 @@ async def test_what_a_client_sends_is_thrown_away_and_too_much_of_it_is_the_end(
     await eventually(lambda: client.record.fd == -1)
 
 
-async def test_silence_is_broken_by_heartbeats(add):
+async def test_idle_stream_sends_heartbeats(add):
     client = add(feed_of(filled()), heartbeat=0.1)
     await client.until(lambda c: c.body.count(b": hb\n\n") >= 3)
 
 
-async def test_a_full_socket_costs_no_event_when_it_is_read_in_time(add):
+async def test_temporarily_full_socket_loses_no_events(add):
     channel = filled(max_queued=1000, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096)
     await stall(channel, client)
@@ -103,7 +103,7 @@ async def test_a_full_socket_costs_no_event_when_it_is_read_in_time(add):
     await eventually(lambda: client.record.blocked is None)
 
 
-async def test_a_reader_that_wakes_up_sees_the_eviction_and_no_last_chunk(add):
+async def test_recovering_reader_sees_eviction_without_last_chunk(add):
     channel = filled(max_queued=8)
     client = add(feed_of(channel), buffer=4096)
     await stall(channel, client)
@@ -141,7 +141,7 @@ async def test_a_write_that_is_blocked_too_long_evicts(add):
     assert client.events[-1].data.count("write_timeout") == 1
 
 
-async def test_a_farewell_is_the_last_frame_of_a_clean_end(add):
+async def test_graceful_close_sends_closing_frame_last(add):
     channel = filled()
     client = add(feed_of(channel))
     channel.publish("n")
@@ -152,7 +152,7 @@ async def test_a_farewell_is_the_last_frame_of_a_clean_end(add):
     assert channel.statistics().subscribers == 0
 
 
-async def test_a_farewell_to_a_blocked_client_is_a_cut(add):
+async def test_graceful_close_aborts_a_blocked_client(add):
     channel = filled(max_queued=1000, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096)
     await stall(channel, client)
@@ -162,7 +162,7 @@ async def test_a_farewell_to_a_blocked_client_is_a_cut(add):
     assert client.reset
 
 
-async def test_an_old_stream_ends_in_good_order_before_its_first_heartbeat(add):
+async def test_max_age_closes_gracefully_before_first_heartbeat(add):
     channel = filled()
     client = add(feed_of(channel), max_age=0.2, retry_ms=5, heartbeat=3600.0)
     channel.publish("n")
@@ -172,7 +172,7 @@ async def test_an_old_stream_ends_in_good_order_before_its_first_heartbeat(add):
     assert client.raw.endswith(b"0\r\n\r\n")
 
 
-async def test_the_end_is_told_once(add):
+async def test_end_callback_runs_once(add):
     channel = filled()
     ends = []
     client = add(feed_of(channel), on_end=lambda: ends.append(1))
@@ -183,7 +183,7 @@ async def test_the_end_is_told_once(add):
     assert ends == [1]
 
 
-async def test_nothing_goes_into_a_frame_that_is_half_written(add):
+async def test_heartbeat_never_splits_a_frame(add):
     channel = filled(max_queued=1000, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096, heartbeat=0.01)
     await stall(channel, client)
@@ -229,7 +229,7 @@ async def test_the_backlog_counts_events_and_not_writes(add, others):
     assert client.record.feed.evicted
 
 
-async def test_where_the_eviction_frame_does_not_fit_the_reset_comes_at_once(add):
+async def test_unwritable_eviction_frame_resets_immediately(add):
     channel = filled(max_queued=8, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096)
     # More than any socket takes at the end.
@@ -242,7 +242,7 @@ async def test_where_the_eviction_frame_does_not_fit_the_reset_comes_at_once(add
     assert client.reset
 
 
-async def test_an_eviction_that_finds_room_ends_in_good_order(add):
+async def test_writable_eviction_closes_gracefully(add):
     channel = filled(max_queued=8)
     client = add(feed_of(channel))
     for _ in range(12):
@@ -254,7 +254,7 @@ async def test_an_eviction_that_finds_room_ends_in_good_order(add):
 
 
 @pytest.mark.parametrize("size", [40_000, 3_000_000])
-async def test_who_is_evicted_before_a_write_that_blocks_has_the_last_word_or_a_reset(add, size):
+async def test_blocked_eviction_sends_frame_or_resets(add, size):
     """At once: by the clock of its engine, which stands still."""
     channel = filled(max_queued=64, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096)
@@ -276,7 +276,7 @@ async def test_who_is_evicted_before_a_write_that_blocks_has_the_last_word_or_a_
         assert client.read().reset
 
 
-async def test_who_does_not_read_his_last_word_is_reset_within_five_seconds(add):
+async def test_unread_eviction_resets_within_five_seconds(add):
     channel = filled(max_queued=8)
     client = add(feed_of(channel), buffer=4096)
     engine = client.record.engine
@@ -294,7 +294,7 @@ async def test_who_does_not_read_his_last_word_is_reset_within_five_seconds(add)
     assert client.read().reset
 
 
-async def test_a_client_that_reads_slowly_has_all_of_a_stream_that_has_ended(add, monkeypatch):
+async def test_slow_reader_receives_ended_stream_completely(add, monkeypatch):
     monkeypatch.setattr("tidegate.stream.engine.connection._LINGER_SECONDS", 0.05)
     channel = filled(max_queued=1000, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096, write_timeout=5.0)
@@ -314,7 +314,7 @@ async def test_a_client_that_reads_slowly_has_all_of_a_stream_that_has_ended(add
     assert client.raw.endswith(b"0\r\n\r\n")
 
 
-async def test_a_stream_has_its_place_until_its_end_is_written_and_its_socket_counts_until_read(
+async def test_slot_is_released_before_socket_is_drained(
     add,
 ):
     """Its client comes back as soon as he has the end: he is not to find his own place taken."""
@@ -341,7 +341,7 @@ async def test_a_stream_has_its_place_until_its_end_is_written_and_its_socket_co
     assert told == ["began", "ended"]
 
 
-async def test_a_client_that_leaves_the_end_unread_is_cut_after_the_write_timeout(add, monkeypatch):
+async def test_unread_end_resets_after_write_timeout(add, monkeypatch):
     monkeypatch.setattr("tidegate.stream.engine.connection._LINGER_SECONDS", 0.05)
     channel = filled(max_queued=1000, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096, write_timeout=0.3)
@@ -352,7 +352,7 @@ async def test_a_client_that_leaves_the_end_unread_is_cut_after_the_write_timeou
 
 
 @pytest.mark.slow
-async def test_a_write_that_goes_on_slowly_is_not_blocked(add):
+async def test_slow_progress_avoids_write_timeout(add):
     channel = filled(max_queued=1000, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096, write_timeout=0.4)
     channel.publish("n", "x" * 600_000)
@@ -367,7 +367,7 @@ async def test_a_write_that_goes_on_slowly_is_not_blocked(add):
 
 
 @pytest.mark.slow
-async def test_a_peer_that_vanished_is_reaped_and_one_that_pauses_is_not(add):
+async def test_dead_peer_is_reaped_but_paused_kept(add):
     channel = filled()
     pauses = add(feed_of(channel), heartbeat=0.2, write_timeout=0.5)
     vanishes = add(feed_of(channel), heartbeat=0.2, write_timeout=0.5)
@@ -378,7 +378,7 @@ async def test_a_peer_that_vanished_is_reaped_and_one_that_pauses_is_not(add):
     assert pauses.record.fd >= 0
 
 
-async def test_a_heartbeat_that_blocks_behind_the_end_of_all_does_not_keep_the_stream(add):
+async def test_blocked_heartbeat_after_end_releases_stream(add):
     channel = filled()
     client = add(feed_of(channel), buffer=4096, write_timeout=0.1)
     # As between the end of a group and that of its records, which takes several turns.
@@ -387,7 +387,7 @@ async def test_a_heartbeat_that_blocks_behind_the_end_of_all_does_not_keep_the_s
     await eventually(lambda: client.record.fd == -1)
 
 
-async def test_a_client_whose_credentials_end_is_told_so_and_misses_nothing(add):
+async def test_token_expiry_closes_stream_without_loss(add):
     channel = filled()
     clients = [
         add(feed_of(channel), max_age=0.2, with_token=True, retry_ms=5, heartbeat=3600.0)
@@ -403,7 +403,7 @@ async def test_a_client_whose_credentials_end_is_told_so_and_misses_nothing(add)
         assert not client.reset
 
 
-async def test_so_is_one_that_does_not_keep_up_and_its_cursor_tells_from_where(add):
+async def test_token_expiry_closes_lagging_stream_gracefully(add):
     channel = filled(max_queued=1000, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096, max_age=0.5, with_token=True)
     await stall(channel, client)
@@ -449,7 +449,7 @@ async def read_slowly(client):
         await asyncio.sleep(0.02)
 
 
-async def test_who_is_behind_when_the_server_stops_has_time_for_his_farewell(add):
+async def test_lagging_client_gets_closing_frame_during_drain(add):
     client = await behind(add, filled(), Draining())
     client.record.close_gracefully(b"event: bye\ndata: 1\n\n", 0.05)
     await read_slowly(client)
@@ -457,7 +457,7 @@ async def test_who_is_behind_when_the_server_stops_has_time_for_his_farewell(add
     assert client.types[-1] == "bye"
 
 
-async def test_who_is_sent_away_by_hand_has_not(add):
+async def test_manual_close_resets_a_lagging_client(add):
     client = await behind(add, filled())
     client.record.close_gracefully(b"event: bye\ndata: 1\n\n", 0.05)
     await eventually(lambda: client.record.fd == -1)
@@ -465,7 +465,7 @@ async def test_who_is_sent_away_by_hand_has_not(add):
     assert client.reset
 
 
-async def test_a_farewell_is_read_also_when_the_loop_has_ended():
+async def test_closing_frame_survives_engine_close():
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
         client = await behind(add, filled())
@@ -476,7 +476,7 @@ async def test_a_farewell_is_read_also_when_the_loop_has_ended():
         assert client.types[-1] == "bye"
 
 
-async def test_whatever_fails_at_its_end_a_stream_leaves_no_descriptor(add, caplog):
+async def test_failing_cleanup_still_closes_descriptor(add, caplog):
     channel = filled()
     client = add(feed_of(channel))
     fd, feed = client.record.fd, client.record.feed

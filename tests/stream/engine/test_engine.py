@@ -39,7 +39,7 @@ class BreaksLater(ChannelFeed):
         return super().frames()
 
 
-async def test_a_stream_that_fails_ends_alone(caplog):
+async def test_stream_failure_is_isolated(caplog):
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
         channel = filled()
@@ -52,7 +52,7 @@ async def test_a_stream_that_fails_ends_alone(caplog):
         assert "a stream failed" in caplog.text
 
 
-async def test_if_what_many_share_fails_all_are_cut_and_none_has_a_silent_gap(caplog):
+async def test_shared_feed_failure_resets_all_members(caplog):
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
         channel = filled()
@@ -66,7 +66,7 @@ async def test_if_what_many_share_fails_all_are_cut_and_none_has_a_silent_gap(ca
             assert client.reset
 
 
-def test_what_a_loop_leaves_open_is_cut_when_it_ends():
+def test_loop_shutdown_resets_open_streams():
     channel = filled()
     kept = []
 
@@ -84,7 +84,7 @@ def test_what_a_loop_leaves_open_is_cut_when_it_ends():
     adding.__exit__(None, None, None)
 
 
-async def test_the_queue_is_worked_off_in_slices_between_which_the_loop_runs():
+async def test_queue_processing_yields_to_the_loop():
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
         channel = filled()
@@ -103,7 +103,7 @@ async def test_the_queue_is_worked_off_in_slices_between_which_the_loop_runs():
             await client.until(lambda c: c.ids == [1])
 
 
-async def test_what_a_route_wants_done_after_its_stream_is_done_and_its_failure_logged(caplog):
+async def test_background_work_runs_and_logs_failure(caplog):
     engine = Engine(asyncio.get_running_loop())
     done = []
 
@@ -116,7 +116,7 @@ async def test_what_a_route_wants_done_after_its_stream_is_done_and_its_failure_
     assert done == [1]
 
 
-async def test_it_is_not_done_within_a_sweep_where_tasks_start_eagerly():
+async def test_background_work_is_deferred_with_eager_tasks():
     loop = asyncio.get_running_loop()
     engine, done = Engine(loop), asyncio.Event()
 
@@ -132,7 +132,7 @@ async def test_it_is_not_done_within_a_sweep_where_tasks_start_eagerly():
         loop.set_task_factory(None)
 
 
-async def test_what_is_done_afterwards_stands_among_the_tasks_that_its_server_waits_for():
+async def test_background_work_joins_the_server_tasks():
     engine = Engine(asyncio.get_running_loop())
     proceed = asyncio.Event()
     tasks = set()
@@ -143,7 +143,7 @@ async def test_what_is_done_afterwards_stands_among_the_tasks_that_its_server_wa
     assert not tasks
 
 
-def test_a_loop_that_has_ended_is_forgotten():
+def test_closed_loop_is_garbage_collected():
     kept = []
 
     async def stream():
@@ -170,7 +170,7 @@ def objects(*kinds):
 
 
 @pytest.mark.parametrize("shared", [True, False], ids=["one channel for all", "one for each"])
-async def test_an_idle_stream_is_a_descriptor_and_a_record_without_task_queue_or_timer(shared):
+async def test_idle_stream_has_no_task_or_timer(shared):
     engine = Engine(asyncio.get_running_loop())
     options = {"max_age": 900.0, "with_token": True}
     with clients_of(engine) as add:

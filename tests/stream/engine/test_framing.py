@@ -6,14 +6,14 @@ from tidegate.stream.engine.framing import framed, framed_each, unsent_from
 
 
 @given(st.lists(st.integers(1, 50), min_size=1), st.data())
-def test_what_is_unsent_is_whole_pieces_and_the_rest_of_one(sizes, data):
+def test_unsent_from_splits_at_the_partial_piece(sizes, data):
     sent = data.draw(st.integers(0, sum(sizes) - 1))
     first, missing = unsent_from(sizes, sent)
     assert sum(sizes[:first]) - missing == sent
     assert 0 <= missing < (sizes[first - 1] if first else 1)
 
 
-def test_all_sent_is_no_question():
+def test_unsent_from_raises_when_all_sent():
     with pytest.raises(ValueError, match="3 bytes cover all"):
         unsent_from([1, 2], 3)
 

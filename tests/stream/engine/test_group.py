@@ -27,7 +27,7 @@ async def grouped(engine, count):
     await eventually(lambda: engine.statistics().grouped == count)
 
 
-async def test_streams_that_want_the_same_are_written_to_together(engine, add):
+async def test_identical_streams_share_a_sweep(engine, add):
     channel = filled()
     clients = [add(feed_of(channel)) for _ in range(20)]
     await grouped(engine, 20)
@@ -86,7 +86,7 @@ async def test_limits_count_every_stream_of_a_group(engine, add):
     assert engine.statistics().groups == 0
 
 
-async def test_one_that_is_blocked_leaves_and_comes_back_and_misses_nothing(engine, add):
+async def test_blocked_member_rejoins_without_loss(engine, add):
     channel = filled(max_queued=500, max_queued_bytes=10**9)
     others = [add(feed_of(channel)) for _ in range(3)]
     slow = add(feed_of(channel), buffer=4096)
@@ -109,7 +109,7 @@ async def test_one_that_is_blocked_leaves_and_comes_back_and_misses_nothing(engi
     await slow.until(lambda c: c.ids[-1] == last + 1)
 
 
-async def test_a_slow_one_is_warned_and_cut_and_the_others_see_no_gap(engine, add):
+async def test_slow_member_is_evicted_without_affecting_others(engine, add):
     channel = filled(max_queued=16)
     others = [add(feed_of(channel)) for _ in range(3)]
     slow = add(feed_of(channel), buffer=4096)
@@ -140,7 +140,7 @@ async def test_a_channel_that_closes_ends_all_with_the_last_chunk(engine, add):
     assert engine.statistics().groups == 0
 
 
-async def test_a_farewell_in_a_group_says_all_that_waits_first(engine, add):
+async def test_graceful_close_flushes_group_events_first(engine, add):
     channel = filled()
     clients = [add(feed_of(channel)) for _ in range(3)]
     await grouped(engine, 3)
@@ -163,7 +163,7 @@ async def test_heartbeats_reach_all_of_a_group(engine, add):
         await client.until(lambda c: c.ids == [1])
 
 
-async def test_different_forms_of_the_body_are_different_groups(engine, add):
+async def test_chunked_and_identity_streams_group_separately(engine, add):
     channel = filled()
     clients = [add(feed_of(channel), chunked=bool(n % 2)) for n in range(6)]
     await grouped(engine, 6)
@@ -178,7 +178,7 @@ async def test_different_forms_of_the_body_are_different_groups(engine, add):
     ("seed", "steps"),
     [(0, 800), *(pytest.param(n, 2500, marks=pytest.mark.long) for n in range(4))],
 )
-async def test_streams_that_come_and_go_during_sweeps_get_each_event_once(engine, add, seed, steps):
+async def test_churn_during_sweeps_delivers_exactly_once(engine, add, seed, steps):
     rng = random.Random(seed)
     channel = filled(max_queued=10_000)
     clients, gone = [], []
@@ -204,7 +204,7 @@ async def test_streams_that_come_and_go_during_sweeps_get_each_event_once(engine
         assert ids == list(range(start + 1, start + 1 + len(ids)))
 
 
-async def test_events_that_come_during_a_sweep_go_out_together_in_the_next_one(engine, add):
+async def test_events_during_sweep_batch_into_next(engine, add):
     looks = itertools.count()
     # Each look at the clock is a millisecond later: a slice is over after a few strides.
     engine.now = lambda: next(looks) / 1000
@@ -225,7 +225,7 @@ async def test_events_that_come_during_a_sweep_go_out_together_in_the_next_one(e
     assert engine.statistics().sweeps == 2
 
 
-async def test_after_a_sweep_that_took_long_it_rests_so_that_the_next_events_go_out_together(
+async def test_long_sweep_pauses_to_batch_events(
     monkeypatch,
 ):
     monkeypatch.setattr(group, "_REST", 1.0)
@@ -247,7 +247,7 @@ async def test_after_a_sweep_that_took_long_it_rests_so_that_the_next_events_go_
         assert engine.statistics().sweeps == 2
 
 
-async def test_clients_that_go_while_their_channel_ends_are_no_trouble(engine, add, caplog):
+async def test_disconnects_during_channel_close_log_nothing(engine, add, caplog):
     channel = filled()
     clients = [add(feed_of(channel)) for _ in range(40)]
     await grouped(engine, 40)
@@ -263,7 +263,7 @@ async def test_clients_that_go_while_their_channel_ends_are_no_trouble(engine, a
 
 
 @pytest.mark.slow
-async def test_who_came_and_went_on_a_quiet_channel_leaves_nothing(engine, add):
+async def test_churn_on_quiet_channel_bounds_records(engine, add):
     channel = filled()
     clients = [add(feed_of(channel)) for _ in range(2)]
     await grouped(engine, 2)
@@ -279,7 +279,7 @@ async def test_who_came_and_went_on_a_quiet_channel_leaves_nothing(engine, add):
 
 
 @pytest.mark.slow
-async def test_who_goes_while_he_waits_for_his_group_is_forgotten(engine, add):
+async def test_disconnected_candidate_is_removed(engine, add):
     channel = filled()
     clients = [add(feed_of(channel)) for _ in range(2)]
     await grouped(engine, 2)
@@ -300,7 +300,7 @@ async def test_who_goes_while_he_waits_for_his_group_is_forgotten(engine, add):
     await grouped(engine, 4)
 
 
-async def test_a_socket_that_is_full_from_the_start_gets_all_of_its_head(engine, add):
+async def test_initially_full_socket_receives_whole_head(engine, add):
     channel = filled()
     others = [add(feed_of(channel)) for _ in range(2)]
     await grouped(engine, 2)
@@ -356,7 +356,7 @@ async def test_no_slice_of_a_sweep_is_longer_than_two_milliseconds(
     await asyncio.gather(*(client.until(lambda c: c.ids == [1]) for client in clients))
 
 
-async def test_a_diagnostic_may_cut_the_slow_stream_that_it_is_about(engine, add):
+async def test_diagnostic_callback_can_disconnect_slow_stream(engine, add):
     slow = []
 
     def disconnect(kind, data):

@@ -27,7 +27,7 @@ class Waits:
         ([61], [61]),
     ],
 )
-def test_those_for_whom_most_waits_go_and_no_others(sizes, cut):
+def test_largest_backlogs_are_selected(sizes, cut):
     assert [one.waiting_bytes for one in largest(map(Waits, sizes), 60)] == cut
 
 
@@ -40,7 +40,7 @@ async def stalled(add, channel, **options):
     return client
 
 
-async def test_over_the_bound_the_largest_is_told_and_cut(caplog):
+async def test_node_overflow_evicts_the_largest_backlog(caplog):
     caplog.set_level(logging.WARNING, "tidegate.stream")
     engine = Engine(asyncio.get_running_loop())
     assert engine.pressure.max_backlog_bytes == MAX_BACKLOG_BYTES
@@ -67,7 +67,7 @@ async def test_over_the_bound_the_largest_is_told_and_cut(caplog):
     assert len(said) == 1
 
 
-async def test_a_stream_that_is_written_by_a_task_counts_too():
+async def test_asgi_streams_count_toward_the_limit():
     engine = Engine(asyncio.get_running_loop())
     engine.pressure.max_backlog_bytes = 100_000
     channel = filled()
@@ -85,7 +85,7 @@ async def test_a_stream_that_is_written_by_a_task_counts_too():
     shared.abort()
 
 
-async def test_nobody_is_looked_at_when_nothing_waits():
+async def test_no_pressure_timer_without_backlog():
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
         channel = filled()

@@ -54,7 +54,7 @@ class Reader:
         await eventually(lambda: self.read().ids[-1:] == [last])
 
 
-async def test_readers_that_want_the_same_read_one_subscription(engine):
+async def test_identical_readers_share_one_subscription(engine):
     channel = filled()
     readers = [Reader(engine, channel).read() for _ in range(20)]
     assert all(reader.grouped for reader in readers)
@@ -68,9 +68,7 @@ async def test_readers_that_want_the_same_read_one_subscription(engine):
     assert readers[0].ids == [1, 2, 3]
 
 
-async def test_one_that_does_not_wait_keeps_a_backlog_of_its_own_and_comes_back(
-    engine, monkeypatch
-):
+async def test_busy_reader_leaves_and_rejoins_group(engine, monkeypatch):
     monkeypatch.setattr(shared_feed, "_ALONE_SECONDS", 0.0)
     channel = filled(max_queued=5)
     slow, *others = [Reader(engine, channel).read() for _ in range(3)]
@@ -87,7 +85,7 @@ async def test_one_that_does_not_wait_keeps_a_backlog_of_its_own_and_comes_back(
     assert channel.statistics().subscribers == 3
 
 
-async def test_one_that_was_too_slow_reads_by_itself_for_a_while(engine):
+async def test_slow_reader_rejoins_only_after_delay(engine):
     channel = filled()
     slow, other = [Reader(engine, channel).read() for _ in range(2)]
     slow.feed.disarm()
@@ -98,7 +96,7 @@ async def test_one_that_was_too_slow_reads_by_itself_for_a_while(engine):
     assert not slow.grouped
 
 
-async def test_one_that_stands_still_is_warned_and_evicted_at_its_own_caps(engine):
+async def test_stalled_reader_is_warned_and_evicted(engine):
     channel = filled(max_queued=16)
     slow, other = [Reader(engine, channel).read() for _ in range(2)]
     slow.feed.disarm()
@@ -116,7 +114,7 @@ async def test_one_that_stands_still_is_warned_and_evicted_at_its_own_caps(engin
     assert other.ids == list(range(1, 30))
 
 
-async def test_the_end_of_the_channel_is_the_end_of_all_behind_the_last_event(engine):
+async def test_channel_close_ends_readers_after_last_event(engine):
     channel = filled()
     readers = [Reader(engine, channel).read() for _ in range(5)]
     channel.publish("n")
@@ -126,7 +124,7 @@ async def test_the_end_of_the_channel_is_the_end_of_all_behind_the_last_event(en
         assert reader.ids == [1]
 
 
-async def test_the_rest_of_one_is_all_that_waits_for_it_and_the_others_go_on(engine):
+async def test_rest_returns_one_readers_pending_events(engine):
     channel = filled()
     leaving, other = [Reader(engine, channel).read() for _ in range(2)]
     channel.publish("n")
@@ -142,7 +140,7 @@ async def test_the_rest_of_one_is_all_that_waits_for_it_and_the_others_go_on(eng
 
 
 @pytest.mark.parametrize("act", ["evict", "abort"])
-async def test_who_is_ended_leaves_the_group_as_it_is(engine, act):
+async def test_ending_one_reader_keeps_the_group(engine, act):
     channel = filled()
     first, other = [Reader(engine, channel).read() for _ in range(2)]
     if act == "evict":
@@ -162,9 +160,7 @@ async def test_who_is_ended_leaves_the_group_as_it_is(engine, act):
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 4))]
 )
-async def test_readers_that_come_go_and_pause_at_random_get_each_event_once(
-    engine, seed, monkeypatch
-):
+async def test_random_reader_churn_delivers_exactly_once(engine, seed, monkeypatch):
     monkeypatch.setattr(shared_feed, "_ALONE_SECONDS", 0.0)
     rng = random.Random(seed)
     channel = filled(max_queued=10_000)
@@ -198,7 +194,7 @@ async def test_readers_that_come_go_and_pause_at_random_get_each_event_once(
         assert reader.ids == list(range(reader.start + 1, end + 1))
 
 
-async def test_responses_through_asgi_share_what_they_write():
+async def test_asgi_responses_share_a_feed():
     channel = filled()
     exchanges = [Exchange() for _ in range(5)]
     tasks = [one.start(EventStream(channel, one.request)) for one in exchanges]
@@ -216,7 +212,7 @@ async def test_responses_through_asgi_share_what_they_write():
     assert engine_of_loop().statistics().streams == 0
 
 
-async def test_who_is_evicted_by_what_his_group_had_for_him_is_told(engine):
+async def test_eviction_on_leaving_group_wakes_reader(engine):
     channel = filled(max_queued=2)
     readers = [Reader(engine, channel).read() for _ in range(3)]
     assert all(reader.grouped for reader in readers)

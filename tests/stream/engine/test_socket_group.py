@@ -33,7 +33,7 @@ async def test_every_stream_costs_one_write(engine):
         assert engine.statistics().writes == 70
 
 
-async def test_a_connection_that_was_reset_does_not_keep_the_sweep_from_the_others(engine):
+async def test_reset_connection_does_not_stop_the_sweep(engine):
     channel = filled()
     with clients_of(engine) as add:
         clients = [add(feed_of(channel)) for _ in range(9)]
@@ -49,7 +49,7 @@ async def test_a_connection_that_was_reset_does_not_keep_the_sweep_from_the_othe
         await eventually(lambda: engine.statistics().streams == 8)
 
 
-async def test_a_heartbeat_into_a_full_socket_gives_the_stream_a_feed_of_its_own(engine):
+async def test_blocked_heartbeat_ungroups_the_stream(engine):
     channel = filled(max_queued=10_000, max_queued_bytes=10**9)
     with clients_of(engine) as add:
         others = [add(feed_of(channel)) for _ in range(2)]
@@ -64,7 +64,7 @@ async def test_a_heartbeat_into_a_full_socket_gives_the_stream_a_feed_of_its_own
             await client.until(lambda c: c.ids == [1])
 
 
-async def test_what_the_end_of_one_stream_does_to_another_loses_it_no_event(engine):
+async def test_close_from_end_callback_loses_no_event(engine):
     channel = filled()
     with clients_of(engine) as add:
         others = []
@@ -81,7 +81,7 @@ async def test_what_the_end_of_one_stream_does_to_another_loses_it_no_event(engi
         await others[2].until(lambda c: c.types == ["n", "bye"])
 
 
-async def test_a_descriptor_that_somebody_else_has_closed_ends_its_own_stream_alone(engine, caplog):
+async def test_externally_closed_descriptor_ends_only_its_stream(engine, caplog):
     channel = filled()
     with clients_of(engine) as add:
         clients = [add(feed_of(channel)) for _ in range(5)]
@@ -103,7 +103,7 @@ async def test_a_descriptor_that_somebody_else_has_closed_ends_its_own_stream_al
         assert engine.statistics().streams == 3
 
 
-async def test_a_failure_of_who_is_told_of_an_end_is_that_of_no_other_stream(engine, caplog):
+async def test_failing_end_callback_is_isolated(engine, caplog):
     channel = filled()
     with clients_of(engine) as add:
         first = add(feed_of(channel), on_end=lambda: 1 / 0)

@@ -7,7 +7,7 @@ times = st.floats(0, 1000, allow_nan=False)
 
 
 @given(st.lists(times), st.lists(times))
-def test_everything_comes_once_never_early_and_a_grain_late_at_most(dues, looks):
+def test_timers_fire_once_within_one_grain(dues, looks):
     wheel = Wheel()
     for number, due in enumerate(dues):
         wheel.add(number, due)
@@ -24,7 +24,7 @@ def test_everything_comes_once_never_early_and_a_grain_late_at_most(dues, looks)
     assert wheel.next_due is None
 
 
-def test_what_is_due_comes_in_the_order_of_its_time():
+def test_timers_fire_in_due_order():
     wheel = Wheel()
     for due in (3.0, 1.0, 2.0):
         wheel.add(due, due)

@@ -50,31 +50,31 @@ def fill(ours, data):
             data = data[: len(data) // 2]
 
 
-def test_all_between_two_places_get_it(write_each, pairs):
+def test_writes_to_every_descriptor_in_range(write_each, pairs):
     assert write_each(fds_of(pairs), 1, 4, b"abc") == (4, 3, 3)
     assert read(pairs) == [b"", b"abc", b"abc", b"abc", b""]
 
 
-def test_an_empty_range_is_no_write(write_each, pairs):
+def test_empty_range_writes_nothing(write_each, pairs):
     assert write_each(fds_of(pairs), 2, 2, b"abc") == (2, 3, 0)
     assert read(pairs) == [b""] * 5
 
 
-def test_empty_places_are_passed_over_also_the_last(write_each, pairs):
+def test_empty_slots_are_skipped(write_each, pairs):
     fds = fds_of(pairs)
     fds[0] = fds[2] = fds[4] = -1
     assert write_each(fds, 0, 5, b"abc") == (5, 3, 2)
     assert read(pairs) == [b"", b"abc", b"", b"abc", b""]
 
 
-def test_it_stops_at_a_full_socket(write_each, pairs):
+def test_stops_at_full_socket(write_each, pairs):
     fill(pairs[2][0], b"x" * 65536)
     assert write_each(fds_of(pairs), 0, 5, b"abc") == (2, 0, 2)
     got = read(pairs)
     assert (got[1], got[3]) == (b"abc", b"")
 
 
-def test_it_stops_at_a_socket_that_takes_a_part(write_each, pairs):
+def test_stops_at_partial_write(write_each, pairs):
     size = 1 << 25
     with socket.create_server(("127.0.0.1", 0)) as server:
         ours = socket.create_connection(server.getsockname())
@@ -88,22 +88,22 @@ def test_it_stops_at_a_socket_that_takes_a_part(write_each, pairs):
     assert read(pairs) == [b""] * 5
 
 
-def test_it_stops_at_a_connection_that_is_gone_and_raises_no_signal(write_each, pairs):
+def test_stops_at_closed_peer_without_sigpipe(write_each, pairs):
     pairs[3][1].close()
     assert write_each(fds_of(pairs), 0, 5, b"abc") == (3, -1, 3)
 
 
-def test_it_stops_at_a_descriptor_that_is_closed(write_each, pairs):
+def test_stops_at_closed_descriptor(write_each, pairs):
     fds = fds_of(pairs)
     pairs[1][0].close()
     assert write_each(fds, 0, 5, b"abc") == (1, -1, 1)
 
 
-def test_a_place_that_is_not_there_is_an_error(write_each, pairs):
+def test_out_of_range_index_raises(write_each, pairs):
     with pytest.raises(IndexError):
         write_each(fds_of(pairs), 4, 6, b"abc")
 
 
-def test_the_one_in_c_is_used_where_it_is():
+def test_c_extension_is_used():
     assert writes.COMPILED
     assert writes.write_each is _writes.write_each
