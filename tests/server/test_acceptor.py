@@ -21,7 +21,7 @@ async def served():
         yield served
 
 
-async def test_requests_that_come_in_pieces_are_read_whole(served):
+async def test_fragmented_request_is_reassembled(served):
     data = request("/v1/stream?channel=room")
     reader, writer = await served.connect()
     for at in range(0, len(data), 7):
@@ -31,7 +31,7 @@ async def test_requests_that_come_in_pieces_are_read_whole(served):
     writer.close()
 
 
-async def test_a_connection_that_speaks_late_is_served(served):
+async def test_late_request_is_served(served):
     reader, writer = await served.connect()
     await eventually(lambda: served.acceptor.silent == 1)
     writer.write(HEALTH)
@@ -43,7 +43,7 @@ async def test_a_connection_that_speaks_late_is_served(served):
     writer.close()
 
 
-async def test_requests_that_stand_behind_each_other_are_answered_in_order(served):
+async def test_pipelined_requests_are_answered_in_order(served):
     reader, writer = await served.connect()
     writer.write(HEALTH + request("/capabilities") + HEALTH)
     for part in (b"alive", b"features", b"alive"):
@@ -52,7 +52,7 @@ async def test_requests_that_stand_behind_each_other_are_answered_in_order(serve
 
 
 @pytest.mark.parametrize("how", ["close", "reset"])
-async def test_who_goes_without_a_word_leaves_nothing(served, how):
+async def test_silent_disconnect_releases_the_connection(served, how):
     sock = socket.create_connection(served.address)
     await eventually(lambda: served.acceptor.silent == 1)
     if how == "reset":
@@ -62,14 +62,14 @@ async def test_who_goes_without_a_word_leaves_nothing(served, how):
     assert b"alive" in await served.ask(HEALTH)
 
 
-async def test_who_stays_silent_is_closed_in_the_end():
+async def test_silent_connection_times_out():
     async with serving(idle_timeout=0.05) as served:
         reader, _ = await served.connect()
         assert await reader.read() == b""
         assert served.acceptor.silent == 0
 
 
-async def test_what_is_silent_when_the_door_closes_is_closed():
+async def test_close_drops_silent_connections():
     async with serving() as served:
         reader, _ = await served.connect()
         await eventually(lambda: served.acceptor.silent == 1)
@@ -77,7 +77,7 @@ async def test_what_is_silent_when_the_door_closes_is_closed():
         assert await reader.read() == b""
 
 
-async def test_one_that_ends_what_it_sends_behind_its_request_gets_its_answer(served):
+async def test_half_closed_client_gets_its_response(served):
     reader, writer = await served.connect()
     writer.write(HEALTH)
     writer.write_eof()
@@ -85,7 +85,7 @@ async def test_one_that_ends_what_it_sends_behind_its_request_gets_its_answer(se
 
 
 @pytest.mark.slow
-async def test_many_at_once_are_all_served(served):
+async def test_concurrent_connections_are_served(served):
     answers = await asyncio.gather(*(served.ask(HEALTH) for _ in range(300)))
     assert all(b"alive" in answer for answer in answers)
 
@@ -103,9 +103,7 @@ class Unwatching:
         return getattr(self._epoll, name)
 
 
-async def test_one_that_cannot_be_waited_for_is_closed_and_those_beside_it_are_served(
-    served, monkeypatch, caplog
-):
+async def test_epoll_failure_closes_only_that_connection(served, monkeypatch, caplog):
     monkeypatch.setattr(served.acceptor, "_epoll", Unwatching(served.acceptor._epoll))
     # All come before the loop has its next turn.
     socks = [socket.create_connection(served.address) for _ in range(3)]
@@ -140,7 +138,7 @@ class Full:
         return getattr(self._sock, name)
 
 
-async def test_without_a_descriptor_it_waits_and_says_so(served, monkeypatch, caplog):
+async def test_descriptor_exhaustion_warns_and_retries(served, monkeypatch, caplog):
     monkeypatch.setattr("tidegate.stream._uvicorn.acceptor._FULL_SECONDS", 0.05)
     with listener() as sock:
         async with Acceptor(Full(sock), served.server, served.fast_path):
@@ -152,7 +150,7 @@ async def test_without_a_descriptor_it_waits_and_says_so(served, monkeypatch, ca
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
-async def test_what_is_left_of_descriptors_is_for_those_who_speak(served):
+async def test_low_descriptors_evict_silent_connections(served):
     fd_budget = FdBudget(lambda: 3 - acceptor.silent, reserve=0)
     with listener() as sock:
         async with Acceptor(sock, served.server, served.fast_path, fd_budget=fd_budget) as acceptor:

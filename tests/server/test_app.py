@@ -29,7 +29,7 @@ def refused(answer, status, code):
     assert answer.json()["error"]
 
 
-async def test_while_draining_it_is_alive_and_not_ready():
+async def test_draining_is_alive_but_not_ready():
     async with Served() as served:
         await served.app.state.drain.drain()
         assert (await served.client.get("/healthz")).json() == {"status": "alive"}
@@ -38,7 +38,7 @@ async def test_while_draining_it_is_alive_and_not_ready():
         refused(await served.client.get("/session/a/events"), 503, "draining")
 
 
-async def test_without_its_broker_it_is_alive_and_not_ready():
+async def test_broker_outage_is_alive_but_not_ready():
     async with Served() as served:
         node = served.app.state.gateway.node
         node.on_disconnected()
@@ -60,7 +60,7 @@ async def test_channels_are_served_beside_sessions_and_drain_with_them():
         refused(await client.get("/v1/stream?channel=room:1"), 503, "draining")
 
 
-async def test_channels_are_closed_until_it_is_said_who_may_use_them():
+async def test_channels_require_configured_access():
     async with Served() as served:
         refused(await served.client.get("/v1/stream?channel=room:1"), 401, "unauthorized")
     async with Served(token="t") as served:
@@ -69,19 +69,19 @@ async def test_channels_are_closed_until_it_is_said_who_may_use_them():
         assert (await served.client.get("/v1/channels", headers=headers)).json() == {"channels": []}
 
 
-async def test_its_features_are_those_of_sessions_and_channels():
+async def test_features_cover_sessions_and_channels():
     async with Served() as served:
         features = (await served.client.get("/capabilities")).json()["features"]
         assert {"session_events", "channels", "channel_history", "channel_snapshots"} <= {*features}
 
 
-async def test_streams_of_routes_added_to_it_find_its_drain():
+async def test_lifespan_state_exposes_the_drain():
     async with Served() as served:
         assert served.state == {"tidegate.drain": served.app.state.drain}
         assert served.app.state.sessions.drain is served.app.state.drain
 
 
-async def test_it_has_a_page():
+async def test_index_page_is_served():
     async with Served() as served:
         answer = await served.client.get("/")
         assert answer.headers["content-type"].startswith("text/html")
@@ -89,19 +89,19 @@ async def test_it_has_a_page():
 
 
 @pytest.mark.parametrize("path", ["/nothing", "/session/", "/v2/stream", "/login"])
-async def test_unknown_paths_are_told_in_json(path):
+async def test_unknown_path_gets_json_404(path):
     async with Served() as served:
         refused(await served.client.get(path), 404, "not_found")
 
 
-async def test_unknown_methods_are_told_in_json():
+async def test_unknown_method_gets_json_405():
     async with Served() as served:
         answer = await served.client.patch("/healthz")
         refused(answer, 405, "method_not_allowed")
         assert "GET" in answer.headers["allow"]
 
 
-async def test_a_failure_is_told_in_json_without_its_reason(monkeypatch):
+async def test_internal_error_hides_its_cause(monkeypatch):
     monkeypatch.setattr("tidegate.server.app.index_page", lambda: 1 / 0)
     async with Served() as served:
         answer = await served.client.get("/")
@@ -112,7 +112,7 @@ async def test_a_failure_is_told_in_json_without_its_reason(monkeypatch):
 # -- log-in --------------------------------------------------------------------------------
 
 
-async def test_a_browser_logs_in_and_out_of_reach_stays_the_token():
+async def test_login_sets_an_httponly_cookie():
     async with Served(token="t") as served:
         refused(await served.client.get("/session"), 401, "unauthorized")
         assert (await served.client.get("/login")).status_code == 200
@@ -127,7 +127,7 @@ async def test_a_browser_logs_in_and_out_of_reach_stays_the_token():
         assert (await served.client.get("/session")).status_code == 200
 
 
-async def test_over_https_the_cookie_stays_there():
+async def test_https_login_cookie_is_secure():
     async with Served(token="t") as served:
         answer = await served.client.post("https://127.0.0.1:8765/login", json={"token": "t"})
         assert "Secure" in answer.headers["set-cookie"]
@@ -174,7 +174,7 @@ async def test_no_origin_is_allowed_by_default():
         ({"allow_origins": ("*",), "token": "t"}, "https://any.example", False),
     ],
 )
-async def test_an_allowed_origin_may_read_the_streams_headers(settings, origin, credentials):
+async def test_cors_exposes_stream_headers(settings, origin, credentials):
     async with Served(**settings) as served:
         headers = {"Origin": origin, "Authorization": "Bearer t"}
         answer = await served.client.get("/capabilities", headers=headers)
@@ -222,7 +222,7 @@ async def test_another_origin_is_not_allowed(origin):
 # -- under a real server -------------------------------------------------------------------
 
 
-def test_it_streams_and_drains_under_a_real_server():
+def test_streams_and_drains_under_a_real_server():
     app = create_app(ServerSettings())
     with serve_app(app) as url, httpx.Client(base_url=url, trust_env=False) as client:
         client.post("/session", json={"sessionId": "a"})

@@ -10,7 +10,7 @@ def _all(caplog):
     caplog.set_level(logging.DEBUG)
 
 
-def test_what_is_new_is_one_line_with_the_most_frequent_reason_first(caplog):
+def test_digest_lists_new_evictions_by_frequency(caplog):
     streams, sessions = {"write_timeout": 1}, {}
     digest = EvictionDigest(lambda: streams, lambda: sessions)
     digest()
@@ -24,7 +24,7 @@ def test_what_is_new_is_one_line_with_the_most_frequent_reason_first(caplog):
     assert caplog.records[1].evictions == {"queue_overflow": 40, "write_timeout": 3}
 
 
-def test_where_nobody_was_cut_nothing_is_said(caplog):
+def test_no_evictions_log_nothing(caplog):
     evictions = {}
     digest = EvictionDigest(lambda: evictions)
     digest()

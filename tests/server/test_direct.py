@@ -74,7 +74,7 @@ async def never(scope, receive, send):
         (b"channel=room&tail=3", ()),
     ],
 )
-async def test_a_stream_is_the_one_that_the_route_gives(query, headers):
+async def test_direct_stream_matches_the_route(query, headers):
     async with served() as (app, state):
         direct = DirectStreams(never, STREAM, app.state.gateway.stream_now)
         ours = await ask(direct, query, headers=headers, state=state)
@@ -93,7 +93,7 @@ async def test_a_stream_is_the_one_that_the_route_gives(query, headers):
     ],
     ids=["no channel", "bad input", "HEAD", "another path"],
 )
-async def test_everything_else_is_the_routes(asked):
+async def test_other_requests_reach_the_router(asked):
     calls = []
 
     async def routes(scope, receive, send):

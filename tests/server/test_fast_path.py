@@ -66,7 +66,7 @@ BEGUN = [
 
 
 @pytest.mark.parametrize("data", BEGUN)
-async def test_a_stream_of_channels_that_are_here_is_begun_at_once(served, data):
+async def test_subscribed_channels_use_the_fast_path(served, data):
     holding = await hold(served, "room", "hall")
     ours, theirs, began = await both(served, data)
     assert lines(ours) == lines(theirs)
@@ -95,7 +95,7 @@ NOT_BEGUN = {
 
 
 @pytest.mark.parametrize("data", NOT_BEGUN.values(), ids=NOT_BEGUN)
-async def test_everything_else_is_answered_as_ever(served, data):
+async def test_other_requests_fall_back_unchanged(served, data):
     holding = await hold(served, "room", "hall")
     ours, theirs, began = await both(served, data)
     assert lines(ours) == lines(theirs)
@@ -103,7 +103,7 @@ async def test_everything_else_is_answered_as_ever(served, data):
     holding.close()
 
 
-async def test_who_comes_back_with_a_cursor_goes_on_at_once_where_he_was(served):
+async def test_resume_uses_the_fast_path(served):
     holding = await hold(served, "room")
     await served.gateway.publish("room", "m", 1)
     raw = await served.ask(request(f"{STREAM}&from=beginning"), frames=3)
@@ -136,7 +136,7 @@ async def test_a_resume_that_waits_for_the_broker_bypasses_uvicorn(served):
         ([], 0),
     ],
 )
-async def test_the_token_is_asked_for_at_both_doors(headers, began):
+async def test_both_paths_check_the_token(headers, began):
     async with serving(dev=False, token=TOKEN) as served:
         reader, writer = await served.connect(plain=True)
         writer.write(request(STREAM, f"Authorization: Bearer {TOKEN}"))
@@ -160,7 +160,7 @@ async def test_the_token_is_asked_for_at_both_doors(headers, began):
         ([], "", 0),
     ],
 )
-async def test_a_token_with_rights_is_no_reason_to_wait(headers, query, began):
+async def test_jwt_uses_the_fast_path(headers, query, began):
     async with serving(dev=False, access=AccessConfig(jwt_key=SECRET)) as served:
         reader, writer = await served.connect(plain=True)
         whole = signed("**")
@@ -174,7 +174,7 @@ async def test_a_token_with_rights_is_no_reason_to_wait(headers, query, began):
         writer.close()
 
 
-async def test_a_channel_that_is_full_is_refused_at_both_doors():
+async def test_both_paths_reject_a_full_channel():
     async with serving(namespaces=(Namespace(max_subscribers=3),)) as served:
         holding = await hold(served, "room")
         kept = [await served.connect() for _ in range(2)]
@@ -189,7 +189,7 @@ async def test_a_channel_that_is_full_is_refused_at_both_doors():
             writer.close()
 
 
-async def test_while_it_drains_no_stream_is_begun(served):
+async def test_draining_bypasses_the_fast_path(served):
     holding = await hold(served, "room")
     await served.drain()
     ours, theirs, began = await both(served, request(STREAM))
@@ -212,7 +212,7 @@ async def test_each_frame_is_a_chunk_of_its_own(served):
     holding.close()
 
 
-async def test_streams_that_were_begun_at_once_get_every_event_and_count(served):
+async def test_fast_path_streams_receive_events_and_count(served):
     holding = await hold(served, "room")
     streams = [await served.connect() for _ in range(20)]
     for reader, writer in streams:
@@ -233,7 +233,7 @@ async def test_streams_that_were_begun_at_once_get_every_event_and_count(served)
 
 
 @pytest.mark.slow
-async def test_streams_that_join_while_events_are_published_miss_none_and_see_none_twice(served):
+async def test_concurrent_joins_receive_events_exactly_once(served):
     holding = await hold(served, "room")
     published = 0
     joined = asyncio.Event()

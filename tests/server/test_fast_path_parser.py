@@ -22,7 +22,7 @@ def test_a_request_becomes_a_scope():
     assert scope[BODY] == b""
 
 
-def test_a_body_comes_with_it():
+def test_body_is_included_in_scope():
     assert read_request(POST, b"POST")[BODY] == b"{}"
 
 
@@ -45,17 +45,17 @@ def test_a_body_comes_with_it():
         b"GET",
     ],
 )
-def test_what_is_not_one_plain_get_is_none(data):
+def test_non_plain_get_is_not_parsed(data):
     assert read_request(data, b"GET") is None
 
 
 @pytest.mark.parametrize("data", [POST[:-1], POST + b"x", POST.replace(b"2", b"-2")])
-def test_a_body_that_is_not_whole_or_is_followed_is_none(data):
+def test_incomplete_or_pipelined_body_is_not_parsed(data):
     assert read_request(data, b"POST") is None
 
 
 @given(st.binary(max_size=300), st.sampled_from([GET, POST]), st.data())
-def test_no_bytes_are_trouble(noise, data, draw):
+def test_arbitrary_bytes_never_raise(noise, data, draw):
     at = draw.draw(st.integers(0, len(data)))
     for bytes_ in (noise, data[:at] + noise, data[:at] + noise + data[at:]):
         for method in (b"GET", b"POST"):

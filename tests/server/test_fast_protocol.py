@@ -58,14 +58,14 @@ async def both(served, data):
 OFFER = ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAEAAEAAAAIAAAAB")
 
 
-async def test_an_offer_of_http_2_is_passed_over_and_the_body_is_read(served):
+async def test_h2c_upgrade_is_ignored_and_body_read(served):
     body = json.dumps({**EVENT, "data": "\r\n\r\nupgrade: h2c\r\n"}).encode()
     answer = await served.ask(post(body, *OFFER))
     assert answer.startswith(b"HTTP/1.1 200 ")
     assert b'"results":[{"channel":"room"' in answer
 
 
-async def test_an_offer_is_passed_over_in_any_pieces_and_its_body_is_no_request(served):
+async def test_h2c_body_is_not_parsed_as_request(served):
     smuggled = post({**EVENT, "channel": "smuggled"})
     data = post(smuggled, "Connection: Upgrade", "Upgrade: x") + HEALTH
     reader, writer = await served.connect()
@@ -79,7 +79,7 @@ async def test_an_offer_is_passed_over_in_any_pieces_and_its_body_is_no_request(
     assert not [one for one in served.gateway.channels() if one.name == "smuggled"]
 
 
-async def test_blank_lines_behind_an_answer_do_not_keep_a_connection(served, monkeypatch):
+async def test_blank_lines_do_not_keep_connection_alive(served, monkeypatch):
     monkeypatch.setattr(FastProtocol, "head_seconds", 0.1)
     reader, writer = await served.connect()
     writer.write(post(EVENT))
@@ -90,7 +90,7 @@ async def test_blank_lines_behind_an_answer_do_not_keep_a_connection(served, mon
 
 
 @pytest.mark.parametrize("held", [False, True])
-async def test_an_event_has_its_answer_whatever_stands_behind_it(served, held):
+async def test_publish_is_answered_despite_trailing_garbage(served, held):
     before = HEALTH if held else b""
     answer = await served.ask(before + post(EVENT) + b"\x01\x02 no request\r\n\r\n", frames=99)
     assert answer.count(b"HTTP/1.1 200 ") == 1 + held
@@ -98,7 +98,7 @@ async def test_an_event_has_its_answer_whatever_stands_behind_it(served, held):
     assert b'"results":[{"channel":"room"' in answer
 
 
-async def test_one_word_of_closing_is_enough(served):
+async def test_any_connection_close_header_closes(served):
     reader, writer = await served.connect()
     writer.write(post(EVENT, "Connection: keep-alive", "Connection: close"))
     async with asyncio.timeout(10):
@@ -124,7 +124,7 @@ CALLED = {
 
 
 @pytest.mark.parametrize("data", CALLED.values(), ids=CALLED)
-async def test_a_publish_that_comes_whole_is_called_at_once(served, data):
+async def test_complete_publish_uses_the_fast_path(served, data):
     ours, theirs, called = await both(served, data)
     assert ours == theirs
     assert called == 1
@@ -148,7 +148,7 @@ NOT_CALLED = {
 
 
 @pytest.mark.parametrize("data", NOT_CALLED.values(), ids=NOT_CALLED)
-async def test_everything_else_is_answered_as_ever(served, data):
+async def test_other_requests_fall_back_unchanged(served, data):
     ours, theirs, called = await both(served, data)
     assert ours == theirs
     assert called == 0
@@ -162,14 +162,14 @@ async def test_everything_else_is_answered_as_ever(served, data):
         ([], 0),
     ],
 )
-async def test_the_token_is_asked_for_in_both_ways(headers, called):
+async def test_both_paths_check_the_token(headers, called):
     async with serving(dev=False, token=TOKEN) as served:
         ours, theirs, was_called = await both(served, post(EVENT, *headers))
         assert ours == theirs
         assert was_called == called
 
 
-async def test_requests_of_both_kinds_take_turns_on_one_connection(served):
+async def test_fast_and_regular_requests_share_a_connection(served):
     reader, writer = await served.connect()
     for number in range(30):
         writer.write(post({**EVENT, "data": number}))
@@ -180,7 +180,7 @@ async def test_requests_of_both_kinds_take_turns_on_one_connection(served):
     assert served.fast_path.called == 30
 
 
-async def test_requests_in_any_pieces_are_answered_in_order(served):
+async def test_fragmented_requests_are_answered_in_order(served):
     data = b"".join(
         post({**EVENT, "channel": f"c{number}"}) + request("/healthz") for number in range(20)
     )
@@ -221,7 +221,7 @@ async def held_up(served):
     return slow, reader, writer
 
 
-async def test_what_comes_during_a_call_waits_for_its_answer(served):
+async def test_pipelined_requests_wait_for_the_publish(served):
     slow, reader, writer = await held_up(served)
     writer.write(request("/healthz"))
     writer.write(post({**EVENT, "channel": "behind"}))
@@ -236,7 +236,7 @@ async def test_what_comes_during_a_call_waits_for_its_answer(served):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("many", [2000, pytest.param(20_000, marks=pytest.mark.long)])
-async def test_who_sends_on_and_on_meanwhile_is_not_read_any_more(served, many):
+async def test_pipelining_during_publish_pauses_reading(served, many):
     slow, reader, writer = await held_up(served)
     writer.write(request("/healthz") * many)
     (connection,) = [one for one in served.server.server_state.connections if one._answering]
@@ -254,7 +254,7 @@ async def send_for_ever(writer):
         await asyncio.sleep(0)
 
 
-async def test_who_sends_no_requests_behind_one_is_cut(served):
+async def test_garbage_after_publish_closes_the_connection(served):
     slow = Slow(served.gateway.node.broker)
     _, writer = await served.connect()
     # In one piece they go to uvicorn, which answers the first when it can.
@@ -267,7 +267,7 @@ async def test_who_sends_no_requests_behind_one_is_cut(served):
 
 
 @pytest.mark.slow
-async def test_who_began_with_several_requests_has_to_wait_too(served):
+async def test_initial_pipeline_also_pauses_reading(served):
     slow = Slow(served.gateway.node.broker)
     _, writer = await served.connect()
     writer.write(post(EVENT) + HEALTH)
@@ -279,7 +279,7 @@ async def test_who_began_with_several_requests_has_to_wait_too(served):
     slow.goes_on.set()
 
 
-async def test_an_event_of_one_who_has_gone_is_published_all_the_same(served):
+async def test_publish_completes_after_client_disconnects(served):
     slow, _, writer = await held_up(served)
     writer.close()
     await writer.wait_closed()
@@ -289,7 +289,7 @@ async def test_an_event_of_one_who_has_gone_is_published_all_the_same(served):
     assert len(page.publications) == 1
 
 
-async def test_a_shutdown_waits_for_a_call_and_lets_it_be_answered(served):
+async def test_shutdown_waits_for_the_publish_response(served):
     slow, reader, _ = await held_up(served)
     for connection in list(served.server.server_state.connections):
         connection.shutdown()
@@ -299,7 +299,7 @@ async def test_a_shutdown_waits_for_a_call_and_lets_it_be_answered(served):
     assert raw.endswith(b"}]}")
 
 
-async def test_a_call_that_outlasts_the_shutdown_is_told_that_nobody_knows(served, caplog):
+async def test_publish_cancelled_by_shutdown_gets_503(served, caplog):
     _, reader, _ = await held_up(served)
     for task in list(served.server.server_state.tasks):
         task.cancel()
@@ -325,7 +325,7 @@ async def test_an_endpoint_that_fails_is_logged_and_answered_with_500(served, ca
     await reader.readuntil(b'"alive"}')
 
 
-async def test_who_does_not_read_his_answers_is_cut_in_the_end(served, monkeypatch):
+async def test_unread_responses_close_the_connection(served, monkeypatch):
     monkeypatch.setattr("tidegate.stream._uvicorn.fast_protocol._UNREAD_SECONDS", 0.05)
     slow, reader, _ = await held_up(served)
     (connection,) = [one for one in served.server.server_state.connections if one._answering]

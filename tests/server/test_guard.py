@@ -40,13 +40,13 @@ ELSEWHERE = {"Origin": "https://evil.example"}
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1:8765", "localhost", "[::1]:1", "a.localhost:8765"])
-async def test_on_loopback_this_machines_names_are_served(host):
+async def test_loopback_accepts_local_hosts(host):
     assert code(await ask(host=host)) == "inside"
 
 
 @pytest.mark.parametrize("host", ["evil.example:8765", "192.168.0.1"])
 @pytest.mark.parametrize("path", ["/session", "/healthz"])
-async def test_on_loopback_a_rebound_name_is_refused_with_advice(host, path):
+async def test_loopback_rejects_dns_rebinding(host, path):
     answer = await ask(host=host, path=path)
     assert code(answer) == (403, "host_not_allowed")
     assert "--allow-origin" in answer.json()["error"]
@@ -57,7 +57,7 @@ async def test_on_loopback_a_broken_host_is_refused():
     assert code(answer) == (403, "host_not_allowed")
 
 
-async def test_a_proxy_whose_origin_was_named_is_served():
+async def test_host_of_allowed_origin_is_accepted():
     origins = ("https://a.example", "https://b.example:8443")
     for host in ("a.example", "b.example:8443"):
         assert code(await ask(host=host, allow_origins=origins)) == "inside"
@@ -70,7 +70,7 @@ async def test_on_other_addresses_any_host_is_served():
     assert code(answer) == "inside"
 
 
-async def test_without_a_host_it_is_no_browser():
+async def test_missing_host_header_is_accepted():
     scope_headers = []
 
     async def app(scope, receive, send):
@@ -85,7 +85,7 @@ async def test_without_a_host_it_is_no_browser():
 
 
 @pytest.mark.parametrize("headers", [BEARER, {"Authorization": "bEARER t"}, COOKIES])
-async def test_with_the_token_or_its_cookie_a_request_is_served(headers):
+async def test_token_or_cookie_is_accepted(headers):
     assert code(await ask(headers=headers, token="t")) == "inside"
 
 
@@ -93,14 +93,14 @@ async def test_with_the_token_or_its_cookie_a_request_is_served(headers):
     "headers", [{}, {"Authorization": "Bearer wrong"}, {"Cookie": f"{COOKIE}=t"}, HERE]
 )
 @pytest.mark.parametrize("path", ["/", "/session", "/capabilities", "/nothing", "/healthz/"])
-async def test_without_it_nothing_is_served(headers, path):
+async def test_missing_token_gets_401(headers, path):
     answer = await ask(headers=headers, token="t", path=path)
     assert code(answer) == (401, "unauthorized")
     assert answer.headers["www-authenticate"] == "Bearer"
 
 
 @pytest.mark.parametrize("path", ["/healthz", "/readyz", "/login"])
-async def test_health_and_login_need_none(path):
+async def test_health_and_login_need_no_token(path):
     assert code(await ask(path=path, token="t")) == "inside"
 
 
@@ -109,7 +109,7 @@ async def test_health_and_login_need_none(path):
 
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT", "DELETE", "HEAD"])
 @pytest.mark.parametrize("path", ["/v1", "/v1/", "/v1/stream", "/v1/publish", "/v1/nothing"])
-async def test_without_token_and_dev_nobody_uses_channels(method, path):
+async def test_channels_are_closed_without_token_or_dev(method, path):
     answer = await ask(method, path, headers=BEARER)
     assert answer.status_code == 401
     assert answer.headers["www-authenticate"] == "Bearer"
@@ -120,11 +120,11 @@ async def test_without_token_and_dev_nobody_uses_channels(method, path):
 
 
 @pytest.mark.parametrize("path", ["/v2/stream", "/v11", "/session/v1", "/"])
-async def test_what_is_not_the_gateways_is_not_closed(path):
+async def test_non_gateway_paths_stay_open(path):
     assert code(await ask(path=path)) == "inside"
 
 
-async def test_with_the_token_or_for_development_channels_are_open():
+async def test_token_or_dev_mode_opens_channels():
     assert code(await ask("POST", "/v1/publish", headers=BEARER, token="t")) == "inside"
     assert code(await ask("POST", "/v1/publish", dev=True)) == "inside"
     answer = await ask("POST", "/v1/publish", token="t", dev=True)
@@ -132,7 +132,7 @@ async def test_with_the_token_or_for_development_channels_are_open():
     assert "needs its token" in answer.json()["error"]
 
 
-async def test_for_development_a_page_from_elsewhere_still_publishes_nothing():
+async def test_dev_mode_rejects_cross_origin_publish():
     answer = await ask("POST", "/v1/publish", headers=ELSEWHERE, dev=True)
     assert code(answer) == (403, "origin_not_allowed")
 
@@ -152,31 +152,31 @@ async def test_for_development_a_page_from_elsewhere_still_publishes_nothing():
     ],
 )
 @pytest.mark.parametrize("settings", [{}, {"token": "t"}])
-async def test_a_page_of_another_origin_changes_nothing(method, headers, served, settings):
+async def test_cross_origin_writes_are_rejected(method, headers, served, settings):
     cookies = COOKIES if settings else {}
     answer = await ask(method, headers={**headers, **cookies}, **settings)
     assert code(answer) == ("inside" if served else (403, "origin_not_allowed"))
 
 
-async def test_without_a_token_reading_is_left_to_the_browser():
+async def test_cross_origin_read_passes_without_token():
     assert code(await ask(headers=ELSEWHERE)) == "inside"
 
 
-async def test_the_cookie_does_not_count_for_a_page_of_another_origin():
+async def test_cross_origin_cookie_is_rejected():
     answer = await ask(headers={**ELSEWHERE, **COOKIES}, token="t")
     assert code(answer) == (403, "origin_not_allowed")
 
 
-async def test_who_bears_the_token_may_come_from_anywhere():
+async def test_bearer_token_works_from_any_origin():
     assert code(await ask("POST", headers={**ELSEWHERE, **BEARER}, token="t")) == "inside"
 
 
-async def test_nobody_logs_in_from_another_origin():
+async def test_cross_origin_login_is_rejected():
     answer = await ask("POST", "/login", headers=ELSEWHERE, token="t")
     assert code(answer) == (403, "origin_not_allowed")
 
 
-async def test_an_origin_that_was_named_is_served():
+async def test_allowed_origin_is_accepted():
     answer = await ask("POST", headers=ELSEWHERE, allow_origins=("https://evil.example",))
     assert code(answer) == "inside"
     answer = await ask("POST", headers={**ELSEWHERE, **COOKIES}, allow_origins=("*",), token="t")
@@ -193,12 +193,12 @@ async def test_an_origin_that_was_named_is_served():
         ("null", False),
     ],
 )
-async def test_for_development_any_page_of_this_machine_is_served(origin, served):
+async def test_dev_mode_accepts_loopback_origins(origin, served):
     answer = await ask("POST", headers={"Origin": origin}, dev=True)
     assert (code(answer) == "inside") is served
 
 
-async def test_what_is_no_request_passes():
+async def test_lifespan_scope_passes_through():
     seen = []
 
     async def app(scope, receive, send):
@@ -211,7 +211,7 @@ async def test_what_is_no_request_passes():
 # -- metrics -------------------------------------------------------------------------------
 
 
-async def test_metrics_need_what_everything_needs_unless_they_are_to_be_open():
+async def test_metrics_need_the_token_unless_open():
     assert code(await ask(path="/metrics")) == "inside"
     assert code(await ask(path="/metrics", token="t")) == (401, "unauthorized")
     assert code(await ask(path="/metrics", token="t", headers=BEARER)) == "inside"

@@ -7,7 +7,7 @@ from tidegate.server.hosts import host_of, is_loopback, is_origin, same_host
     "host",
     ["localhost", "LOCALHOST", "localhost.", "a.localhost", "127.0.0.1", "127.9.9.9", "::1"],
 )
-def test_names_of_this_machine(host):
+def test_loopback_names(host):
     assert is_loopback(host)
 
 
@@ -23,7 +23,7 @@ def test_names_of_this_machine(host):
         "127.0.0.1.nip.io",
     ],
 )
-def test_names_of_others_or_of_every_interface(host):
+def test_non_loopback_names(host):
     assert not is_loopback(host)
 
 
@@ -49,7 +49,7 @@ def test_the_host_of_a_host_header(header, host):
 @pytest.mark.parametrize(
     "text", ["https://a.example", "http://localhost:3000", "http://[::1]:80", "http://[::1]"]
 )
-def test_what_is_an_origin(text):
+def test_valid_origins(text):
     assert is_origin(text)
 
 
@@ -69,7 +69,7 @@ def test_what_is_an_origin(text):
         "https://[::1",
     ],
 )
-def test_what_is_none(text):
+def test_invalid_origins(text):
     assert not is_origin(text)
 
 
@@ -85,7 +85,7 @@ def test_what_is_none(text):
         ("http://[::1]:8765", "[::1]:8765"),
     ],
 )
-def test_a_page_of_this_server(origin, host):
+def test_same_origin_request(origin, host):
     assert same_host(origin, host)
 
 
@@ -100,5 +100,5 @@ def test_a_page_of_this_server(origin, host):
         ("http://a.example", ""),
     ],
 )
-def test_a_page_of_another(origin, host):
+def test_cross_origin_request(origin, host):
     assert not same_host(origin, host)

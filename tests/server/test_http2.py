@@ -67,7 +67,7 @@ def follow(client, channel):
     return stream
 
 
-def test_streams_share_a_connection_and_one_that_leaves_is_noticed(client, http):
+def test_cancelling_one_stream_keeps_the_connection(client, http):
     first, second = follow(client, "a"), follow(client, "a")
     client.cancel(first)
     wait_until(lambda: subscribers(http, "a") == 1)
@@ -76,7 +76,7 @@ def test_streams_share_a_connection_and_one_that_leaves_is_noticed(client, http)
 
 
 @pytest.mark.slow
-def test_who_reads_one_stream_and_not_the_other_loses_only_that(client, http):
+def test_stalled_stream_is_evicted_alone(client, http):
     stalled, read = follow(client, "busy"), follow(client, "quiet")
     for _ in range(1000):
         publish(http, "busy", "x" * 20_000)
@@ -91,7 +91,7 @@ def test_who_reads_one_stream_and_not_the_other_loses_only_that(client, http):
     client.until(lambda: b'"data":"hello"' in client.data[read])
 
 
-def test_a_long_answer_comes_as_its_reader_gives_credit(client, http):
+def test_large_response_follows_flow_control(client, http):
     for number in range(30):
         publish(http, "long", f"{number} " + "x" * 20_000)
     stream = client.get("/v1/channels/long/history?limit=30")

@@ -24,18 +24,18 @@ def failed(message):
         return sys.exc_info()
 
 
-def test_a_line_of_text_names_level_and_logger():
+def test_text_format_has_level_and_logger():
     assert TextFormatter().format(record("hello %s", "you")) == "WARNING tidegate.x: hello you"
 
 
-def test_what_a_client_sends_cannot_look_like_a_line():
+def test_text_format_escapes_control_characters():
     line = TextFormatter().format(record("path %s", EVIL))
     assert line == (
         r"WARNING tidegate.x: path a\r\nERROR tidegate.server: forged\x1b[2J\x85\u2028\u202e\ud800é"
     )
 
 
-def test_a_traceback_is_indented_also_where_a_client_has_written_it():
+def test_traceback_lines_are_indented():
     lines = TextFormatter().format(record(exc_info=failed(EVIL))).split("\n")
     assert lines[0] == "WARNING tidegate.x: m"
     assert lines[1] == "  Traceback (most recent call last):"
@@ -43,7 +43,7 @@ def test_a_traceback_is_indented_also_where_a_client_has_written_it():
     assert any("forged" in line for line in lines)
 
 
-def test_a_line_of_json_has_its_fields_and_those_given():
+def test_json_format_includes_extra_fields():
     given = record("hi %s", EVIL, created=0.5, evictions={"a": 1}, odd=object, level_=1)
     line = JsonFormatter().format(given)
     assert line.isascii()
@@ -60,7 +60,7 @@ def test_a_line_of_json_has_its_fields_and_those_given():
     }
 
 
-def test_a_failure_is_a_field_of_its_json():
+def test_json_format_includes_the_exception():
     found = json.loads(JsonFormatter().format(record(exc_info=failed("why"), stack_info="Stack")))
     assert found["exception"].startswith("Traceback")
     assert found["exception"].endswith("ValueError: why\nStack")
@@ -73,7 +73,7 @@ class Clock:
         return self.now
 
 
-def test_a_message_is_written_ten_times_a_minute_and_then_counted():
+def test_repeated_messages_are_rate_limited():
     written, clock = io.StringIO(), Clock()
     handler = RateLimitedHandler(written, clock=clock)
     for number in range(25):
@@ -89,7 +89,7 @@ def test_a_message_is_written_ten_times_a_minute_and_then_counted():
     ]
 
 
-def test_what_is_for_debugging_is_written_always():
+def test_debug_messages_are_not_rate_limited():
     written = io.StringIO()
     handler = RateLimitedHandler(written)
     for _ in range(25):
@@ -106,7 +106,7 @@ def test_what_is_for_debugging_is_written_always():
         ("error", ["tidegate error", "uvicorn.error error"]),
     ],
 )
-def test_of_others_nothing_is_shown_but_trouble(level, seen):
+def test_other_loggers_show_only_problems(level, seen):
     code = f"""
 import logging, sys
 from tidegate.server.logs import RateLimitedHandler, log_to

@@ -52,7 +52,7 @@ class Visitor:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_it_serves_until_a_signal_and_ends_with_0(number):
+def test_signal_stops_server_with_status_0(number):
     answers = []
     before = signal.getsignal(number)
     visitor = Visitor(
@@ -66,7 +66,7 @@ def test_it_serves_until_a_signal_and_ends_with_0(number):
 
 @pytest.mark.slow
 @pytest.mark.server
-def test_the_line_is_printed_and_what_one_client_does_is_no_news():
+def test_output_has_banner_but_no_access_log():
     with serve_process() as url:
         httpx.post(f"{url}/session", json={"sessionId": "a"}, trust_env=False)
         with open_stream(url.address, "/session/a/events") as stream:
@@ -79,7 +79,7 @@ def test_the_line_is_printed_and_what_one_client_does_is_no_news():
 
 
 @pytest.mark.slow
-def test_a_line_that_cannot_be_said_ends_it_in_good_order(caplog):
+def test_announce_failure_stops_the_server_cleanly(caplog):
     class Unsayable(Exception):
         pass
 
@@ -116,7 +116,7 @@ def _accepted(listener):
     return listener.accept()[0]
 
 
-def test_a_name_that_means_nothing_is_refused(monkeypatch):
+def test_unresolvable_host_is_rejected(monkeypatch):
     def resolve(*args, **options):
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -142,7 +142,7 @@ def test_an_address_that_cannot_be_bound_is_refused_with_advice(monkeypatch, cod
         serve(ServerSettings(port=80))
 
 
-def test_without_uvloop_it_says_what_to_install(monkeypatch):
+def test_missing_uvloop_names_the_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "uvloop", None)
     with pytest.raises(MissingExtra, match=r"pip install 'tidegate\[server\]'"):
         serve(ServerSettings(port=0))
@@ -159,7 +159,7 @@ def fail_lifespan(monkeypatch, error, *, at_start):
 
 
 @pytest.mark.slow
-def test_an_application_that_does_not_start_ends_with_its_code(monkeypatch, caplog):
+def test_failed_startup_returns_status_3(monkeypatch, caplog):
     fail_lifespan(monkeypatch, RuntimeError("of the lifespan"), at_start=True)
     announced = []
     assert serve(ServerSettings(port=0), announce=announced.append) == 3
@@ -168,7 +168,7 @@ def test_an_application_that_does_not_start_ends_with_its_code(monkeypatch, capl
 
 
 @pytest.mark.slow
-def test_a_start_that_is_the_users_to_mend_is_raised_and_not_logged(monkeypatch, caplog):
+def test_user_error_at_startup_is_raised_unlogged(monkeypatch, caplog):
     fail_lifespan(monkeypatch, BrokerUnavailable("the file is locked"), at_start=True)
     announced = []
     with pytest.raises(BrokerUnavailable, match="the file is locked"):
@@ -178,14 +178,14 @@ def test_a_start_that_is_the_users_to_mend_is_raised_and_not_logged(monkeypatch,
 
 
 @pytest.mark.slow
-def test_an_end_that_fails_for_such_a_reason_is_logged(monkeypatch, caplog):
+def test_shutdown_failure_is_logged(monkeypatch, caplog):
     fail_lifespan(monkeypatch, BrokerUnavailable("the file is gone"), at_start=False)
     assert Visitor().serve() == 0
     assert "the file is gone" in caplog.text
 
 
 @pytest.mark.slow
-def test_an_older_uvicorn_that_just_returns_ends_with_the_same_code(monkeypatch):
+def test_older_uvicorn_startup_failure_returns_status_3(monkeypatch):
     async def startup(server, sockets):
         server.should_exit = True
 
@@ -196,7 +196,7 @@ def test_an_older_uvicorn_that_just_returns_ends_with_the_same_code(monkeypatch)
 
 
 @pytest.mark.slow
-def test_a_signal_that_uvicorn_does_not_listen_to_stops_it_all_the_same(monkeypatch):
+def test_signal_before_uvicorn_handlers_stops_server(monkeypatch):
     stopped = []
 
     def run(server, sockets):
@@ -210,7 +210,7 @@ def test_a_signal_that_uvicorn_does_not_listen_to_stops_it_all_the_same(monkeypa
 
 
 @pytest.mark.slow
-def test_in_another_thread_it_touches_no_signals(monkeypatch):
+def test_non_main_thread_installs_no_handlers(monkeypatch):
     before = signal.getsignal(signal.SIGTERM)
     seen = []
 
@@ -262,7 +262,7 @@ def test_a_signal_ends_a_hundred_streams_one_of_them_stalled(number):
 
 @pytest.mark.slow
 @pytest.mark.server
-def test_ctrl_c_twice_ends_it_without_a_traceback():
+def test_second_ctrl_c_exits_without_traceback():
     head = ["POST /login HTTP/1.1", "Host: localhost", "Content-Length: 9", "Expect: 100-continue"]
     with (
         serve_process("--token", "secret") as url,

@@ -27,7 +27,7 @@ from tidegate.server.session_access import SessionAuthorizer, may_see, required_
         ("GET", "/session/a/\n", ("publish", "session/a")),
     ],
 )
-def test_what_each_route_needs(method, path, wanted):
+def test_required_permission_per_route(method, path, wanted):
     assert required_permission(method, path) == wanted
 
 
@@ -45,7 +45,7 @@ async def refusal_of(made, *messages):
     return await SessionAuthorizer(Access(Tickets(b""))).refusal_of(made, receive)
 
 
-async def test_the_body_that_names_a_new_session_can_be_read_again():
+async def test_create_body_is_kept_after_check():
     made = scope("POST", "/session", Grant(publish=("session/a",)))
     body = {"type": "http.request", "body": b'{"sessionId": "a"}'}
     assert await refusal_of(made, body) is None
@@ -53,19 +53,19 @@ async def test_the_body_that_names_a_new_session_can_be_read_again():
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b'{"sessionId": "b"}', b"x" * 5000])
-async def test_any_other_body_makes_none(body):
+async def test_unauthorized_create_body_gets_403(body):
     made = scope("POST", "/session", Grant(publish=("session/a",)))
     answer = await refusal_of(made, {"type": "http.request", "body": body})
     assert answer.status_code == 403
 
 
-async def test_a_name_is_shown_escaped():
+async def test_denial_escapes_the_session_name():
     answer = await refusal_of(scope("GET", "/session/\x1b[31m/events", Grant()))
     assert answer.status_code == 403
     assert rb"session/\\x1b[31m" in answer.body
 
 
-def test_who_sees_a_session():
+def test_session_visibility_follows_the_grant():
     assert may_see(Request(scope()), "a")
     assert may_see(Request(scope(grant=Grant(admin=True))), "a")
     assert may_see(Request(scope(grant=Grant(subscribe=("session/a",)))), "a")

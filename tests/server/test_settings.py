@@ -5,7 +5,7 @@ from tidegate.errors import ServeError
 from tidegate.server import ServerSettings
 
 
-def test_the_defaults_serve_this_machine_alone():
+def test_defaults_bind_to_loopback():
     settings = ServerSettings()
     assert (settings.host, settings.port, settings.event_ring_size) == ("127.0.0.1", 8765, 8000)
     assert (settings.token, settings.dev, settings.allow_origins) == (None, False, ())
@@ -33,7 +33,7 @@ def test_the_defaults_serve_this_machine_alone():
         {"tls_cert": "c.pem", "tls_key": "k.pem", "http2": True},
     ],
 )
-def test_what_makes_sense_is_taken(options):
+def test_valid_settings_are_accepted(options):
     settings = ServerSettings(**options)
     assert {name: getattr(settings, name) for name in options} == options
 
@@ -65,12 +65,12 @@ def test_what_makes_sense_is_taken(options):
         ({"allow_origins": ("https://a.example/",)}, "is not a valid origin"),
     ],
 )
-def test_what_makes_none_is_refused_with_advice(options, advice):
+def test_invalid_settings_are_rejected_with_advice(options, advice):
     with pytest.raises(ServeError, match=advice):
         ServerSettings(**options)
 
 
-def test_a_configuration_says_it_all_and_flags_go_before_it():
+def test_flags_override_config():
     config = load_config(
         environ={},
         overrides={
@@ -88,7 +88,7 @@ def test_a_configuration_says_it_all_and_flags_go_before_it():
     assert ServerSettings.from_config(load_config(environ={})) == ServerSettings()
 
 
-def test_a_configuration_that_makes_no_sense_is_refused_with_advice():
+def test_invalid_config_is_rejected_with_advice():
     config = load_config(environ={}, overrides={"server": {"host": "0.0.0.0"}})
     with pytest.raises(ServeError, match="set --token"):
         ServerSettings.from_config(config)

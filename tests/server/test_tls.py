@@ -15,11 +15,11 @@ def files(tmp_path):
     return {"tls_cert": str(certificate), "tls_key": str(key)}
 
 
-def test_without_a_certificate_there_is_nothing_to_tell():
+def test_no_certificate_gives_no_tls_options():
     assert tls_options(ServerSettings()) == {}
 
 
-def test_a_certificate_and_its_key_are_taken(files):
+def test_certificate_and_key_become_options(files):
     options = tls_options(ServerSettings(**files))
     assert options == {"ssl_certfile": files["tls_cert"], "ssl_keyfile": files["tls_key"]}
 
@@ -49,7 +49,7 @@ def test_files_that_cannot_be_used_are_named(files, tmp_path, spoil):
         tls_options(ServerSettings(**files))
 
 
-def test_http_2_without_its_package_says_what_to_install(files, monkeypatch):
+def test_http2_without_zttp_names_the_extra(files, monkeypatch):
     monkeypatch.setitem(sys.modules, "zttp", None)
     for name in ("tidegate.stream._uvicorn.http2", "uvicorn.protocols.http.zttp_h2_impl"):
         monkeypatch.delitem(sys.modules, name, raising=False)
