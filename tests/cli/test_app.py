@@ -15,7 +15,7 @@ def one_sentence(stderr):
     return stderr.removeprefix("tidegate: ").strip()
 
 
-def test_without_a_command_it_shows_its_help_and_fails(cli):
+def test_no_command_shows_help_and_fails(cli):
     done = cli()
     assert done.returncode == 2
     for command in ("serve", "drain", "pipe", "publish", "tail"):
@@ -31,7 +31,7 @@ def test_every_command_has_help(command, capfd):
 
 
 @pytest.mark.slow
-def test_help_is_shown_whatever_the_encoding_lacks():
+def test_help_works_in_ascii_encoding():
     done = tidegate("tail", "--help", PYTHONIOENCODING="ascii")
     assert done.returncode == 0
     assert "--from-start" in done.stdout
@@ -85,7 +85,7 @@ def test_the_version(capfd):
         (["tail", "session/a", "--last-event-id", "zz"], "NUMBER or EPOCH-NUMBER, not 'zz'"),
     ],
 )
-def test_a_wrong_command_line_is_one_sentence_and_status_2(arguments, sentence, capfd):
+def test_usage_error_exits_with_status_2(arguments, sentence, capfd):
     assert run(arguments) == 2
     captured = capfd.readouterr()
     assert captured.out == ""
@@ -97,7 +97,7 @@ def test_a_wrong_command_line_is_one_sentence_and_status_2(arguments, sentence, 
     ("package", "command", "extras"),
     [("typer", "tail", "cli"), ("rich", "serve", "cli,server"), ("httpx", "serve", "cli,server")],
 )
-def test_a_missing_package_of_the_extra_is_named_with_its_pip_line(package, command, extras):
+def test_missing_package_names_the_extra(package, command, extras):
     source = f"import sys; sys.modules[{package!r}] = None; from tidegate.cli import main; main()"
     done = subprocess.run(
         [sys.executable, "-c", source, command], capture_output=True, check=False, env=environment()
@@ -109,7 +109,7 @@ def test_a_missing_package_of_the_extra_is_named_with_its_pip_line(package, comm
 
 
 @pytest.mark.slow
-def test_a_package_that_is_missing_for_another_reason_is_no_missing_extra():
+def test_unrelated_import_error_propagates():
     source = "import sys; sys.modules['msgspec'] = None; from tidegate.cli import main; main()"
     done = subprocess.run(
         [sys.executable, "-c", source], capture_output=True, check=False, env=environment()
@@ -130,7 +130,7 @@ runpy.run_module("tidegate", run_name="__main__")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["tidegate.cli", "typer", "rich.console", "httpx"])
-def test_ctrl_c_while_a_module_is_imported_ends_it_with_130_and_without_a_word(module):
+def test_ctrl_c_during_import_exits_quietly(module):
     done = subprocess.run(
         [sys.executable, "-c", INTERRUPTED, module],
         capture_output=True,
@@ -141,7 +141,7 @@ def test_ctrl_c_while_a_module_is_imported_ends_it_with_130_and_without_a_word(m
 
 
 @pytest.mark.slow
-def test_help_that_nobody_reads_ends_quietly():
+def test_help_to_closed_pipe_exits_quietly():
     process = subprocess.Popen(
         [sys.executable, "-m", "tidegate", "--help"],
         stdout=subprocess.PIPE,

@@ -7,7 +7,7 @@ from tidegate.cli.causes import explain_unauthorized, explain_unreachable
 URL = "http://127.0.0.1:8765"
 
 
-def test_a_wrong_token_and_a_missing_one_are_two_things():
+def test_wrong_token_has_its_own_message():
     assert (
         explain_unauthorized("x")
         == "the server rejected the token (401); check --token or TIDEGATE_TOKEN"
@@ -19,7 +19,7 @@ def test_a_wrong_token_and_a_missing_one_are_two_things():
     )
 
 
-def test_what_is_wrong_with_a_token_of_its_own_rights_the_server_says():
+def test_jwt_error_uses_the_server_message():
     assert (
         explain_unauthorized("x", "the credentials have expired")
         == "the credentials have expired (401)"
@@ -27,14 +27,14 @@ def test_what_is_wrong_with_a_token_of_its_own_rights_the_server_says():
 
 
 @pytest.mark.parametrize("token", [None, "x"])
-def test_a_server_that_lets_nobody_in_says_so_itself(token):
+def test_closed_server_error_uses_its_message(token):
     assert explain_unauthorized(token, "start it with --dev") == "start it with --dev (401)"
 
 
 @pytest.mark.parametrize(
     "problem", ["ConnectError: All connection attempts failed", "ConnectTimeout"]
 )
-def test_nobody_there(problem):
+def test_connect_error_suggests_starting_the_server(problem):
     assert explain_unreachable(problem, URL) == (
         f"no server at {URL}; is tidegate serve running, and is --url right?"
     )
@@ -44,5 +44,5 @@ def test_nobody_there(problem):
     "problem",
     ["the stream ended", "status 503", "ReadTimeout", "ConnectError: [SSL] wrong version number"],
 )
-def test_other_problems_speak_for_themselves(problem):
+def test_other_errors_get_no_hint(problem):
     assert explain_unreachable(problem, URL) is None

@@ -45,21 +45,21 @@ async def until_gone(pid):
     await eventually(lambda: gone(pid))
 
 
-async def test_arguments_go_through_no_shell():
+async def test_arguments_bypass_the_shell():
     output = Output()
     async with Child(["/bin/echo", "$HOME", "a b", "*"], output) as child:
         await end_of(child)
     assert output.data[1] == b"$HOME a b *\n"
 
 
-async def test_a_signal_after_the_end_is_nothing():
+async def test_signal_after_exit_is_ignored():
     async with Child(["/bin/true"], Output()) as child:
         await end_of(child)
         assert child.exited
         child.send_signal(signal.SIGTERM)
 
 
-async def test_the_command_is_held_back_while_its_output_is_not_read():
+async def test_unread_output_blocks_the_child():
     output = Output()
     counted = python(
         "import os, sys\n"
@@ -81,7 +81,7 @@ async def test_the_command_is_held_back_while_its_output_is_not_read():
     assert output.data == {1: bytes(100 * 65536), 2: b"." * 100}
 
 
-async def test_what_waits_in_the_pipes_is_read_after_the_end():
+async def test_buffered_output_is_read_after_exit():
     output = Output()
     stdin, go = os.pipe()
     async with Child(shell("read go; echo late"), output, stdin=stdin) as child:
@@ -101,7 +101,7 @@ async def test_what_waits_in_the_pipes_is_read_after_the_end():
     assert output.data[1] == b"late\n"
 
 
-async def test_a_process_left_behind_does_not_keep_the_output_open_for_ever():
+async def test_silent_orphan_does_not_block_drain():
     output = Output()
     async with Child(shell("sleep 1000 & echo $!"), output) as child:
         assert await end_of(child, patience=0.1) == (0, False)
@@ -129,14 +129,14 @@ async def talker():
         os.kill(pid, signal.SIGKILL)
 
 
-async def test_a_process_left_behind_that_never_is_silent_is_given_up_too(talker):
+async def test_noisy_orphan_does_not_block_drain(talker):
     async with Child(TALKER, talker) as child:
         assert await end_of(child, patience=2.0, grace=0.5) == (0, False)
     # With nobody at the other end of its pipe it could not go on.
     await until_gone(int(talker.data[2].replace(b".", b"")))
 
 
-async def test_a_process_left_behind_is_given_up_also_while_its_output_is_held_back(talker):
+async def test_drain_gives_up_on_orphan_while_paused(talker):
     chunks = []
     draining = None
 
@@ -156,7 +156,7 @@ async def test_a_process_left_behind_is_given_up_also_while_its_output_is_held_b
         assert child.paused
 
 
-async def test_giving_up_may_be_hurried_by_cancelling(talker):
+async def test_drain_can_be_cancelled(talker):
     async with Child(TALKER, talker) as child:
         await asyncio.wait_for(child.wait(), 20)
         draining = asyncio.create_task(child.drain(1000.0, 1000.0))
@@ -167,7 +167,7 @@ async def test_giving_up_may_be_hurried_by_cancelling(talker):
             await draining
 
 
-async def test_leaving_ends_the_whole_group():
+async def test_exit_terminates_the_process_group():
     output = Output()
     async with Child(shell("sleep 1000 & echo $! $$; wait"), output) as child:
         child.pause()
@@ -177,7 +177,7 @@ async def test_leaving_ends_the_whole_group():
         await until_gone(int(pid))
 
 
-async def test_leaving_kills_what_ignores_being_asked():
+async def test_exit_kills_child_that_ignores_sigterm():
     output = Output()
     stubborn = python(
         "import os, signal, time\n"
@@ -190,6 +190,6 @@ async def test_leaving_kills_what_ignores_being_asked():
     await until_gone(int(output.data[1]))
 
 
-def test_it_is_of_no_use_before_it_is_started():
+def test_signal_before_start_raises():
     with pytest.raises(AssertionError, match="not started"):
         Child(["/bin/true"], lambda number, data: None).send_signal(15)

@@ -40,7 +40,7 @@ def test_a_terminal_is_styled_unless_the_user_opts_out(terminal, monkeypatch, na
     assert not styled(terminal)
 
 
-def test_styles_go_around_the_text_or_not_at_all():
+def test_styles_wrap_text_only_when_enabled():
     assert dim("a", True) == "\x1b[2ma\x1b[0m"
     assert bold("a", True) == "\x1b[1ma\x1b[0m"
     assert dim("a", False) == bold("a", False) == "a"
@@ -56,7 +56,7 @@ def test_styles_go_around_the_text_or_not_at_all():
         ("\udc1b", "\\udc1b"),
     ],
 )
-def test_nothing_in_a_message_commands_the_terminal(capsys, raw, shown):
+def test_messages_escape_control_characters(capsys, raw, shown):
     complain(raw)
     say(raw)
     say(raw, dimmed=True)
@@ -74,20 +74,20 @@ def test_nothing_in_a_message_commands_the_terminal(capsys, raw, shown):
     ],
 )
 @pytest.mark.parametrize("option", [pytest.param("--version", marks=pytest.mark.long), "--help"])
-def test_help_that_cannot_be_written(option, redirections, status, stderr):
+def test_unwritable_help_exit_status(option, redirections, status, stderr):
     done = redirected(redirections, option)
     assert (done.returncode, done.stdout, done.stderr) == (status, "", stderr)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("redirections", ["2>/dev/full", "2>&-"])
-def test_a_complaint_that_cannot_be_written_changes_no_status(redirections):
+def test_unwritable_stderr_keeps_the_exit_status(redirections):
     done = redirected(redirections, "tail")
     assert (done.returncode, done.stdout, done.stderr) == (2, "", "")
 
 
 @pytest.mark.slow
-def test_a_stderr_that_nobody_reads_is_no_error():
+def test_closed_stderr_pipe_is_ignored():
     source = "from tidegate.cli.console import *; complain('x'); raise SystemExit(flush_streams(0))"
     process = subprocess.Popen(
         [sys.executable, "-c", source],
@@ -113,7 +113,7 @@ def stdout():
     stream.close()
 
 
-async def test_a_reader_that_goes_away_cancels_the_task_that_writes_to_it(stdout, monkeypatch):
+async def test_closed_stdout_cancels_the_task(stdout, monkeypatch):
     monkeypatch.setattr(sys, "stdout", stdout)
     asyncio.get_running_loop().call_soon(os.close, stdout.reader)
     with when_stdout_is_gone() as gone:
@@ -124,7 +124,7 @@ async def test_a_reader_that_goes_away_cancels_the_task_that_writes_to_it(stdout
     asyncio.current_task().uncancel()
 
 
-async def test_a_reader_that_stays_changes_nothing(stdout, monkeypatch):
+async def test_open_stdout_does_not_cancel(stdout, monkeypatch):
     monkeypatch.setattr(sys, "stdout", stdout)
     with when_stdout_is_gone() as gone:
         stdout.write("a line\n")
@@ -135,7 +135,7 @@ async def test_a_reader_that_stays_changes_nothing(stdout, monkeypatch):
     os.close(stdout.reader)
 
 
-async def test_a_stdout_that_is_no_pipe_is_not_watched(monkeypatch):
+async def test_non_pipe_stdout_is_not_watched(monkeypatch):
     monkeypatch.setattr(sys, "stdout", io.StringIO())
     with when_stdout_is_gone() as gone:
         await asyncio.sleep(0)

@@ -19,7 +19,7 @@ def folder(tmp_path, monkeypatch):
     return found
 
 
-def test_it_ends_the_streams_and_then_the_server(cli):
+def test_drain_stops_the_server(cli):
     with serve_process("--dev") as url:
         stream = open_stream(url.address, "/v1/stream?channel=room")
         read_until(stream, b"stream_open")
@@ -38,7 +38,7 @@ def test_it_ends_the_streams_and_then_the_server(cli):
 
 
 @pytest.mark.slow
-def test_a_server_with_a_file_of_its_own_is_found_by_that(cli, tmp_path, folder):
+def test_pid_file_option_finds_the_server(cli, tmp_path, folder):
     path = tmp_path / "node.pid"
     with serve_process("--pid-file", str(path)) as url:
         assert path.read_text().splitlines()[:2] == [str(url.process.pid), str(url)]
@@ -54,7 +54,7 @@ def test_a_server_with_a_file_of_its_own_is_found_by_that(cli, tmp_path, folder)
     assert "cannot be read (No such file" in cli("drain", "--pid-file", path).stderr
 
 
-def test_of_several_servers_one_has_to_be_named(cli, folder):
+def test_several_servers_require_port(cli, folder):
     with (
         pid_file.held_pid_file("http://127.0.0.1:1", seconds=1, folders=[folder]),
         pid_file.held_pid_file("http://127.0.0.1:2", seconds=1, folders=[folder]),
@@ -64,14 +64,14 @@ def test_of_several_servers_one_has_to_be_named(cli, folder):
         assert "http://127.0.0.1:1, http://127.0.0.1:2; select one with --port" in done.stderr
 
 
-def test_what_was_left_behind_ends_nobody(cli, folder):
+def test_stale_pid_file_is_ignored(cli, folder):
     path = folder / "1-1.pid"
     path.write_text("1\nhttp://127.0.0.1:1\n1\n")
     assert "no running server found" in cli("drain").stderr
     assert "does not belong to a running server" in cli("drain", "--pid-file", path).stderr
 
 
-def test_one_that_does_not_end_in_time_is_told(cli, folder):
+def test_timeout_is_reported(cli, folder):
     before = signal.signal(signal.SIGTERM, lambda *_: None)
     try:
         with pid_file.held_pid_file("http://127.0.0.1:1", seconds=0.1, folders=[folder]):
@@ -82,7 +82,7 @@ def test_one_that_does_not_end_in_time_is_told(cli, folder):
     assert "still running after 0.1 s" in done.stderr
 
 
-def test_another_users_server_is_told(cli, folder, monkeypatch):
+def test_permission_error_is_reported(cli, folder, monkeypatch):
     def refuse(pid, number):
         raise PermissionError
 

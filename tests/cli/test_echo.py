@@ -55,7 +55,7 @@ async def test_each_stream_keeps_its_order(pipes):
     assert os.read(pipes.err, 100) == b"problem"
 
 
-async def test_it_is_full_while_nobody_reads_and_has_room_again_afterwards(pipes):
+async def test_full_buffer_recovers_after_reading(pipes):
     room = asyncio.Event()
     echo = pipes.echo(room.set, max_bytes=100_000)
     data = os.urandom(300_000)  # more than a pipe holds
@@ -80,7 +80,7 @@ async def test_waiting_for_a_reader_can_be_cancelled(pipes):
     await closed(echo)
 
 
-async def test_a_reader_that_is_gone_is_written_to_no_more_and_the_other_is(pipes):
+async def test_closed_reader_does_not_affect_other_stream(pipes):
     os.close(pipes.out)
     echo = pipes.echo()
     echo.write(1, b"nobody")
@@ -92,7 +92,7 @@ async def test_a_reader_that_is_gone_is_written_to_no_more_and_the_other_is(pipe
     assert os.read(pipes.err, 100) == b"somebody"
 
 
-async def test_a_descriptor_that_cannot_be_written_is_told_and_the_other_is_written(pipes):
+async def test_write_error_is_reported_and_isolated(pipes):
     full = os.open("/dev/full", os.O_WRONLY)
     echo = Echo(lambda: None, descriptors=(full, pipes.err_end))
     echo.write(1, b"lost")
@@ -104,7 +104,7 @@ async def test_a_descriptor_that_cannot_be_written_is_told_and_the_other_is_writ
     assert os.read(pipes.err, 100) == b"somebody"
 
 
-async def test_a_descriptor_that_does_not_block_is_waited_for(pipes):
+async def test_nonblocking_descriptor_is_written_completely(pipes):
     os.set_blocking(pipes.out_end, False)
     echo = pipes.echo()
     echo.write(1, bytes(300_000))
@@ -113,7 +113,7 @@ async def test_a_descriptor_that_does_not_block_is_waited_for(pipes):
     await closed(echo)
 
 
-def test_a_loop_that_has_ended_ends_the_thread(pipes):
+def test_thread_ends_after_loop_closes(pipes):
     async def leave():
         echo = pipes.echo()
         echo.write(1, bytes(300_000))

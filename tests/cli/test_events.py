@@ -14,13 +14,13 @@ def config(tmp_path):
     return path
 
 
-def test_it_lists_the_routes(cli, config):
+def test_routes_lists_the_routes(cli, config):
     done = cli("events", "routes", "--config", config)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout == "page.*             memory\ndefault_transport  memory\n"
 
 
-def test_it_explains_where_events_of_a_type_go(cli, config):
+def test_explain_shows_the_matching_route(cli, config):
     done = cli("events", "explain", "page.viewed", "--config", config)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.splitlines() == [
@@ -32,7 +32,7 @@ def test_it_explains_where_events_of_a_type_go(cli, config):
 
 
 @pytest.mark.slow
-def test_a_transport_that_the_program_gives_can_be_named(cli, config):
+def test_custom_transport_can_be_named(cli, config):
     config.write_text(CONFIG.replace('["memory"]', '["kafka", "memory"]'))
     done = cli("events", "routes", "--config", config)
     assert done.stderr.endswith("if the program gives it to its bus, add --transport kafka\n")
@@ -49,7 +49,7 @@ def test_a_transport_that_the_program_gives_can_be_named(cli, config):
     assert "attached to memory" in cli("events", "explain", "order.paid", *options).stdout
 
 
-def test_without_a_file_the_environment_counts(cli):
+def test_config_falls_back_to_environment(cli):
     done = cli("events", "explain", "page.viewed")
     assert done.returncode == 0
     assert "default_transport is memory" in done.stdout
@@ -68,7 +68,7 @@ def test_without_a_file_the_environment_counts(cli):
         ("[events.transports.outbox]\nenabled = true", "a", "needs a database"),
     ],
 )
-def test_what_is_wrong_is_one_sentence(cli, config, content, event_type, problem):
+def test_errors_are_one_line(cli, config, content, event_type, problem):
     config.write_text(content)
     done = cli("events", "explain", event_type, "--config", config)
     assert (done.returncode, done.stdout) == (2, "")
@@ -77,7 +77,7 @@ def test_what_is_wrong_is_one_sentence(cli, config, content, event_type, problem
     assert done.stderr.count(str(config)) == (problem != "an event type must be 1 to 115")
 
 
-def test_a_wrong_variable_is_not_put_down_to_the_file(cli, config):
+def test_variable_error_names_the_variable(cli, config):
     done = cli("events", "routes", "--config", config, TIDEGATE__EVENTS__COLOUR="1")
     assert done.returncode == 2
     assert done.stderr.startswith("tidegate: TIDEGATE__EVENTS__COLOUR: there is no key colour")

@@ -65,7 +65,7 @@ class Rig:
             return await self.feed.run()
 
 
-async def test_what_waits_goes_out_in_one_batch_and_the_last_event_at_the_end():
+async def test_queued_lines_and_final_event_share_batch():
     rig = Rig()
     rig.lines(1, 2, 3)
     rig.feed.finish(LAST)
@@ -74,7 +74,7 @@ async def test_what_waits_goes_out_in_one_batch_and_the_last_event_at_the_end():
     assert rig.told == []
 
 
-async def test_a_publish_makes_room():
+async def test_publish_frees_queue_space():
     rig = Rig(max_events=2)
     rig.lines(1, 2)
     assert rig.feed.full
@@ -84,7 +84,7 @@ async def test_a_publish_makes_room():
     assert rig.rooms == 1
 
 
-async def test_a_batch_is_tried_again_until_it_is_taken():
+async def test_batch_is_retried_until_accepted():
     rig = Rig(AWAY, AWAY)
     rig.lines(1, 2)
     rig.feed.finish(LAST)
@@ -94,7 +94,7 @@ async def test_a_batch_is_tried_again_until_it_is_taken():
     assert rig.queue.lost == 0
 
 
-async def test_patience_begins_anew_after_a_success():
+async def test_success_resets_the_timeout():
     rig = Rig(AWAY, None, AWAY, None, patience=1.5, batch_events=1)
     rig.lines(1, 2)
     rig.feed.finish(LAST)
@@ -102,7 +102,7 @@ async def test_patience_begins_anew_after_a_success():
     assert rig.queue.lost == 0
 
 
-async def test_after_its_patience_it_drops_lines_and_says_so_once_and_in_the_stream():
+async def test_timeout_drops_lines_and_reports_loss():
     rig = Rig(AWAY, AWAY, AWAY, patience=0.5, max_events=2)
     rig.lines(1, 2)
     running = asyncio.create_task(rig.run())
@@ -119,7 +119,7 @@ async def test_after_its_patience_it_drops_lines_and_says_so_once_and_in_the_str
     assert rig.queue.lost == 3
 
 
-async def test_a_server_that_stays_away_is_given_up_when_the_source_has_ended():
+async def test_gives_up_on_outage_after_source_ends():
     rig = Rig(*[AWAY] * 100, patience=0.5)
     rig.lines(1, 2)
     rig.feed.finish(LAST)
@@ -129,7 +129,7 @@ async def test_a_server_that_stays_away_is_given_up_when_the_source_has_ended():
     assert len(rig.answers) == 98  # the second attempt came when the patience was over
 
 
-async def test_the_end_of_the_source_is_worth_an_attempt_at_once():
+async def test_end_of_source_retries_immediately():
     rig = Rig(RetryableError("busy", retry_after=1000.0), patience=10_000.0)
     rig.lines(1)
     running = asyncio.create_task(rig.run())
@@ -139,7 +139,7 @@ async def test_the_end_of_the_source_is_worth_an_attempt_at_once():
     assert rig.published == [line(1), LAST]
 
 
-async def test_abandoning_ends_the_wait_for_a_server_that_is_away():
+async def test_abandon_ends_the_retry_wait():
     rig = Rig(RetryableError("busy", retry_after=1000.0), patience=10_000.0)
     rig.lines(1)
     running = asyncio.create_task(rig.run())
@@ -151,7 +151,7 @@ async def test_abandoning_ends_the_wait_for_a_server_that_is_away():
     assert rig.rooms == 1
 
 
-async def test_abandoning_during_a_request_waits_for_its_answer():
+async def test_abandon_waits_for_in_flight_request():
     answer = asyncio.Event()
 
     async def late():
@@ -168,7 +168,7 @@ async def test_abandoning_during_a_request_waits_for_its_answer():
     assert rig.answers == []
 
 
-async def test_abandoning_does_not_stop_what_works():
+async def test_abandon_keeps_successful_publishing():
     rig = Rig()
     rig.feed.abandon()
     rig.lines(1)
@@ -177,7 +177,7 @@ async def test_abandoning_does_not_stop_what_works():
     assert rig.published == [line(1), LAST]
 
 
-async def test_a_refusal_ends_all_attempts_but_not_the_counting():
+async def test_rejection_stops_retries_and_counts_losses():
     rig = Rig(RejectedError("no"))
     rig.lines(1, 2)
     running = asyncio.create_task(rig.run())
@@ -190,7 +190,7 @@ async def test_a_refusal_ends_all_attempts_but_not_the_counting():
     assert rig.published == []
 
 
-async def test_what_send_raises_beside_that_comes_out():
+async def test_unexpected_send_error_propagates():
     rig = Rig(ValueError("a bug"))
     rig.lines(1)
     with pytest.raises(ValueError, match="a bug"):

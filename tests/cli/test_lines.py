@@ -23,7 +23,7 @@ def test_lines_end_at_lf_or_crlf_only():
     ]
 
 
-def test_a_last_line_without_an_end_comes_at_the_close_and_once():
+def test_close_flushes_unterminated_line_once():
     splitter = LineSplitter()
     assert splitter.feed(b"one\ntw") == [Line("one")]
     assert splitter.feed(b"o") == []
@@ -36,7 +36,7 @@ def test_a_line_of_exactly_the_limit_is_whole():
     assert split(b"x" * 8, limit=8) == [Line("x" * 8)]
 
 
-def test_a_longer_line_comes_in_pieces_and_says_so():
+def test_long_line_is_split_into_partial_pieces():
     assert split(b"x" * 20 + b"\ny\n", limit=8) == [
         Line("x" * 8, partial=True),
         Line("x" * 8, partial=True),
@@ -45,13 +45,13 @@ def test_a_longer_line_comes_in_pieces_and_says_so():
     ]
 
 
-def test_a_piece_comes_before_the_line_has_ended():
+def test_partial_piece_is_emitted_before_line_end():
     splitter = LineSplitter(8)
     assert splitter.feed(b"x" * 9) == [Line("x" * 8, partial=True)]
 
 
 @pytest.mark.parametrize("character", ["é", "€", "💥"])
-def test_no_piece_ends_within_a_character(character):
+def test_split_respects_utf8_boundaries(character):
     for shift in range(4):
         text = "x" * shift + character * 10
         pieces = split(text.encode() + b"\n", limit=8)
@@ -60,7 +60,7 @@ def test_no_piece_ends_within_a_character(character):
         assert [piece.partial for piece in pieces] == [True] * (len(pieces) - 1) + [False]
 
 
-def test_endless_continuation_bytes_are_cut_too():
+def test_endless_continuation_bytes_are_split():
     assert [len(piece.text) for piece in split(b"\x80" * 20, limit=8)] == [8, 8, 4]
 
 
@@ -74,7 +74,7 @@ output = st.lists(
 
 
 @given(output, st.lists(st.integers(0, 200), max_size=8))
-def test_chunks_change_nothing(data, cuts):
+def test_result_is_independent_of_chunking(data, cuts):
     edges = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
     splitter = LineSplitter(10)
     lines = []
@@ -84,7 +84,7 @@ def test_chunks_change_nothing(data, cuts):
 
 
 @given(output)
-def test_nothing_is_lost_but_the_line_ends(data):
+def test_only_line_endings_are_removed(data):
     pieces = split(data, limit=10)
     text = "".join(piece.text + ("" if piece.partial else "\n") for piece in pieces)
     expected = data.decode("utf-8", "replace").replace("\r\n", "\n")

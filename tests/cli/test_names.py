@@ -32,7 +32,7 @@ def test_a_session_is_written_with_its_prefix(session_id):
         "session/..",
     ],
 )
-def test_what_follows_the_prefix_must_be_an_id(text):
+def test_invalid_session_id_is_rejected(text):
     with pytest.raises(BadName, match="is not a valid session"):
         parse_target(text)
 
@@ -43,7 +43,7 @@ def test_a_bare_name_is_a_channel(name):
 
 
 @pytest.mark.parametrize("text", ["", ".", "..", "/session/..", "a/b", "a b", "x" * 201, "ro\nom"])
-def test_anything_else_is_no_name(text):
+def test_invalid_target_is_rejected(text):
     with pytest.raises(BadName, match="use session/ID"):
         parse_target(text)
 
@@ -61,14 +61,14 @@ def test_anything_else_is_no_name(text):
         ("https://u:p@h/session/a", "CHANNEL, or session/ID for a session"),
     ],
 )
-def test_what_is_almost_a_session_gets_the_way_to_write_it(text, advice):
+def test_near_miss_gets_a_suggestion(text, advice):
     with pytest.raises(BadName) as refusal:
         parse_target(text)
     assert str(refusal.value).endswith(advice)
 
 
 @given(st.text(alphabet=st.characters(exclude_characters="./:@~-_"), min_size=1).map("/".__add__))
-def test_a_refusal_is_one_short_line_of_ascii_whatever_was_given(text):
+def test_error_is_one_short_ascii_line(text):
     with pytest.raises(BadName) as refusal:
         parse_target(text)
     sentence = str(refusal.value)
@@ -108,7 +108,7 @@ def test_a_base_url_loses_only_its_last_slashes(text, url):
         ("http://example.org/#a", "has a query or a fragment"),
     ],
 )
-def test_a_base_url_that_is_none_says_why(text, why):
+def test_invalid_base_url_gives_the_reason(text, why):
     with pytest.raises(BadName, match=why):
         parse_base_url(text)
 

@@ -43,7 +43,7 @@ def test_a_batch_is_bounded_in_lines_and_bytes():
     assert numbers(filled(5, size=10, batch_bytes=29).batch()) == [0, 1]
 
 
-def test_a_line_that_is_larger_than_a_batch_goes_alone():
+def test_oversized_line_gets_its_own_batch():
     assert numbers(filled(2, size=100, batch_bytes=50).batch()) == [0]
 
 
@@ -54,7 +54,7 @@ def test_the_queue_is_full_at_either_bound():
     assert filled(3, size=10, max_bytes=30).full
 
 
-def test_room_comes_back_with_a_publish():
+def test_publish_frees_queue_space():
     queue = filled(4, size=10, max_events=4, max_bytes=40)
     queue.published(queue.batch())
     assert not queue.full
@@ -75,7 +75,7 @@ def test_the_last_event_comes_after_all_lines():
     assert queue.batch() is None
 
 
-def test_dropping_counts_what_waits_and_what_comes():
+def test_dropping_counts_queued_and_new_lines():
     queue = filled(3)
     queue.start_dropping()
     queue.put(line(3), 10)
@@ -84,7 +84,7 @@ def test_dropping_counts_what_waits_and_what_comes():
     assert batch.events == [{"type": "output_lost", "data": {"lines": 4}}]
 
 
-def test_what_is_lost_during_the_announcement_is_announced_by_the_next():
+def test_losses_during_report_go_in_next_report():
     queue = filled(3)
     queue.start_dropping()
     batch = queue.batch()
@@ -99,7 +99,7 @@ def test_what_is_lost_during_the_announcement_is_announced_by_the_next():
     assert queue.lost == 4
 
 
-def test_an_event_that_was_in_a_batch_is_the_same_object_in_the_next():
+def test_retried_batch_reuses_event_objects():
     queue = filled(2)
     queue.start_dropping()
     first = queue.batch()
@@ -119,7 +119,7 @@ def test_the_last_event_is_never_dropped():
     assert queue.batch().events == [{"type": "output_lost", "data": {"lines": 2}}, LAST]
 
 
-def test_dropping_nothing_announces_nothing():
+def test_no_losses_means_no_report():
     queue = OutputQueue()
     queue.start_dropping()
     assert queue.batch() is None
@@ -137,7 +137,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_every_line_is_published_in_order_or_announced_in_its_place(steps):
+def test_every_line_is_published_or_reported_lost(steps):
     queue = OutputQueue(batch_events=3, batch_bytes=100)
     put, out = 0, []
 

@@ -124,7 +124,7 @@ def test_lines_are_numbered_and_bear_the_name_of_their_run(served, session_id, c
     assert runs[0] == runs[1] != runs[2] == runs[3]
 
 
-def test_the_options_after_the_dashes_are_the_commands(served, session_id, cli):
+def test_options_after_dashes_go_to_command(served, session_id, cli):
     command = shell('printf "%s\\n" "$@"', "sh", "--quiet", "--", "-n", "--url=x")
     done = cli("pipe", f"session/{session_id}", "--", *command, url=served.url)
     assert done.returncode == 0
@@ -151,7 +151,7 @@ def test_text_of_every_kind_arrives(served, session_id, cli):
     ]
 
 
-def test_a_death_by_a_signal_is_named(served, session_id, cli):
+def test_exit_event_names_the_signal(served, session_id, cli):
     done = cli("pipe", f"session/{session_id}", "--", *shell("kill -KILL $$"), url=served.url)
     assert done.returncode == 128 + 9
     assert served.pairs(session_id) == [("exit", {"signal": "SIGKILL"})]
@@ -161,7 +161,7 @@ def test_a_death_by_a_signal_is_named(served, session_id, cli):
     ("command", "status", "words"),
     [("no-such-command", 127, "command not found"), ("/etc/passwd", 126, "cannot be executed")],
 )
-def test_a_command_that_cannot_be_started(served, session_id, cli, command, status, words):
+def test_start_failure_is_reported(served, session_id, cli, command, status, words):
     done = cli("pipe", f"session/{session_id}", "--", command, url=served.url)
     assert (done.returncode, done.stdout) == (status, "")
     assert words in done.stderr
@@ -171,19 +171,19 @@ def test_a_command_that_cannot_be_started(served, session_id, cli, command, stat
     assert words in data["error"]
 
 
-def test_the_command_reads_our_standard_input(served, session_id, cli):
+def test_command_inherits_stdin(served, session_id, cli):
     done = cli("pipe", f"session/{session_id}", "-q", "--", "cat", stdin=b"a\nb\n", url=served.url)
     assert done.returncode == 0
     assert lines_of(served.pairs(session_id)) == ["a", "b"]
 
 
-def test_without_a_standard_input_the_command_has_an_empty_one(served, session_id, monkeypatch):
+def test_missing_stdin_becomes_empty(served, session_id, monkeypatch):
     monkeypatch.setattr(sys, "stdin", None)
     settings = PipeSettings(served.url, SessionTarget(session_id), ["cat"])
     assert asyncio.run(run_pipe(settings)) == 0
 
 
-def test_much_output_keeps_its_order_and_is_whole(served, session_id, cli):
+def test_large_output_is_complete_and_ordered(served, session_id, cli):
     count = 7000  # less than the ring keeps
     source = f"for n in range({count}): print(n)"
     done = cli("pipe", f"session/{session_id}", "--", *python(source), url=served.url)
@@ -193,7 +193,7 @@ def test_much_output_keeps_its_order_and_is_whole(served, session_id, cli):
     assert lines_of(served.pairs(session_id)) == numbers
 
 
-async def test_lines_come_while_the_command_runs(served, session_id, fifo, capfd):
+async def test_lines_are_published_while_running(served, session_id, fifo, capfd):
     async with piping(served.url, session_id, fifo.command) as running:
         for number in (1, 2):
             fifo.write(f"{number}\n")
@@ -225,7 +225,7 @@ CAUGHT = [out("ready"), out("bye from True"), ("exit", {"code": 5})]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT])
-async def test_a_signal_goes_to_the_commands_group(served, session_id, number):
+async def test_signal_is_forwarded_to_process_group(served, session_id, number):
     async with piping(served.url, session_id, catching(number)) as running:
         await eventually(lambda: served.pairs(session_id) == [out("ready")])
         os.kill(os.getpid(), number)
@@ -244,9 +244,7 @@ def test_a_process_that_gets_a_signal_still_publishes_the_rest(served, session_i
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-async def test_a_signal_that_comes_while_the_command_starts_reaches_it(
-    served, session_id, number, monkeypatch
-):
+async def test_signal_during_startup_is_forwarded(served, session_id, number, monkeypatch):
     class Starting(subprocess.Popen):
         def __init__(self, *arguments, **options):
             signal.raise_signal(number)
@@ -269,9 +267,7 @@ TALKER = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-async def test_a_signal_ends_the_wait_for_what_a_process_left_behind_says(
-    served, session_id, number, monkeypatch
-):
+async def test_signal_ends_the_wait_for_orphan_output(served, session_id, number, monkeypatch):
     monkeypatch.setattr("tidegate.cli.commands.pipe._GRACE_SECONDS", 1000.0)
     async with piping(served.url, session_id, python(TALKER)) as running:
         await eventually(lambda: lines_of(served.pairs(session_id))[-2:] == ["y", "y"])
@@ -284,7 +280,7 @@ async def test_a_signal_ends_the_wait_for_what_a_process_left_behind_says(
 
 
 @pytest.mark.slow
-async def test_what_a_process_left_behind_says_is_published_for_some_seconds(served, session_id):
+async def test_orphan_output_is_published_during_grace_period(served, session_id):
     async with piping(served.url, session_id, python(TALKER)) as running:
         assert await ended(running) == 0
     events = served.pairs(session_id)
@@ -296,7 +292,7 @@ async def test_what_a_process_left_behind_says_is_published_for_some_seconds(ser
 
 
 @pytest.mark.slow
-def test_an_echo_that_nobody_reads_does_not_stop_the_publishing(served, session_id):
+def test_closed_stdout_does_not_stop_publishing(served, session_id):
     source = "for n in range(5000): print(n)"
     arguments = ["pipe", f"session/{session_id}", "--", *python(source)]
     with process(*arguments, url=served.url) as pipe:
@@ -306,7 +302,7 @@ def test_an_echo_that_nobody_reads_does_not_stop_the_publishing(served, session_
 
 
 @pytest.mark.slow
-def test_a_signal_ends_the_wait_for_an_echo_that_is_not_read(served, session_id):
+def test_signal_ends_the_wait_for_blocked_echo(served, session_id):
     # More than the pipe of our output takes, and less than our own queue.
     source = "print('x' * 100_000)"
     arguments = ["pipe", f"session/{session_id}", "--", *python(source)]
@@ -345,7 +341,7 @@ async def test_a_restart_of_the_server_loses_nothing(session_id, fifo, capfd):
     assert [line for line in lines if line != "before"] == ["meanwhile", "after"]
 
 
-def test_a_server_that_is_not_there_at_the_start_means_no_command(session_id, cli, tmp_path):
+def test_unreachable_server_prevents_the_command(session_id, cli, tmp_path):
     marker = tmp_path / "ran"
     done = cli(
         "pipe", f"session/{session_id}", "--patience", "0.1", "--", "touch", marker, url=nowhere()
@@ -356,7 +352,7 @@ def test_a_server_that_is_not_there_at_the_start_means_no_command(session_id, cl
     assert not marker.exists()
 
 
-def test_the_command_may_stand_right_after_the_target(session_id, served, cli):
+def test_dashes_before_command_are_optional(session_id, served, cli):
     command = ["printf", "%s\\n", "-q", "--url=x"]
     done = cli("pipe", "-q", f"session/{session_id}", "--url", served.url, *command)
     assert (done.returncode, done.stdout) == (0, "")
@@ -364,7 +360,7 @@ def test_the_command_may_stand_right_after_the_target(session_id, served, cli):
 
 
 @pytest.mark.slow
-def test_a_token_that_is_refused_means_no_command(session_id, cli, tmp_path):
+def test_rejected_token_prevents_the_command(session_id, cli, tmp_path):
     marker = tmp_path / "ran"
     with serve_app(create_app(ServerSettings(port=0, token="secret"))) as url:
         done = cli("pipe", f"session/{session_id}", "--", "touch", marker, url=url)
@@ -404,7 +400,7 @@ class Stubborn:
 
 
 @pytest.mark.slow
-def test_after_its_patience_the_command_runs_on_and_the_loss_is_counted(session_id, cli):
+def test_command_continues_after_timeout_with_losses_counted(session_id, cli):
     with serve_app(Stubborn()) as url:
         source = "for n in range(20000): print('x' * 100)"
         arguments = ["pipe", f"session/{session_id}", "-q", "--patience", "0.3", "--"]
@@ -418,7 +414,7 @@ def test_after_its_patience_the_command_runs_on_and_the_loss_is_counted(session_
     assert third == "tidegate: the command's exit status could not be published"
 
 
-def test_the_commands_own_failure_goes_before_ours(session_id, cli):
+def test_command_exit_status_takes_precedence(session_id, cli):
     with serve_app(Stubborn()) as url:
         arguments = ["pipe", f"session/{session_id}", "-q", "--patience", "0", "--"]
         done = cli(*arguments, *shell("echo one; exit 7"), url=url)
@@ -426,7 +422,7 @@ def test_the_commands_own_failure_goes_before_ours(session_id, cli):
     assert "tidegate: 1 line of the output could not be published" in done.stderr
 
 
-def test_a_refusal_in_the_middle_lets_the_command_run_on(session_id, cli):
+def test_command_continues_after_a_rejection(session_id, cli):
     app = Stubborn()
     app.status = 403
     with serve_app(app) as url:
@@ -437,7 +433,7 @@ def test_a_refusal_in_the_middle_lets_the_command_run_on(session_id, cli):
 
 
 @pytest.mark.slow
-async def test_a_server_that_does_not_answer_holds_the_command_back(session_id, tmp_path):
+async def test_stalled_server_blocks_the_command(session_id, tmp_path):
     app = Stubborn()
     app.status = 202
     app.open.clear()
@@ -465,7 +461,7 @@ async def test_a_server_that_does_not_answer_holds_the_command_back(session_id, 
     assert written() == megabytes * 1024
 
 
-async def test_a_signal_after_the_commands_end_gives_up_on_a_server_that_is_away(session_id, capfd):
+async def test_signal_after_exit_abandons_retries(session_id, capfd):
     app = Stubborn()
     with serve_app(app) as url:
         async with piping(url, session_id, ["echo", "a"], patience=1000.0) as running:
@@ -487,7 +483,7 @@ async def test_one_signal_stops_the_pipe_during_an_outage(session_id, number):
             assert await ended(running) == 128 + number
 
 
-async def test_a_signal_gives_up_on_telling_a_server_that_there_is_no_such_command(session_id):
+async def test_signal_abandons_report_of_missing_command(session_id):
     app = Stubborn()
     with serve_app(app) as url:
         async with piping(url, session_id, ["no-such-command"], patience=1000.0) as running:
@@ -497,9 +493,7 @@ async def test_a_signal_gives_up_on_telling_a_server_that_there_is_no_such_comma
 
 
 @pytest.mark.slow
-def test_an_echo_that_cannot_be_written_is_said_and_does_not_stop_the_publishing(
-    served, session_id
-):
+def test_echo_failure_is_reported_and_publishing_continues(served, session_id):
     arguments = ["pipe", f"session/{session_id}", "--", "echo", "a"]
     done = redirected(">/dev/full", *arguments, url=served.url)
     assert (done.returncode, done.stderr) == (
@@ -533,7 +527,7 @@ async def test_cancelling_ends_the_commands_group(served, session_id):
 # -- channels ------------------------------------------------------------------------------
 
 
-def test_a_channel_has_the_lines_and_the_run_that_they_are_of(served, channel, cli):
+def test_channel_events_carry_the_run_id(served, channel, cli):
     done = cli("pipe", channel, "--", *shell("echo one; echo oops >&2; exit 3"), url=served.url)
     assert (done.returncode, done.stdout, done.stderr) == (3, "one\n", "oops\n")
     history = served.history(channel)
@@ -545,7 +539,7 @@ def test_a_channel_has_the_lines_and_the_run_that_they_are_of(served, channel, c
     assert [payload["_meta"].get("seq") for _, payload in history] == [1, 2, None]
 
 
-def test_a_channel_that_may_not_be_used_means_no_command(cli, tmp_path):
+def test_denied_channel_prevents_the_command(cli, tmp_path):
     marker = tmp_path / "ran"
     with serve_app(create_app(ServerSettings(port=0))) as url:
         done = cli("pipe", "room:1", "--", "touch", marker, url=url)
@@ -559,7 +553,7 @@ def test_a_channel_that_may_not_be_used_means_no_command(cli, tmp_path):
     "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
 )
 @pytest.mark.long
-def test_with_data_each_line_is_there_once_though_the_server_dies(tmp_path, number):
+def test_durable_server_restart_keeps_each_line_once(tmp_path, number):
     port = free_port()
     serve = partial(serve_process, "--dev", "--data", tmp_path / "data", port=port)
     url = f"http://127.0.0.1:{port}"
@@ -595,7 +589,7 @@ def test_with_data_each_line_is_there_once_though_the_server_dies(tmp_path, numb
 
 
 @pytest.mark.slow
-def test_what_is_lost_is_announced_to_a_channel_once(tmp_path, fifo, capfd):
+def test_loss_is_reported_to_channel_once(tmp_path, fifo, capfd):
     port = free_port()
     url = f"http://127.0.0.1:{port}"
     serve = partial(serve_in_thread, port, data=str(tmp_path))
@@ -653,6 +647,6 @@ def channel_pairs(url):
         (-40, {"signal": "SIG40"}, 168),
     ],
 )
-def test_an_end_as_an_event_and_as_a_status(code, data, status):
+def test_exit_code_maps_to_event_and_status(code, data, status):
     assert exit_data(code) == data
     assert exit_status(code) == status

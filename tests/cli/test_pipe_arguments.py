@@ -21,5 +21,5 @@ from tidegate.cli.commands.pipe import options_first
         ("", ""),
     ],
 )
-def test_from_the_second_word_on_all_belongs_to_the_command(written, read):
+def test_words_after_target_belong_to_command(written, read):
     assert options_first(written.split(), {"--url"}) == read.split()

@@ -27,29 +27,29 @@ def printed(capsys):
     return act
 
 
-def test_an_event_of_a_session_begins_with_its_number(printed):
+def test_session_event_shows_its_id(printed):
     assert printed("event", event(7, "note", {"a": 1})).out == (
         '     7 12:00:00.123Z note {"a":1}\n'
     )
 
 
-def test_an_event_of_a_channel_begins_with_its_position_and_names_the_channel(printed):
+def test_channel_event_shows_position_and_channel(printed):
     shown = printed("event", event("0" * 16, "note", channel="room:1")).out
     assert shown == "0000000000000000 12:00:00.123Z room:1 note null\n"
 
 
-def test_nothing_in_an_event_commands_a_terminal(printed):
+def test_event_output_escapes_control_characters(printed):
     shown = printed("event", event("\x1b[2J", "\x1b[3J", "\x1b[4J", channel="\x1b[5J")).out
     assert shown.count("\n") == 1
     assert "\x1b" not in shown
 
 
-def test_control_frames_are_asides(printed):
+def test_control_frames_go_to_stderr(printed):
     shown = printed("control", control("replay_complete", {"replayedCount": 0}))
     assert (shown.out, shown.err) == ("", '     · replay_complete {"replayedCount":0}\n')
 
 
-def test_the_opening_is_said_in_words_and_a_moved_cursor_is_not_said(printed):
+def test_stream_open_is_printed_and_cursor_hidden(printed):
     data = {"channels": {"a": {}, "b": {}}, "denied": {"c": "unknown_namespace"}}
     assert printed("control", control("stream_open", data)).err == (
         "     · open: a, b\n     · subscription denied: c, unknown_namespace\n"
@@ -58,7 +58,7 @@ def test_the_opening_is_said_in_words_and_a_moved_cursor_is_not_said(printed):
     assert printed("control", control("stream_cursor", {})).err == ""
 
 
-def test_a_wait_is_said_with_its_cause(printed):
+def test_retry_is_printed_with_its_cause(printed):
     waiting = StreamState("waiting", 1, 2.5, "ConnectError: refused")
     assert printed("state", waiting).err.startswith(
         f"     · retrying in 2.5 s: no server at {URL}; "

@@ -30,7 +30,7 @@ def test_one_event_and_its_id(cli, served, session_id):
 
 
 @pytest.mark.slow
-def test_data_that_is_not_json_is_text_only_if_said_so(cli, served, session_id):
+def test_non_json_data_requires_text_flag(cli, served, session_id):
     done = cli("publish", f"session/{session_id}", "note", "hello", url=served.url)
     assert done.returncode == 2
     assert "DATA is not JSON" in done.stderr
@@ -56,7 +56,7 @@ def test_data_that_is_not_json_is_text_only_if_said_so(cli, served, session_id):
         (["t", "[" * 100_000 + "]" * 100_000], "too deep"),
     ],
 )
-def test_what_cannot_be_sent_is_a_wrong_command_line(cli, arguments, words):
+def test_unsendable_argument_is_a_usage_error(cli, arguments, words):
     done = cli("publish", "session/a", *arguments, url=nowhere())
     assert (done.returncode, done.stdout) == (2, "")
     assert words in done.stderr
@@ -64,7 +64,7 @@ def test_what_cannot_be_sent_is_a_wrong_command_line(cli, arguments, words):
 
 
 @pytest.mark.parametrize("option", ["--stdin", "--ndjson"])
-def test_a_standard_input_that_is_closed_is_one_sentence(cli, option):
+def test_closed_stdin_error_is_one_line(cli, option):
     done = cli("publish", "session/a", option, stdin=None, url=nowhere())
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr.startswith("tidegate: standard input is closed")
@@ -72,7 +72,7 @@ def test_a_standard_input_that_is_closed_is_one_sentence(cli, option):
 
 
 @pytest.mark.slow
-def test_a_standard_input_that_cannot_be_read_is_one_sentence(served, session_id):
+def test_unreadable_stdin_error_is_one_line(served, session_id):
     arguments = ["publish", f"session/{session_id}", "--stdin"]
     done = redirected("0>/dev/null", *arguments, url=served.url)
     assert done.returncode == 1
@@ -82,7 +82,7 @@ def test_a_standard_input_that_cannot_be_read_is_one_sentence(served, session_id
 
 
 @pytest.mark.slow
-def test_an_id_that_cannot_be_written_is_one_sentence(served, session_id):
+def test_unwritable_stdout_error_is_one_line(served, session_id):
     arguments = ["publish", f"session/{session_id}", "t"]
     done = redirected(">/dev/full", *arguments, url=served.url)
     assert (done.returncode, done.stderr) == (
@@ -102,7 +102,7 @@ def test_a_closed_stdout_or_a_full_stderr_changes_nothing(served, session_id):
     assert (done.returncode, done.stdout) == (0, "2\n")
 
 
-def test_a_type_that_the_server_refuses_comes_back_with_its_sentence(cli, served, session_id):
+def test_rejected_type_shows_the_server_message(cli, served, session_id):
     done = cli("publish", f"session/{session_id}", "open", url=served.url)
     assert done.returncode == 1
     assert "choose another type" in done.stderr
@@ -110,14 +110,14 @@ def test_a_type_that_the_server_refuses_comes_back_with_its_sentence(cli, served
 
 
 @pytest.mark.slow
-def test_a_session_is_made_unless_told_not_to(cli, served, session_id):
+def test_session_is_created_unless_no_create(cli, served, session_id):
     done = cli("publish", f"session/{session_id}", "a", "--no-create", url=served.url)
     assert done.returncode == 1
     assert "session_not_found" in done.stderr
     assert cli("publish", f"session/{session_id}", "a", url=served.url).returncode == 0
 
 
-def test_a_server_that_is_not_there_is_one_sentence(cli):
+def test_unreachable_server_error_is_one_line(cli):
     done = cli("publish", "session/a", "x", "--patience", "0.1", url=nowhere())
     assert done.returncode == 1
     # Before it there may be another one, that it waits.
@@ -125,7 +125,7 @@ def test_a_server_that_is_not_there_is_one_sentence(cli):
 
 
 @pytest.mark.slow
-def test_without_patience_it_is_tried_once(cli, served, session_id):
+def test_zero_patience_tries_once(cli, served, session_id):
     arguments = ["publish", f"session/{session_id}", "x", "--patience", "0"]
     assert cli(*arguments, url=served.url).stdout == "1\n"
     done = cli(*arguments, url=nowhere())
@@ -136,7 +136,7 @@ def test_without_patience_it_is_tried_once(cli, served, session_id):
 @pytest.mark.parametrize(
     "arguments", [["session/a"], ["session/a", "x", "--stdin"], ["session/a", "x", "--ndjson"]]
 )
-def test_a_type_or_standard_input_and_not_both(cli, arguments):
+def test_type_and_stdin_are_mutually_exclusive(cli, arguments):
     assert cli("publish", *arguments).returncode == 2
 
 
@@ -172,7 +172,7 @@ class OneAnswer:
 
 
 @pytest.mark.slow
-def test_ctrl_c_says_what_was_published_and_what_may_have_been():
+def test_ctrl_c_reports_confirmed_and_uncertain_lines():
     app = OneAnswer()
     with serve_app(app) as url, process("publish", "session/a", "--stdin", url=url) as run:
         for number, lines in enumerate((b"a\nb\n", b"c\n"), 1):
@@ -204,7 +204,7 @@ class Lines:
     ("chunk", "told"),
     [(b"a\nb\nc", "2 events were published, up to id 2"), (b"", "nothing was published")],
 )
-async def test_an_interrupted_input_leaves_no_doubt(served, session_id, capsys, chunk, told):
+async def test_interrupted_read_reports_confirmed_lines(served, session_id, capsys, chunk, told):
     source = Lines(chunk)
     publishing = asyncio.create_task(
         publish_input(SessionTargetPublisher(served.url, session_id), source, RecordReader())
@@ -242,7 +242,7 @@ def test_more_than_one_batch_keeps_its_order(cli, served, target):
 
 
 @pytest.mark.slow
-def test_large_lines_go_in_requests_that_the_server_takes(cli, served, target):
+def test_large_lines_are_split_across_requests(cli, served, target):
     name, read = target
     lines = b"".join(b"x" * 300_000 + b"%d\n" % number for number in range(8))
     done = cli("publish", name, "--stdin", stdin=lines, url=served.url)
@@ -262,7 +262,7 @@ def test_a_malformed_line_is_named_and_nothing_is_lost_silently(cli, served, ses
 
 
 @pytest.mark.slow
-def test_a_line_that_cannot_be_sent_is_named_or_is_text(cli, served, session_id):
+def test_unsendable_line_fails_or_becomes_text(cli, served, session_id):
     line = b'{"type":"x","data":1e400}'
     lines = b'{"type":"a"}\n{"type":"b"}\n' + line + b'\n{"type":"c"}\n'
     arguments = ["publish", f"session/{session_id}"]
@@ -275,7 +275,7 @@ def test_a_line_that_cannot_be_sent_is_named_or_is_text(cli, served, session_id)
     assert served.pairs(session_id)[4] == ("message", line.decode())
 
 
-def test_a_line_that_the_server_refuses_is_found_in_its_batch(cli, served, target):
+def test_rejected_line_is_located_in_its_batch(cli, served, target):
     name, read = target
     lines = b'{"type":"a"}\nplain\n{"type":"open"}\n{"type":"c"}\n'
     done = cli("publish", name, "--stdin", stdin=lines, url=served.url)
@@ -288,13 +288,13 @@ def test_a_line_that_the_server_refuses_is_found_in_its_batch(cli, served, targe
     assert read() == [("a", None), ("message", "plain")]
 
 
-def test_a_first_line_that_is_wrong_says_that_nothing_was_published(cli, served, session_id):
+def test_invalid_first_line_publishes_nothing(cli, served, session_id):
     done = cli("publish", f"session/{session_id}", "--ndjson", stdin=b"[]\n", url=served.url)
     assert done.returncode == 2
     assert done.stderr == "tidegate: line 1 is not a JSON object; nothing was published\n"
 
 
-def test_a_refusal_that_is_not_about_the_events_names_no_line(cli, served, session_id):
+def test_request_level_rejection_names_no_line(cli, served, session_id):
     arguments = ["publish", f"session/{session_id}", "--stdin", "--no-create"]
     done = cli(*arguments, stdin=b"a\nb\n", url=served.url)
     assert done.returncode == 1
@@ -303,7 +303,7 @@ def test_a_refusal_that_is_not_about_the_events_names_no_line(cli, served, sessi
 
 
 @pytest.mark.slow
-def test_a_server_that_goes_away_ends_it_with_the_lines_that_are_in_doubt(cli):
+def test_outage_reports_the_uncertain_lines(cli):
     arguments = ["publish", "session/a", "--stdin", "--patience", "0"]
     done = cli(*arguments, stdin=b"a\nb\n", url=nowhere())
     assert done.returncode == 1
@@ -333,7 +333,7 @@ def test_an_event_of_a_channel_and_its_position(cli, served, channel):
 
 
 @pytest.mark.slow
-def test_a_version_that_is_not_newer_and_a_key_that_is_known_publish_nothing(cli, served, channel):
+def test_stale_version_and_duplicate_key_publish_nothing(cli, served, channel):
     arguments = ["publish", channel, "n", "--version", "2", "--idempotency-key", "k"]
     first = cli(*arguments, url=served.url)
     assert first.stderr == ""
@@ -378,9 +378,7 @@ def test_lines_for_a_channel_may_have_tags_versions_and_keys(cli, served, channe
         pytest.param(signal.SIGTERM, 3, marks=pytest.mark.long),
     ],
 )
-def test_a_burst_is_published_once_though_the_server_dies_again_and_again(
-    channel, tmp_path, number, deaths
-):
+def test_burst_survives_server_restarts_exactly_once(channel, tmp_path, number, deaths):
     lines = 300 * deaths  # less than the history keeps
     port = free_port()
     serve = partial(serve_process, "--dev", "--data", tmp_path, port=port)

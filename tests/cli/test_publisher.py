@@ -44,7 +44,7 @@ def answering(status, body=b"{}"):
     return app
 
 
-async def test_the_same_dict_is_the_same_event_in_whatever_company(served, channel):
+async def test_same_event_object_is_deduplicated_across_batches(served, channel):
     events = [{"type": "a"}, {"type": "b"}, {"type": "c"}]
     async with ChannelTargetPublisher(served.url, channel) as door:
         await door.publish(events[:2])
@@ -66,7 +66,7 @@ async def test_bad_events_are_refused_as_such(served, kind):
     assert served.history(name) == served.pairs(name) == []
 
 
-async def test_attaching_finds_a_channel_that_may_be(served, channel):
+async def test_attach_validates_the_channel(served, channel):
     async with ChannelTargetPublisher(served.url, channel) as door:
         await door.attach()
     settings = ServerSettings(port=0, token="t", namespaces=(Namespace(name="room"),))
@@ -78,7 +78,7 @@ async def test_attaching_finds_a_channel_that_may_be(served, channel):
                 await door.attach(60.0)
 
 
-async def test_whoever_may_only_publish_is_let_in(channel):
+async def test_attach_accepts_a_publish_only_token(channel):
     with serve_app(answering(403, b'{"code":"access_denied"}')) as url:
         async with ChannelTargetPublisher(url, channel) as door:
             await door.attach()
@@ -86,7 +86,7 @@ async def test_whoever_may_only_publish_is_let_in(channel):
                 await door.publish([{"type": "a"}])
 
 
-async def test_a_server_that_is_not_there_is_away(kind):
+async def test_unreachable_server_is_retryable(kind):
     async with kind(nowhere(), "a") as door:
         with pytest.raises(RetryableError, match="no server at http"):
             await door.publish([{"type": "a"}])
@@ -94,7 +94,7 @@ async def test_a_server_that_is_not_there_is_away(kind):
             await door.attach(0.01)
 
 
-async def test_attaching_waits_for_a_server_that_comes(kind):
+async def test_attach_waits_for_the_server(kind):
     port = free_port()
     tried = asyncio.Event()
 
@@ -116,7 +116,7 @@ async def test_attaching_waits_for_a_server_that_comes(kind):
             await attaching
 
 
-async def test_a_token_that_is_missing_or_wrong_is_a_refusal_at_once(kind):
+async def test_missing_or_wrong_token_fails_immediately(kind):
     with serve_app(create_app(ServerSettings(port=0, token="secret"))) as url:
         for token, words in ((None, "pass --token"), ("wrong", "rejected the token")):
             async with kind(url, "a", token=token) as door:
@@ -128,7 +128,7 @@ async def test_a_token_that_is_missing_or_wrong_is_a_refusal_at_once(kind):
             await door.attach()
 
 
-async def test_a_server_that_has_its_channels_closed_names_its_options(channel):
+async def test_closed_channels_error_names_server_options(channel):
     with serve_app(create_app(ServerSettings(port=0))) as url:
         async with ChannelTargetPublisher(url, channel, token="any") as door:
             with pytest.raises(RejectedError, match=r"--token .* --dev"):
@@ -136,7 +136,7 @@ async def test_a_server_that_has_its_channels_closed_names_its_options(channel):
 
 
 @pytest.mark.parametrize("status", [429, 502, 503])
-async def test_a_server_that_cannot_now_is_away(kind, status):
+async def test_temporary_statuses_are_retryable(kind, status):
     with serve_app(answering(status)) as url:
         async with kind(url, "a") as door:
             with pytest.raises(RetryableError, match=str(status)):
@@ -154,7 +154,7 @@ async def test_a_server_that_cannot_now_is_away(kind, status):
         ("broker_error", RejectedError),
     ],
 )
-async def test_an_event_that_was_not_taken_alone_stands_for_all(channel, code, error):
+async def test_item_failure_fails_the_batch(channel, code, error):
     results = [
         {"channel": channel, "id": "0" * 16, "epoch": "e", "duplicate": False},
         {"channel": channel, "error": "no", "code": code},
@@ -169,7 +169,7 @@ async def test_an_event_that_was_not_taken_alone_stands_for_all(channel, code, e
 @pytest.mark.parametrize(
     ("url", "token"), [("http://localhost", "two words"), ("http://localhost\r", None)]
 )
-def test_a_token_that_no_header_carries_and_a_url_that_is_none_end_the_command(kind, url, token):
+def test_invalid_token_or_url_is_usage_error(kind, url, token):
     with pytest.raises(CommandFailed) as failure:
         kind(url, "a", token=token)
     assert failure.value.exit_code == 2
@@ -185,14 +185,14 @@ async def test_the_requested_delay_reaches_the_caller(kind):
                 assert raised.value.retry_after == 30
 
 
-async def test_publishing_makes_the_session_again(served, session_id):
+async def test_publish_recreates_the_session(served, session_id):
     async with SessionTargetPublisher(served.url, session_id) as door:
         assert await door.publish([{"type": "a"}, {"type": "b"}]) == 2
         await asyncio.to_thread(served.call, lambda sessions: sessions.delete(session_id))
         assert await door.publish([{"type": "c"}]) == 1
 
 
-async def test_attaching_makes_the_session_or_finds_it(served, session_id):
+async def test_attach_creates_or_finds_the_session(served, session_id):
     async with SessionTargetPublisher(served.url, session_id) as door:
         await door.attach()
         await door.publish([{"type": "a"}])
@@ -200,7 +200,7 @@ async def test_attaching_makes_the_session_or_finds_it(served, session_id):
     assert await asyncio.to_thread(served.pairs, session_id) == [("a", None)]
 
 
-async def test_what_is_wrong_with_a_token_of_its_own_rights_the_server_says(session_id):
+async def test_jwt_error_uses_the_server_message(session_id):
     settings = ServerSettings(port=0, access=AccessConfig(jwt_key=SECRET))
     with serve_app(create_app(settings)) as url:
         async with SessionTargetPublisher(url, session_id, token=signed(exp=1)) as door:
@@ -215,11 +215,11 @@ def test_the_delay_doubles_up_to_a_cap(attempt, seconds):
     assert retry_delay(attempt, None, lambda: 0.0) == seconds
 
 
-def test_up_to_half_of_it_is_left_to_chance():
+def test_delay_has_up_to_half_jitter():
     assert retry_delay(3, None, lambda: 0.5) == 0.75
     assert retry_delay(3, None, lambda: 1.0) == 0.5
 
 
-def test_what_the_server_asked_for_is_the_least():
+def test_retry_after_is_the_minimum_delay():
     assert retry_delay(1, 7.0, lambda: 0.0) == 7.0
     assert retry_delay(6, 1.0, lambda: 0.0) == 5.0

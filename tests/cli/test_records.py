@@ -58,12 +58,12 @@ def test_an_object_with_a_type_is_an_event():
         '{"type":"x","data":' + "[" * 100_000 + "]" * 100_000 + "}",
     ],
 )
-def test_any_other_json_is_a_message_with_the_line_as_it_is(line):
+def test_other_json_becomes_a_plain_message(line):
     assert parse_event(line) is None
     assert read(line.encode()) == ([{"type": "message", "data": line}], None)
 
 
-def test_an_event_of_a_channel_may_have_more():
+def test_channel_events_allow_extra_fields():
     line = '{"type":"x","tags":{"a":"b"},"version":2,"idempotencyKey":"k"}'
     assert parse_event(line) is None
     assert parse_event(line, CHANNEL_FIELDS) == json.loads(line)
@@ -75,7 +75,7 @@ def test_an_event_of_a_channel_may_have_more():
     )
 
 
-def test_ndjson_passes_over_empty_lines_but_counts_them():
+def test_ndjson_skips_but_counts_empty_lines():
     events, problem = read(b'\n{"type":"x"}\n \r\nnope\n{"type":"y"}\n', ndjson=True)
     assert events == [{"type": "x"}]
     assert (problem.number, str(problem)) == (
@@ -101,7 +101,7 @@ def test_ndjson_passes_over_empty_lines_but_counts_them():
         (b'{"type":"x","data":' + b"[" * 100_000, "line 1 is not JSON: too deep"),
     ],
 )
-def test_ndjson_says_what_is_wrong_with_a_line(line, problem):
+def test_ndjson_errors_name_the_problem(line, problem):
     events, found = read(line, ndjson=True)
     assert events == []
     assert isinstance(found, BadRecord)
@@ -109,21 +109,21 @@ def test_ndjson_says_what_is_wrong_with_a_line(line, problem):
 
 
 @pytest.mark.parametrize("ndjson", [True, False])
-def test_a_line_over_the_limit_is_an_error_before_it_has_ended(ndjson):
+def test_oversized_line_fails_before_its_end(ndjson):
     reader = RecordReader(ndjson=ndjson, limit=20)
     records, problem = reader.feed(b'{"type":"x"}\n' + b"y" * 21)
     assert [record.event for record in records] == [{"type": "x"}]
     assert str(problem) == "line 2 is longer than 20 bytes"
 
 
-def test_a_line_over_the_limit_is_an_error_when_it_comes_whole():
+def test_oversized_complete_line_fails():
     _, problem = read(b"y" * 21 + b"\n", limit=20)
     assert str(problem) == "line 1 is longer than 20 bytes"
     assert read(b"y" * 20 + b"\n", limit=20)[1] is None
 
 
 @given(st.lists(st.binary(max_size=12), max_size=10), st.booleans())
-def test_chunks_change_nothing(chunks, ndjson):
+def test_result_is_independent_of_chunking(chunks, ndjson):
     whole = read(b"".join(chunks), ndjson=ndjson)
     reader = RecordReader(ndjson=ndjson)
     events = []
@@ -141,7 +141,7 @@ def test_chunks_change_nothing(chunks, ndjson):
         lambda text: not text.endswith("\r")
     )
 )
-def test_every_line_of_text_survives_the_way_through_json(text):
+def test_text_lines_round_trip_through_json(text):
     try:
         raw = text.encode()
     except UnicodeEncodeError:
@@ -158,7 +158,7 @@ def test_every_line_of_text_survives_the_way_through_json(text):
         max_leaves=6,
     )
 )
-def test_what_is_not_refused_can_be_sent_and_is_the_same(value):
+def test_accepted_json_round_trips(value):
     try:
         read_value = parse_json(json.dumps(value))
     except ValueError:

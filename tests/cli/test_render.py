@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tidegate.cli.render import compact, format_timestamp, printable
 
 
-def test_text_that_prints_stays_as_it_is():
+def test_printable_text_is_unchanged():
     assert printable("plain, é, 中文, 💥") == "plain, é, 中文, 💥"
 
 
@@ -24,7 +24,7 @@ def test_text_that_prints_stays_as_it_is():
         ("\x00", "\\u0000"),
     ],
 )
-def test_what_does_not_print_is_escaped(raw, shown):
+def test_unprintable_characters_are_escaped(raw, shown):
     assert printable(raw) == shown
 
 
@@ -43,13 +43,13 @@ def test_compact_json_is_one_printable_line_of_the_same_value(value):
 
 
 @given(json_values)
-def test_indented_json_is_the_same_value_afterwards(value):
+def test_escaped_json_keeps_its_value(value):
     raw = json.dumps(value, indent=1, ensure_ascii=False)
     assert printable(raw).isprintable()
     assert json.loads(printable(raw)) == value
 
 
-def test_the_clock_is_in_utc_to_the_millisecond():
+def test_timestamp_is_utc_with_milliseconds():
     assert format_timestamp({"serverTimestamp": 1_719_000_000_123}) == "20:00:00.123Z"
     assert format_timestamp({"serverTimestamp": 0.0}) == "00:00:00.000Z"
 
@@ -58,5 +58,5 @@ def test_the_clock_is_in_utc_to_the_millisecond():
     "meta",
     [None, {}, [], {"serverTimestamp": "x"}, {"serverTimestamp": True}, {"serverTimestamp": 1e300}],
 )
-def test_without_a_time_there_is_no_clock(meta):
+def test_missing_timestamp_formats_as_empty(meta):
     assert format_timestamp(meta) == ""

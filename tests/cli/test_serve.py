@@ -20,7 +20,7 @@ def publish_outside_the_namespaces(url):
     return httpx.post(f"{url}/v1/publish", json=event, headers=headers, trust_env=False).status_code
 
 
-def test_it_serves_what_its_options_say_and_ends_with_status_0(tmp_path):
+def test_serve_applies_options_and_exits_cleanly(tmp_path):
     (file := tmp_path / "tidegate.toml").write_text("[namespaces.room]\n")
     origins = ["https://a.example", "https://b.example"]
     options = ["--config", file, "--event-ring-size", "2000000"]
@@ -51,7 +51,7 @@ def test_it_serves_what_its_options_say_and_ends_with_status_0(tmp_path):
 
 
 @pytest.mark.slow
-def test_an_address_that_cannot_be_told_is_one_sentence():
+def test_unwritable_stdout_error_is_one_line():
     done = redirected(">/dev/full", "serve", "--port", "0")
     assert (done.returncode, done.stderr) == (
         1,
@@ -59,7 +59,7 @@ def test_an_address_that_cannot_be_told_is_one_sentence():
     )
 
 
-def test_a_port_that_is_taken_is_one_sentence(cli):
+def test_port_in_use_error_is_one_line(cli):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         done = cli("serve", "--port", port)
@@ -88,7 +88,7 @@ def test_a_port_that_is_taken_is_one_sentence(cli):
         (["--event-ring-size", "-1"], "'--event-ring-size'"),
     ],
 )
-def test_settings_that_make_no_sense_are_one_sentence(cli, monkeypatch, tmp_path, options, words):
+def test_invalid_settings_error_is_one_line(cli, monkeypatch, tmp_path, options, words):
     monkeypatch.chdir(tmp_path)
     done = cli("serve", "--port", "0", *options)
     assert (done.returncode, done.stdout) == (2, "")
@@ -100,7 +100,7 @@ def test_settings_that_make_no_sense_are_one_sentence(cli, monkeypatch, tmp_path
 
 
 @pytest.mark.slow
-def test_flags_go_before_the_environment_and_that_before_the_file(cli, tmp_path):
+def test_flags_override_environment_and_file(cli, tmp_path):
     file = tmp_path / "tidegate.toml"
     file.write_text(
         "[server]\nevent_ring_size = 1\nmax_sessions = 1\ndev = true\n"
@@ -132,7 +132,7 @@ def test_flags_go_before_the_environment_and_that_before_the_file(cli, tmp_path)
     ("path", "words"),
     [("data", "cannot be created"), ("data/tidegate.sqlite", "is not a SQLite database")],
 )
-def test_a_folder_that_cannot_be_used_is_one_sentence(cli, tmp_path, path, words):
+def test_unusable_data_folder_error_is_one_line(cli, tmp_path, path, words):
     file = tmp_path / path
     file.parent.mkdir(exist_ok=True)
     file.write_text("something else")
@@ -154,7 +154,7 @@ def test_a_folder_that_cannot_be_used_is_one_sentence(cli, tmp_path, path, words
         (None, "there is no such file"),
     ],
 )
-def test_a_file_that_makes_no_sense_is_one_sentence(cli, tmp_path, content, words):
+def test_invalid_config_error_is_one_line(cli, tmp_path, content, words):
     file = tmp_path / "tidegate.toml"
     if content is not None:
         file.write_text(content)
@@ -164,7 +164,7 @@ def test_a_file_that_makes_no_sense_is_one_sentence(cli, tmp_path, content, word
     assert done.stderr.count("\n") == 1
 
 
-def test_a_variable_that_is_no_setting_is_one_sentence(cli):
+def test_unknown_variable_error_is_one_line(cli):
     done = cli("serve", "--port", "0", TIDEGATE__SERVER__PROT="1")
     assert (done.returncode, done.stdout) == (2, "")
     assert "TIDEGATE__SERVER__PROT: there is no key prot" in done.stderr
@@ -187,7 +187,7 @@ def test_a_missing_package_of_the_server_is_named_with_its_pip_line(package):
 
 
 @pytest.mark.slow
-def test_its_log_is_json_where_that_is_asked_for():
+def test_json_log_format():
     with serve_process("--event-ring-size", "2000000", "--log-format", "json") as url:
         # Without a token or --dev, sessions are open and channels are closed.
         assert httpx.post(f"{url}/session", trust_env=False).status_code == 201

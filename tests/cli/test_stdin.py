@@ -19,7 +19,7 @@ def pipe():
             continue
 
 
-async def test_a_pipe_gives_what_there_is_and_then_its_end(pipe):
+async def test_pipe_returns_data_then_eof(pipe):
     source = Readable(pipe[0])
     os.write(pipe[1], b"one\ntw")
     assert await source.read() == b"one\ntw"
@@ -44,7 +44,7 @@ async def test_a_cancelled_read_loses_nothing(pipe):
     assert await source.read() == b"kept"
 
 
-async def test_the_null_device_is_at_its_end():
+async def test_null_device_returns_eof():
     descriptor = os.open(os.devnull, os.O_RDONLY)
     assert await Readable(descriptor).read() == b""
     os.close(descriptor)

@@ -34,7 +34,7 @@ with open(sys.argv[1], "w") as file:
         ("<&- >&- 2>&-", "3 [0, 1, 2] True"),
     ],
 )
-def test_what_is_closed_becomes_the_null_device(tmp_path, redirections, report):
+def test_closed_streams_become_the_null_device(tmp_path, redirections, report):
     path = tmp_path / "report"
     command = ["/bin/sh", "-c", f'exec "$@" {redirections}', "sh"]
     done = subprocess.run(
@@ -52,7 +52,7 @@ def test_what_is_closed_becomes_the_null_device(tmp_path, redirections, report):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
-def test_json_means_the_same_in_an_encoding_that_lacks_characters(encoding):
+def test_json_survives_a_limited_output_encoding(encoding):
     text = "\xe9 \u20ac \U0001f30a"
     source = (
         "import json\n"

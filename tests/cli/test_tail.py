@@ -63,7 +63,7 @@ def test_json_is_the_envelope_in_one_line(cli, served, session_id):
 
 
 @pytest.mark.slow
-def test_a_character_that_stdout_cannot_have_is_escaped(served, session_id):
+def test_unencodable_character_is_escaped(served, session_id):
     served.publish(session_id, ("note", "é€"))
     arguments = ["tail", f"session/{session_id}", "--from-start", "-n1"]
     done = tidegate(*arguments, url=served.url, PYTHONIOENCODING="ascii")
@@ -72,7 +72,7 @@ def test_a_character_that_stdout_cannot_have_is_escaped(served, session_id):
 
 
 @pytest.mark.slow
-def test_after_an_event_with_or_without_its_epoch(cli, served, session_id):
+def test_resume_with_or_without_epoch(cli, served, session_id):
     served.publish(session_id, ("n", 1), ("n", 2), ("n", 3))
     epoch = served.call(lambda sessions: sessions.get(session_id).channel.epoch)
     for cursor in ("2", f"{epoch}-2"):
@@ -83,7 +83,7 @@ def test_after_an_event_with_or_without_its_epoch(cli, served, session_id):
         assert done.stderr == ""
 
 
-def test_an_old_epoch_is_told_on_stderr(cli, served, session_id):
+def test_old_epoch_is_reported_on_stderr(cli, served, session_id):
     served.publish(session_id, ("n", 1))
     done = cli(
         "tail",
@@ -106,11 +106,11 @@ def test_an_old_epoch_is_told_on_stderr(cli, served, session_id):
         ["--last-event-id", "zz"],
     ],
 )
-def test_a_wrong_place_to_begin_is_a_wrong_command_line(cli, options):
+def test_invalid_start_position_is_a_usage_error(cli, options):
     assert cli("tail", "session/a", *options, url=nowhere()).returncode == 2
 
 
-def test_without_a_place_it_begins_now_and_ends_with_the_session(served, session_id):
+def test_tails_live_events_until_session_closes(served, session_id):
     served.publish(session_id, ("old", 1))
     with process("tail", f"session/{session_id}", url=served.url) as run:
         following(served, session_id)
@@ -122,9 +122,7 @@ def test_without_a_place_it_begins_now_and_ends_with_the_session(served, session
 
 
 @pytest.mark.slow
-def test_a_session_that_is_not_there_is_one_sentence_unless_it_is_to_be_made(
-    cli, served, session_id
-):
+def test_missing_session_fails_unless_create(cli, served, session_id):
     done = cli("tail", f"session/{session_id}", url=served.url)
     assert done.returncode == 1
     assert done.stderr.count("\n") == 1
@@ -148,7 +146,7 @@ def server_on(port):
 
 
 @pytest.mark.slow
-def test_a_session_that_a_restart_took_is_waited_for(session_id):
+def test_waits_for_session_after_server_restart(session_id):
     port = free_port()
     arguments = ["tail", f"session/{session_id}", "--from-start", "-n", "2", "--json"]
     with process(*arguments, url=f"http://127.0.0.1:{port}") as run:
@@ -206,7 +204,7 @@ def tail_over_a_restart(cli, session_id, *options, then=lambda second: None):
 
 
 @pytest.mark.slow
-def test_it_is_made_again_on_demand(cli, session_id):
+def test_create_recreates_session_after_restart(cli, session_id):
     def publish(second):
         following(second, session_id)
         second.publish(session_id, ("n", "after"))
@@ -216,7 +214,7 @@ def test_it_is_made_again_on_demand(cli, session_id):
     assert "session is gone; recreating it" in done.stderr
 
 
-def test_the_patience_for_a_session_that_is_gone_has_an_end(cli, session_id):
+def test_wait_for_missing_session_times_out(cli, session_id):
     done = tail_over_a_restart(cli, session_id, "--patience", "0.1")
     assert done.returncode == 1
     assert done.stderr.count("session is gone; waiting for it") == 1
@@ -224,7 +222,7 @@ def test_the_patience_for_a_session_that_is_gone_has_an_end(cli, session_id):
 
 
 @pytest.mark.slow
-def test_after_an_eviction_it_comes_back_and_prints_each_event_once(cli, session_id, monkeypatch):
+def test_reconnects_after_eviction_without_duplicates(cli, session_id, monkeypatch):
     def burst():
         following(served, session_id)
         served.publish(session_id, *[("n", number) for number in range(1, 1001)])
@@ -243,7 +241,7 @@ def test_after_an_eviction_it_comes_back_and_prints_each_event_once(cli, session
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_it_with_130_and_without_a_word(served, session_id):
+def test_ctrl_c_exits_quietly_with_130(served, session_id):
     served.publish(session_id, ("n", 0))
     with process("tail", f"session/{session_id}", url=served.url) as run:
         following(served, session_id)
@@ -252,7 +250,7 @@ def test_ctrl_c_ends_it_with_130_and_without_a_word(served, session_id):
 
 
 @pytest.mark.slow
-def test_a_reader_that_goes_away_ends_it_at_once_and_without_a_word(served, session_id):
+def test_closed_stdout_exits_quietly_with_141(served, session_id):
     served.publish(session_id, ("n", 0))
     with process("tail", f"session/{session_id}", url=served.url) as run:
         following(served, session_id)
@@ -261,7 +259,7 @@ def test_a_reader_that_goes_away_ends_it_at_once_and_without_a_word(served, sess
 
 
 @pytest.mark.slow
-def test_an_event_that_cannot_be_written_is_one_sentence(served, session_id):
+def test_unwritable_stdout_error_is_one_line(served, session_id):
     served.publish(session_id, ("n", 0))
     arguments = ["tail", f"session/{session_id}", "--from-start", "-n1"]
     done = redirected(">/dev/full", *arguments, url=served.url)
@@ -304,7 +302,7 @@ async def hostile_app(scope, receive, send):
         (["pipe", "session/a", "--patience", "0", "--", "true"], 1),
     ],
 )
-def test_a_server_cannot_command_the_terminal(cli, arguments, status):
+def test_server_output_is_escaped(cli, arguments, status):
     with serve_app(hostile_app) as url:
         done = cli(*arguments, url=url, stdin=b"a\n")
     assert done.returncode == status
@@ -314,7 +312,7 @@ def test_a_server_cannot_command_the_terminal(cli, arguments, status):
 
 
 @pytest.mark.slow
-def test_colour_only_where_it_is_wanted(cli, served, session_id):
+def test_colour_follows_the_environment(cli, served, session_id):
     served.publish(session_id, ("n", 0))
     arguments = ["tail", f"session/{session_id}", "--from-start", "-n1"]
     forced = cli(*arguments, url=served.url, FORCE_COLOR="1", TERM="xterm")

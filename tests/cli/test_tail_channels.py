@@ -56,7 +56,7 @@ def test_json_is_the_envelope_in_one_line(cli, served, channel):
 
 
 @pytest.mark.slow
-def test_the_newest_events_and_only_those_with_a_tag(cli, served, channel):
+def test_tail_count_and_tag_filter(cli, served, channel):
     for number in range(6):
         served.publish_to(channel, ("n", number), tags={"odd": str(number % 2)})
     arguments = ["tail", channel, "--json", "-n", "2"]
@@ -66,7 +66,7 @@ def test_the_newest_events_and_only_those_with_a_tag(cli, served, channel):
     assert data_of(done.stdout) == [1, 3]
 
 
-def test_it_names_the_cursor_with_which_another_one_goes_on(cli, served, channel):
+def test_printed_cursor_resumes_a_later_run(cli, served, channel):
     names = [f"{channel}a", f"{channel}b"]
     for name in names:
         served.publish_to(name, ("n", 1), ("n", 2))
@@ -80,14 +80,14 @@ def test_it_names_the_cursor_with_which_another_one_goes_on(cli, served, channel
         assert [one["data"] for one in seen if one["channel"] == name] == [1, 2, 3]
 
 
-def test_a_cursor_that_is_none_is_told_on_stderr_and_what_is_left_follows(cli, served, channel):
+def test_invalid_cursor_is_reported_and_history_follows(cli, served, channel):
     served.publish_to(channel, ("n", 1))
     done = cli("tail", channel, "--last-event-id", "nonsense", "-n1", "--json", url=served.url)
     assert data_of(done.stdout) == [1]
     assert '"reason":"cursor_invalid"' in done.stderr
 
 
-def test_without_a_place_it_begins_now_and_ctrl_c_names_the_cursor(served, channel):
+def test_tails_live_and_prints_cursor_on_interrupt(served, channel):
     served.publish_to(channel, ("n", "old"))
     with process("tail", channel, "--json", url=served.url) as run:
         wait_until(lambda: served.followers(channel) == 1)
@@ -112,7 +112,7 @@ def test_channels_that_are_not_served_are_named(cli):
             assert b"open: room:1\n" in said
 
 
-def test_a_server_that_has_its_channels_closed_names_its_options(cli):
+def test_closed_channels_error_names_server_options(cli):
     with serve_app(create_app(ServerSettings(port=0))) as url:
         done = cli("tail", "room:1", "--token", "any", url=url)
     assert done.returncode == 1
@@ -165,7 +165,7 @@ def test_with_data_nothing_is_lost_or_repeated_over_a_restart(port, tmp_path, nu
 
 
 @pytest.mark.slow
-def test_without_data_a_restart_is_a_new_epoch_and_that_is_told(port):
+def test_memory_restart_reports_a_new_epoch(port):
     url = f"http://127.0.0.1:{port}"
     with process("tail", "room:1", "--from-beginning", "-n", "2", "--json", url=url) as run:
         with serve_in_thread(port):
@@ -180,7 +180,7 @@ def test_without_data_a_restart_is_a_new_epoch_and_that_is_told(port):
 
 
 @pytest.mark.slow
-def test_a_restored_backup_is_told_to_whoever_knows_more_than_it(cli, port, tmp_path):
+def test_restored_backup_resyncs_clients_ahead_of_it(cli, port, tmp_path):
     url = f"http://127.0.0.1:{port}"
     data = tmp_path / "data"
     serve = partial(serve_in_thread, port, data=str(data))

@@ -34,7 +34,7 @@ class Script:
 GONE = StreamRefused(404, "session_not_found", "no such session")
 
 
-async def test_each_outage_is_told_once_and_resumes_at_the_place():
+async def test_each_outage_is_reported_once_and_resumes():
     stream, said = Script("a", GONE, GONE, "b", GONE, "c"), []
     events = follow_across_restarts(stream, patience=60, say=said.append, rng=lambda: 1.0)
     assert [event async for event in events] == ["a", "b", "c"]
@@ -42,7 +42,7 @@ async def test_each_outage_is_told_once_and_resumes_at_the_place():
     assert stream.reopened == [("e1-7", None)] * 3
 
 
-async def test_a_plain_place_takes_its_epoch_along():
+async def test_plain_cursor_keeps_its_epoch():
     stream = Script(GONE)
     stream.cursor = "7"
     events = follow_across_restarts(stream, patience=60, say=lambda _: None, rng=lambda: 1.0)
@@ -53,13 +53,13 @@ async def test_a_plain_place_takes_its_epoch_along():
 @pytest.mark.parametrize(
     "refusal", [GONE, StreamRefused(404, None, "a proxy's"), StreamRefused(403, "x", "no")]
 )
-async def test_without_patience_or_for_another_reason_it_ends(refusal):
+async def test_zero_patience_or_other_refusal_raises(refusal):
     events = follow_across_restarts(Script(refusal), patience=0, say=lambda _: None)
     with pytest.raises(StreamRefused):
         await anext(events)
 
 
-async def test_it_is_made_before_each_attempt():
+async def test_session_is_created_before_each_attempt():
     made = []
 
     async def make():

@@ -12,7 +12,7 @@ def claims(done, key=SECRET, algorithm="HS256", **options):
     return jwt.decode(done.stdout.strip(), key, algorithms=[algorithm], **options)
 
 
-def test_it_prints_a_token_and_nothing_else(cli):
+def test_prints_only_the_token(cli):
     done = cli(
         "token", "--sub", "ada", "--subscribe", "room:*", "--subscribe", "user:{sub}",
         "--publish", "room:1", "--presence", "room:*", "--admin", "--ttl", "10m", "--key", SECRET,
@@ -29,7 +29,7 @@ def test_it_prints_a_token_and_nothing_else(cli):
     }
 
 
-def test_the_key_the_issuer_and_the_audience_may_be_those_of_the_server(cli, tmp_path):
+def test_key_issuer_and_audience_come_from_config(cli, tmp_path):
     path = tmp_path / "tidegate.toml"
     path.write_text(f'[access]\njwt_key = "{SECRET}"\nissuer = "me"\naudience = "live"\n')
     given = claims(cli("token", "--config", path), issuer="me", audience="live")
@@ -54,7 +54,7 @@ def test_a_private_key_signs_with_its_own_algorithm(cli):
         (["--key", SECRET, "--ttl", "0"], "more than 0"),
     ],
 )
-def test_what_is_wrong_is_one_sentence(cli, arguments, problem):
+def test_errors_are_one_line(cli, arguments, problem):
     done = cli("token", *arguments)
     assert done.returncode == 2
     assert done.stdout == ""

@@ -14,7 +14,7 @@ from tidegate.client import StreamState
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 
 
-def test_the_first_wait_of_an_outage_is_said_and_the_next_ones_are_not(capsys):
+def test_only_first_retry_is_printed(capsys):
     for attempt in (1, 2, 3):
         print_retry(attempt, 0.25, 60.0, "it is busy")
     assert capsys.readouterr() == (
@@ -23,7 +23,7 @@ def test_the_first_wait_of_an_outage_is_said_and_the_next_ones_are_not(capsys):
     )
 
 
-def test_a_publisher_s_wait_has_the_words_of_the_others(capsys):
+def test_publisher_retry_uses_the_same_wording(capsys):
     told = build_retry_callback("http://127.0.0.1:1", 10.0)
     told(StreamState("waiting", 1, 0.5, "ConnectError: refused"))
     told(StreamState("waiting", 1, 0.5, "answered 503"))
@@ -34,9 +34,7 @@ def test_a_publisher_s_wait_has_the_words_of_the_others(capsys):
 
 @pytest.mark.parametrize("target", ["session/a", "room:1"])
 @pytest.mark.parametrize(("command", "rest"), [("publish", "m"), ("pipe", "-q -- echo a")])
-def test_each_command_says_that_it_waits_and_goes_on_when_the_server_is_there(
-    cli, monkeypatch, target, command, rest
-):
+def test_commands_wait_for_the_server(cli, monkeypatch, target, command, rest):
     class Stderr(StringIO):
         """Starts the server when the command first writes."""
 
