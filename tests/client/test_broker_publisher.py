@@ -45,7 +45,7 @@ def item(channel="a", key="k"):
     return PublishItem(channel, "x", 1, idempotency_key=key)
 
 
-async def test_a_publish_whose_answer_was_lost_is_repeated_and_stored_once():
+async def test_lost_response_is_retried_and_stored_once():
     broker = FlakyBroker(failures=2)
     told = []
     made = door(broker, on_state=told.append)
@@ -62,7 +62,7 @@ async def test_a_publish_whose_answer_was_lost_is_repeated_and_stored_once():
         await made.stop()
 
 
-async def test_where_some_are_stored_the_rest_is_told_and_not_repeated():
+async def test_partial_failure_is_returned_without_retry():
     broker = FlakyBroker(bad=["b"])
     made = door(broker)
     await made.start()
@@ -75,7 +75,7 @@ async def test_where_some_are_stored_the_rest_is_told_and_not_repeated():
 
 
 @pytest.mark.parametrize(("retries", "deadline"), [(False, 20.0), (True, 0.01)])
-async def test_a_broker_that_stays_away_is_told(retries, deadline):
+async def test_lasting_outage_returns_item_refused(retries, deadline):
     broker = FlakyBroker(failures=1000)
     made = door(broker, retries=retries, random=lambda: 1.0)
     await made.start()
@@ -85,7 +85,7 @@ async def test_a_broker_that_stays_away_is_told(retries, deadline):
     assert broker.calls == 1
 
 
-async def test_a_broker_that_does_not_answer_is_told():
+async def test_silent_broker_times_out():
     class Silent(MemoryBroker):
         async def publish(self, batch):
             await asyncio.Event().wait()
@@ -113,7 +113,7 @@ async def test_a_broker_that_does_not_start_is_stopped():
     assert broker.stopped
 
 
-async def test_a_door_is_opened_once_and_before_it_is_used():
+async def test_publisher_must_be_started_exactly_once():
     made = door("memory:")
     with pytest.raises(RuntimeError, match="async with Publisher"):
         await made.publish([item()], 1.0)
@@ -126,7 +126,7 @@ async def test_a_door_is_opened_once_and_before_it_is_used():
         await door("nonsense:").start()
 
 
-def test_who_only_publishes_wants_to_know_nothing():
+def test_null_sink_ignores_all_callbacks():
     sink = NullSink()
     publication = Publication(position="p", prev="", epoch="e", type="x", payload=b"{}")
     assert sink.on_publication("a", publication) is None
@@ -147,5 +147,5 @@ def test_who_only_publishes_wants_to_know_nothing():
         ("", False),
     ],
 )
-def test_a_brokers_url_is_told_from_a_servers(url, broker):
+def test_is_broker_url(url, broker):
     assert is_broker_url(url) is broker

@@ -15,7 +15,7 @@ def ask(max_queued, answer, status=200):
 
 
 @pytest.mark.parametrize("max_queued", [16, 500, 2048])
-def test_within_the_range_it_is_sent(max_queued):
+def test_max_queued_in_range_is_sent(max_queued):
     assert ask(max_queued, KNOWN) == max_queued
 
 
@@ -37,7 +37,7 @@ def test_out_of_the_range_names_the_range(max_queued):
         ({"features": ["session_events"], "limits": {"maxQueued": [16, 2048]}}, 200),
     ],
 )
-def test_a_server_that_does_not_know_it_is_not_asked(answer, status, caplog):
+def test_unsupported_max_queued_is_not_sent(answer, status, caplog):
     assert ask(100, answer, status) is None
     assert "max_queued=100 is not sent: the server does not list" in caplog.text
 
@@ -45,6 +45,6 @@ def test_a_server_that_does_not_know_it_is_not_asked(answer, status, caplog):
 @pytest.mark.parametrize(
     "limits", [None, {}, {"maxQueued": None}, {"maxQueued": [16]}, {"maxQueued": ["16", "20"]}]
 )
-def test_without_limits_it_is_not_sent(limits, caplog):
+def test_max_queued_is_omitted_without_limits(limits, caplog):
     assert ask(100, {"features": ["slow_client_warning"], "limits": limits}) is None
     assert "advertises no limits" in caplog.text

@@ -35,13 +35,13 @@ def chains():
     return made
 
 
-def test_events_that_follow_each_other_are_new(chains):
+def test_consecutive_events_are_new(chains):
     assert chains.take(event("p1", "p0"))
     assert chains.take(event("p2", "p1"))
     assert chains.held("a") == "p2"
 
 
-def test_a_gap_is_an_error_that_says_what_is_missing(chains):
+def test_gap_error_names_the_missing_range(chains):
     chains.take(event("p1", "p0"))
     late = event("p3", "p2")
     with pytest.raises(ChainBroken, match="events of channel 'a' are missing") as raised:
@@ -50,7 +50,7 @@ def test_a_gap_is_an_error_that_says_what_is_missing(chains):
     assert (told.channel, told.expected, told.got, told.event) == ("a", "p1", "p2", late)
 
 
-def test_another_connection_that_begins_elsewhere_without_a_word_is_a_gap(chains):
+def test_reconnect_at_another_position_is_a_gap(chains):
     chains.take(event("p1", "p0"))
     chains.take(opened("p7"))
     with pytest.raises(ChainBroken) as raised:
@@ -64,7 +64,7 @@ def test_a_new_epoch_whose_first_events_are_missing_is_a_gap(chains):
     assert raised.value.expected == ""
 
 
-def test_what_is_forgotten_is_not_missed(chains):
+def test_forget_resets_the_positions(chains):
     chains.take(event("p1", "p0"))
     chains.forget()
     assert chains.held("a") is None
@@ -74,7 +74,7 @@ def test_what_is_forgotten_is_not_missed(chains):
 
 
 @pytest.mark.parametrize("data", [None, 5, {}, {"channels": 5}, {"channels": {"a": 5}}])
-def test_a_control_frame_of_another_form_changes_nothing(chains, data):
+def test_malformed_control_frame_is_ignored(chains, data):
     for kind in ("stream_open", "replay_complete", "x"):
         assert chains.take(StreamEvent(None, None, None, kind, data))
     with pytest.raises(ChainBroken):
@@ -117,7 +117,7 @@ def test_each_event_is_new_a_repeat_or_a_gap(chains, steps):
             assert chains.take(event(*step[1:])) is (step[0] == NEW)
 
 
-def test_events_of_sessions_are_let_through(chains):
+def test_session_events_are_not_checked(chains):
     assert chains.take(StreamEvent(5, "e1-5", "e1", "tick"))
     assert chains.take(StreamEvent(9, "e1-9", "e1", "tick"))
 
@@ -131,7 +131,7 @@ def test_events_of_sessions_are_let_through(chains):
         )
     )
 )
-def test_whatever_is_lost_is_noticed_and_nothing_else(drawn):
+def test_exactly_the_lost_events_are_detected(drawn):
     """Events 1 to count: some are lost, each comes twice, connections break now and then."""
     count, lost, breaks = drawn
     chains = Chains()

@@ -35,7 +35,7 @@ def bodies(server):
     return [json.loads(peer.body) for peer in server.requests]
 
 
-async def test_an_event_is_published_with_a_key_of_its_own():
+async def test_publish_generates_an_idempotency_key():
     with scripted(stored) as server:
         async with publisher(f"{server.url}/live/", token="t", headers={"X": "1"}) as sender:
             assert await sender.publish("room:1", "message", {"n": 1}) == Published(
@@ -52,7 +52,7 @@ async def test_an_event_is_published_with_a_key_of_its_own():
             assert peer.headers["x"] == "1"
 
 
-async def test_without_async_with_it_is_closed_by_hand_or_says_what_to_write():
+async def test_use_without_async_with():
     with scripted(stored) as server:
         sender = publisher(server)
         assert (await sender.publish("a", "x")).id == "p0"
@@ -61,7 +61,7 @@ async def test_without_async_with_it_is_closed_by_hand_or_says_what_to_write():
         await Publisher(broker="memory:").publish("a", "x")
 
 
-async def test_all_that_can_be_said_of_an_event_goes_out():
+async def test_all_event_options_are_sent():
     with scripted(lambda peer: stored(peer, suppressed=True)) as server:
         async with publisher(server) as sender:
             result = await sender.publish(
@@ -83,7 +83,7 @@ async def test_all_that_can_be_said_of_an_event_goes_out():
 
 
 @pytest.mark.parametrize("failure", ["cut", "500", "503"])
-async def test_a_call_that_is_repeated_has_the_same_key(failure):
+async def test_retry_reuses_the_idempotency_key(failure):
     def fail(peer):
         peer.cut() if failure == "cut" else peer.answer(int(failure))
 
@@ -94,7 +94,7 @@ async def test_a_call_that_is_repeated_has_the_same_key(failure):
         assert (len(server.requests), len(keys)) == (3, 1)
 
 
-async def test_without_retries_and_within_its_deadline_a_call_ends():
+async def test_call_honours_retries_and_deadline():
     with scripted(lambda peer: peer.answer(503)) as server:
         async with publisher(server, retries=False) as sender:
             with pytest.raises(PublishRefused, match="503"):
@@ -125,21 +125,21 @@ async def test_each_item_has_its_own_result_and_publish_raises_it():
                 await sender.publish("b", "y")
 
 
-async def test_no_item_is_no_request():
+async def test_empty_batch_sends_no_request():
     with scripted(stored) as server:
         async with publisher(server) as sender:
             assert await sender.publish_many([]) == []
         assert server.requests == []
 
 
-async def test_an_answer_to_something_else_is_none():
+async def test_wrong_result_count_raises():
     with scripted(lambda peer: peer.answer(200, {"results": []})) as server:
         async with publisher(server) as sender:
             with pytest.raises(ClientError, match="0 results for 1 events"):
                 await sender.publish("a", "x")
 
 
-async def test_what_is_no_event_is_refused_before_anything_is_sent():
+async def test_invalid_event_is_rejected_before_sending():
     with scripted(stored) as server:
         async with publisher(server) as sender:
             with pytest.raises(ValueError, match="invalid channel name"):
@@ -159,7 +159,7 @@ async def test_a_callers_client_is_used_and_left_open():
             assert not client.is_closed
 
 
-def test_a_publisher_has_one_way_to_publish():
+def test_exactly_one_of_url_and_broker():
     for options in ({}, {"url": "http://h", "broker": "memory:"}):
         with pytest.raises(TypeError, match="one of url and broker"):
             Publisher(**options)
@@ -169,7 +169,7 @@ def test_a_publisher_has_one_way_to_publish():
         Publisher("http://h", token="a b")
 
 
-async def test_a_real_gateway_takes_each_event_once():
+async def test_real_gateway_stores_each_event_once():
     gateway = Gateway(
         namespaces=[Namespace(name="room"), Namespace(name="last", recovery="latest")]
     )
@@ -201,7 +201,7 @@ async def test_a_real_gateway_takes_each_event_once():
         assert [publication.position for publication in page.publications] == [first.id]
 
 
-async def test_straight_to_a_broker():
+async def test_publish_directly_to_a_broker():
     broker = MemoryBroker()
     namespaces = [Namespace(name="room", history_size=2)]
     async with Publisher(broker=broker, namespaces=namespaces) as sender:
@@ -219,7 +219,7 @@ async def test_straight_to_a_broker():
 
 
 @pytest.mark.parametrize("name", ["url", "broker"])
-async def test_straight_to_a_file_that_a_gateway_then_serves(tmp_path, name):
+async def test_gateway_serves_directly_published_sqlite_events(tmp_path, name):
     url = f"sqlite:///{tmp_path}/history.db"
     async with Publisher(**{name: url}) as sender:
         result = await sender.publish("room:1", "x", {"n": 1})

@@ -100,7 +100,7 @@ def test_each_event_goes_through_reduce_once_in_order():
     assert view.complete
 
 
-def test_a_view_that_begins_within_a_history_is_not_complete():
+def test_view_starting_mid_history_is_incomplete():
     view = make()
     view.apply(stream_open(5))
     assert not view.complete
@@ -109,7 +109,7 @@ def test_a_view_that_begins_within_a_history_is_not_complete():
     assert view.complete, "the caller has put state and cursor together"
 
 
-def test_what_reduce_raises_comes_out_and_the_event_is_not_applied():
+def test_reducer_error_propagates_without_applying_event():
     def reduce(state, event):
         if event.data == "bad":
             raise KeyError("bad")
@@ -124,7 +124,7 @@ def test_what_reduce_raises_comes_out_and_the_event_is_not_applied():
     assert view.apply(event(2)) is Applied.CHANGED
 
 
-def test_a_resync_stops_the_events_of_its_channel_until_a_state_was_loaded():
+def test_resync_pauses_events_until_load():
     view = make()
     view.apply(stream_open())
     view.apply(event(1))
@@ -143,7 +143,7 @@ def test_a_resync_stops_the_events_of_its_channel_until_a_state_was_loaded():
     assert (view.state, view.complete) == ([1, 2, 3, 4], True)
 
 
-def test_a_state_at_the_streams_own_place_needs_no_other_stream():
+def test_load_at_stream_position_needs_no_reopen():
     view = make()
     view.apply(resync(7))
     view.loaded(loaded(7, ["x"]))
@@ -152,7 +152,7 @@ def test_a_state_at_the_streams_own_place_needs_no_other_stream():
     assert (view.state, view.complete) == (["x", 8], True)
 
 
-def test_where_nothing_is_stored_it_begins_with_the_survivors():
+def test_resync_without_snapshot_uses_retained_events():
     view = make(initial=[0])
     view.apply(stream_open())
     view.apply(event(1))
@@ -163,7 +163,7 @@ def test_where_nothing_is_stored_it_begins_with_the_survivors():
     assert view.state == [0, 8]
 
 
-def test_where_nothing_is_stored_and_a_new_life_begins_nothing_is_missing():
+def test_new_epoch_without_snapshot_is_complete():
     view = make()
     view.apply(stream_open())
     view.apply(event(1))
@@ -174,7 +174,7 @@ def test_where_nothing_is_stored_and_a_new_life_begins_nothing_is_missing():
     assert view.state == [1]
 
 
-def test_a_state_that_is_too_old_is_gone_on_from_once_it_is_known_that_nothing_better_comes():
+def test_stale_snapshot_is_accepted_on_second_resync():
     view = make()
     view.apply(resync(7))
     view.loaded(loaded(3, ["old"]))
@@ -190,7 +190,7 @@ def test_a_state_that_is_too_old_is_gone_on_from_once_it_is_known_that_nothing_b
     assert (view.reopen_at.text, view.complete) == ("c.a15", True)
 
 
-def test_a_snapshot_in_the_stream_ends_the_waiting():
+def test_streamed_snapshot_ends_the_resync():
     view = make()
     view.apply(resync(7))
     frame = control("channel_snapshot", cursor="c.a09", state=[9], position="p09", epoch="e1")
@@ -201,7 +201,7 @@ def test_a_snapshot_in_the_stream_ends_the_waiting():
     assert (view.state, view.complete) == ([9, 10], True)
 
 
-def test_without_load_a_state_comes_in_the_stream_alone():
+def test_without_load_state_comes_from_stream():
     view = make(load=None)
     assert not view.wants_load(("a",))
     view.apply(resync(7))
@@ -213,7 +213,7 @@ def test_without_load_a_state_comes_in_the_stream_alone():
     assert view.state == [8, 9]
 
 
-def test_what_is_no_state_changes_nothing():
+def test_invalid_load_result_keeps_the_state():
     view = make()
     view.apply(resync(7))
     with pytest.raises(LoadFailed):
@@ -223,7 +223,7 @@ def test_what_is_no_state_changes_nothing():
         make().loaded(None)
 
 
-def test_the_end_of_a_stream_is_forgotten_with_a_load():
+def test_load_clears_the_terminal_event():
     view = make()
     view.apply(control("client_evicted"))
     view.apply(resync(7))
@@ -235,7 +235,7 @@ def test_the_end_of_a_stream_is_forgotten_with_a_load():
 # Several channels.
 
 
-def test_each_channels_part_of_the_state_is_its_own():
+def test_channels_have_separate_state():
     view = several()
     view.loaded(loaded(2, [1, 2]))
     view.loaded(None)
@@ -248,7 +248,7 @@ def test_each_channels_part_of_the_state_is_its_own():
     assert (view.place.text, view.complete) == ("c.b02", True)
 
 
-def test_a_resync_of_one_channel_is_none_of_another():
+def test_resync_affects_only_its_channel():
     view = several()
     view.loaded(None)
     view.loaded(None)
@@ -267,7 +267,7 @@ def test_a_resync_of_one_channel_is_none_of_another():
     assert (view.state, view.complete) == ({"a": ["all", 8], "b": [1]}, True)
 
 
-def test_with_several_a_state_from_before_the_stream_is_not_complete():
+def test_snapshot_older_than_stream_is_incomplete():
     view = several()
     view.loaded(loaded(2, [2]))
     view.loaded(loaded(5, [5]))
@@ -280,7 +280,7 @@ def test_with_several_a_state_from_before_the_stream_is_not_complete():
     assert view.complete
 
 
-def test_a_state_of_another_life_is_not_complete():
+def test_snapshot_from_another_epoch_is_incomplete():
     view = several()
     view.loaded(loaded(9, [9]))
     view.loaded(None)
@@ -290,7 +290,7 @@ def test_a_state_of_another_life_is_not_complete():
     assert view.state == {"a": [9, 1], "b": []}
 
 
-def test_a_state_that_the_stream_never_comes_to_is_not_complete():
+def test_unreached_snapshot_position_is_incomplete():
     view = several()
     view.loaded(loaded(4, [4]))
     view.loaded(None)
@@ -318,7 +318,7 @@ def test_a_snapshot_in_the_stream_is_merged():
     assert view.state == {"a": [], "b": [5, 6]}
 
 
-def test_several_channels_need_to_be_told_how_states_are_merged():
+def test_several_channels_require_merge():
     with pytest.raises(TypeError, match="requires merge="):
         make().wants_load(("a", "b"))
     view = make(load=None)
@@ -330,7 +330,7 @@ def test_several_channels_need_to_be_told_how_states_are_merged():
         view.apply(control("channel_snapshot", state=1, position="p05", epoch="e1"))
 
 
-def test_merge_sees_whose_state_it_is_and_that_there_is_none():
+def test_merge_receives_channel_snapshots():
     seen = []
     view = ChannelView(
         lambda channel: None, add, merge=lambda state, snapshot: seen.append(snapshot)
@@ -344,7 +344,7 @@ def test_merge_sees_whose_state_it_is_and_that_there_is_none():
     ]
 
 
-def test_a_view_that_was_left_while_it_waited_begins_anew_with_the_next_stream():
+def test_interrupted_view_restarts_with_next_stream():
     view = several()
     view.loaded(None)
     view.loaded(None)
@@ -371,7 +371,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_the_state_is_always_what_the_histories_say(drawn):
+def test_state_always_matches_the_histories(drawn):
     """Whatever comes between, no event is applied across a gap or twice."""
     view = several()
     view.loaded(None)
@@ -450,7 +450,7 @@ async def all_of(states, last):
     return got
 
 
-async def test_a_fresh_view_loads_and_follows_from_there():
+async def test_fresh_view_loads_then_follows():
     channel = Channel(events=5, snapshot=2)
     with scripted(channel) as server:
         view = make(lambda name: load_channel(server.url, name))
@@ -461,7 +461,7 @@ async def test_a_fresh_view_loads_and_follows_from_there():
         await eventually(lambda: not server.open)
 
 
-def test_the_same_without_a_loop():
+def test_sync_view_follows_a_channel():
     channel = Channel(events=3)
     with scripted(channel) as server:
         view = make(lambda name: load_channel_sync(server.url, name))
@@ -472,7 +472,7 @@ def test_the_same_without_a_loop():
         wait_until(lambda: not server.open)
 
 
-async def test_a_resync_is_answered_with_a_load_and_a_stream_from_there():
+async def test_resync_loads_and_reopens_the_stream():
     channel = Channel(events=20, first=10, snapshot=15)
     with scripted(channel) as server:
         view = make(lambda name: load_channel(server.url, name))
@@ -487,7 +487,7 @@ async def test_a_resync_is_answered_with_a_load_and_a_stream_from_there():
         assert channel.asked == [("c.p03", None), ("c.p15", None)]
 
 
-def test_a_snapshot_that_is_too_old_is_lived_with():
+def test_stale_snapshot_leaves_view_incomplete():
     channel = Channel(events=12, first=10, snapshot=5)
     with scripted(channel) as server:
         view = make(lambda name: load_channel_sync(server.url, name))
@@ -499,7 +499,7 @@ def test_a_snapshot_that_is_too_old_is_lived_with():
         assert channel.loads == 2
 
 
-async def test_a_view_goes_on_where_it_stopped():
+async def test_view_resumes_from_its_cursor():
     channel = Channel(events=6)
     with scripted(channel) as server:
         view = make(lambda name: load_channel(server.url, name))
@@ -556,7 +556,7 @@ async def test_a_load_that_fails_is_tried_again_for_the_same_channel():
         assert asked == ["a", "a"]
 
 
-async def test_a_gap_in_the_stream_comes_out_and_nothing_behind_it_is_applied():
+async def test_gap_raises_and_stops_applying():
     def script(peer):
         peer.stream(opened("a"), published(1), published(3))
         peer.wait_gone()

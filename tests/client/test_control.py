@@ -24,7 +24,7 @@ def test_the_reserved_types_are_the_channels():
     "value",
     ["tick", "a.b:c-d_9", "x" * 128, "", "x" * 129, "a b", "é", "open", "error", "a\n", None, 5],
 )
-def test_what_is_an_event_type_is_what_the_channel_says(value):
+def test_is_event_type_matches_the_channel(value):
     assert is_event_type(value) is names.is_event_type(value)
 
 
@@ -32,12 +32,12 @@ def test_what_is_an_event_type_is_what_the_channel_says(value):
     "value",
     sorted(names.RESERVED_TYPES),
 )
-def test_a_reserved_type_is_none(value):
+def test_reserved_type_is_not_an_event_type(value):
     assert not is_event_type(value)
     assert not names.is_event_type(value)
 
 
-def test_an_unserializable_event_tells_its_type():
+def test_unserializable_payload_has_the_type():
     payload = msgspec.convert({"type": "odd"}, CONTROL_PAYLOADS["event_unserializable"])
     assert payload.type == "odd"
 
@@ -122,7 +122,7 @@ def test_each_frame_of_the_server_has_its_struct_with_every_field(frame):
     assert there == frame.data
 
 
-def test_a_snapshot_brings_a_state_of_any_kind():
+def test_snapshot_accepts_any_state():
     data = {"channel": "a", "state": [{"n": 1}], "position": "p", "epoch": "e"}
     payload = msgspec.convert(data, CONTROL_PAYLOADS["channel_snapshot"])
     assert payload == ChannelSnapshot(channel="a", state=[{"n": 1}], position="p", epoch="e")

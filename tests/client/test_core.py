@@ -78,14 +78,14 @@ def test_the_request_asks_for_epochs_and_resumes_at_the_cursor():
     assert asked(core) == "e1-1"
 
 
-def test_a_place_that_no_session_has_is_refused_unless_the_stream_is_another_ones():
+def test_invalid_cursor_is_rejected_only_for_sessions():
     with pytest.raises(ValueError, match="a number or <epoch>-<number>, not 'zz'"):
         StreamCore(URL, last_event_id="zz")
     assert StreamCore(URL, last_event_id="zz", plain=True).cursor.text == "zz"
     assert StreamCore("http://h/feed", last_event_id="zz").cursor.text == "zz"
 
 
-def test_two_drops_without_an_event_ask_for_the_same_place():
+def test_repeated_drops_keep_the_cursor():
     core = opened(last_event_id=7, epoch="e1")
     for _ in range(3):
         lose(core)
@@ -105,7 +105,7 @@ def test_a_plain_id_keeps_the_epoch_of_its_own_response():
 
 
 @pytest.mark.parametrize("odd", ["", "é", "a b", "x" * 129, "e\u20ac", "a,b", "a\n", "\x1b[2J"])
-def test_an_epoch_that_is_none_is_not_kept(odd):
+def test_invalid_epoch_header_is_ignored(odd):
     core = opened(headers={"tidegate-epoch": odd})
     core.feed(frame(5).replace(b"id: e1-5", b"id: 5"))
     assert core.take().epoch is None
@@ -114,7 +114,7 @@ def test_an_epoch_that_is_none_is_not_kept(odd):
     assert "Tidegate-Epoch" not in core.request().headers
 
 
-def test_a_new_stream_begins_where_the_server_says_if_it_says():
+def test_new_stream_adopts_the_header_cursor():
     core = opened(headers={"last-event-id": "e1-40"})
     assert core.cursor.text == "e1-40"
     lose(core)
@@ -123,7 +123,7 @@ def test_a_new_stream_begins_where_the_server_says_if_it_says():
     assert core.cursor.text == "e1-40", "a client with a cursor knows better"
 
 
-def test_an_id_alone_moves_the_cursor_when_what_came_before_is_done():
+def test_bare_id_advances_cursor_after_earlier_events():
     core = opened()
     core.feed(frame(1) + b"id: e1-9\n\n")
     assert core.take().id == 1
@@ -151,7 +151,7 @@ def test_a_malformed_frame_reaches_no_log_unescaped(caplog):
     assert len(record.getMessage()) < 400
 
 
-def test_plain_takes_any_stream_and_adds_nothing_to_its_url():
+def test_plain_mode_accepts_any_stream():
     core = opened(url="http://h/s", plain=True)
     core.feed(b"id: 4\nevent: session_closed\ndata: {\n\n")
     event = core.take()
@@ -161,7 +161,7 @@ def test_plain_takes_any_stream_and_adds_nothing_to_its_url():
     assert asked(core) == "4", "session_closed of another's stream means nothing"
 
 
-def test_after_a_resync_a_server_without_epochs_counts_from_its_new_beginning():
+def test_resync_restarts_numbering_without_epochs():
     core = opened(last_event_id=100)
     resync = control("state_resync_required", reason="epoch_reset")
     core.feed(resync + frame(1).replace(b"id: e1-1", b"id: 1"))
@@ -172,7 +172,7 @@ def test_after_a_resync_a_server_without_epochs_counts_from_its_new_beginning():
     assert asked(core) == "1"
 
 
-def test_a_session_that_closed_is_not_come_back_to_after_a_cut_either():
+def test_closed_session_does_not_reconnect_after_drop():
     core = opened()
     core.feed(frame(1, "session_closed"))
     assert drain(core) == [1]
@@ -180,7 +180,7 @@ def test_a_session_that_closed_is_not_come_back_to_after_a_cut_either():
     assert core.end_reason == "session_closed"
 
 
-def test_the_servers_retry_counts_from_when_it_came():
+def test_server_retry_overrides_the_delay():
     core = opened(retry=5.0)
     core.ended()
     assert core.delay == 5.0
@@ -191,7 +191,7 @@ def test_the_servers_retry_counts_from_when_it_came():
     assert core.delay == 1.5
 
 
-def test_failures_in_a_row_wait_longer_and_an_open_stream_begins_anew():
+def test_backoff_grows_and_resets_on_open():
     core = make(random=lambda: 1.0, retry=0.0)
     delays = []
     for _ in range(7):
@@ -240,7 +240,7 @@ def test_both_forms_of_a_refusal_are_failed_attempts(refuse):
     assert (statistics.connects, statistics.events, statistics.retries) == (0, 0, 3)
 
 
-def test_both_forms_of_a_refusal_leave_the_servers_own_retry_alone(refuse):
+def test_refusal_does_not_change_the_retry_delay(refuse):
     core = opened(headers={"tidegate-stream-id": "s"})
     core.feed(b"retry: 1500\n\n")
     core.ended()
@@ -251,7 +251,7 @@ def test_both_forms_of_a_refusal_leave_the_servers_own_retry_alone(refuse):
     assert core.delay == 1.5
 
 
-def test_both_forms_of_a_refusal_allow_no_other_token(refuse):
+def test_refusal_does_not_allow_another_token_refresh(refuse):
     core = make(token="old", refreshable=True)
     core.answered(401, {})
     core.got_token("new")
@@ -260,7 +260,7 @@ def test_both_forms_of_a_refusal_allow_no_other_token(refuse):
     assert core.answered(401, {}) is Verdict.REFUSED
 
 
-def test_a_refusal_as_a_stream_says_why_and_asks_for_no_more_than_it_may():
+def test_stream_refusal_reports_cause_and_caps_delay():
     told = []
     core = make(on_state=told.append)
     core.answered(200, SSE)
@@ -274,7 +274,7 @@ def test_a_refusal_as_a_stream_says_why_and_asks_for_no_more_than_it_may():
 
 
 @pytest.mark.parametrize("headers", [{"tidegate-stream-id": "s"}, {"last-event-id": "e1-4"}])
-def test_a_stream_that_has_a_name_or_a_place_is_open_at_once_and_its_end_is_no_refusal(headers):
+def test_identifying_headers_open_the_stream_immediately(headers):
     told = []
     core = opened(headers=headers, on_state=told.append, max_attempts=1)
     assert told == [StreamState("open")]
@@ -284,7 +284,7 @@ def test_a_stream_that_has_a_name_or_a_place_is_open_at_once_and_its_end_is_no_r
     assert core.statistics().connects == 1
 
 
-def test_a_refusal_behind_another_frame_is_a_stream_that_ends():
+def test_error_after_another_frame_is_no_refusal():
     told = []
     core = opened(on_state=told.append, max_attempts=1)
     core.feed(b"retry: 20000\n\n")
@@ -296,13 +296,13 @@ def test_a_refusal_behind_another_frame_is_a_stream_that_ends():
     assert (core.statistics().connects, core.delay) == (1, 20.0)
 
 
-def test_a_stream_that_is_not_tidegates_does_not_refuse_by_a_frame():
+def test_plain_stream_has_no_refusal_frames():
     core = opened(plain=True, max_attempts=1)
     core.feed(REFUSAL)
     assert core.take().type == "stream_error"
 
 
-def test_a_response_that_ends_is_waited_for_and_one_that_may_be_silent_is_not():
+def test_opening_state_depends_on_content_length():
     core = make()
     assert core.opening
     core.answered(200, {**SSE, "content-length": "99"})
@@ -355,7 +355,7 @@ def test_without_a_source_of_tokens_a_401_is_final():
     assert make(token="t").answered(401, {}) is Verdict.REFUSED
 
 
-def test_a_token_that_no_header_carries_is_refused():
+def test_invalid_token_characters_are_rejected():
     core = make(refreshable=True)
     with pytest.raises(ValueError, match="visible ASCII"):
         core.got_token("a b")
@@ -370,7 +370,7 @@ def test_another_content_type_is_final():
     assert core.end_reason == "refused"
 
 
-def test_a_content_type_is_shown_harmless():
+def test_content_type_is_sanitized():
     with pytest.raises(NotAnEventStream) as raised:
         make().answered(200, {"content-type": "\x1b[2J" * 10**4})
     assert raised.value.content_type.isprintable()
@@ -396,7 +396,7 @@ def test_too_many_attempts_in_a_row_give_up():
 
 
 @pytest.mark.parametrize("end", [StreamCore.ended, lambda core: core.failed("cut")])
-def test_a_frame_over_the_bound_behind_good_ones_in_the_last_chunk_ends_the_stream(end):
+def test_oversized_frame_ends_stream_after_valid_events(end):
     core = opened()
     core.feed(frame(1) + b"data: " + b"x" * (17 * 1024 * 1024))
     assert drain(core) == [1]
@@ -406,7 +406,7 @@ def test_a_frame_over_the_bound_behind_good_ones_in_the_last_chunk_ends_the_stre
     assert core.cursor.text == "e1-1"
 
 
-def test_the_end_of_the_session_counts_whatever_stands_behind_it():
+def test_session_end_wins_over_oversized_frame():
     core = opened()
     core.feed(frame(1, "session_closed") + b"data: " + b"x" * (17 * 1024 * 1024))
     assert drain(core) == [1]
@@ -419,7 +419,7 @@ CAPABLE = json.dumps(
 ).encode()
 
 
-def test_max_queued_is_asked_about_once_and_then_sent():
+def test_max_queued_needs_one_preflight():
     core = make(max_queued=100)
     assert core.step is Step.PREFLIGHT
     assert core.request().url == "http://h/capabilities"
@@ -431,7 +431,7 @@ def test_max_queued_is_asked_about_once_and_then_sent():
     assert core.step is Step.OPEN
 
 
-def test_max_queued_is_left_out_where_the_server_does_not_know_it(caplog):
+def test_unsupported_max_queued_is_omitted(caplog):
     core = make(max_queued=100)
     core.got_capabilities(404, {}, b"")
     assert core.request().url == f"{URL}/events?ids=epoch"
@@ -476,12 +476,12 @@ def test_counts_are_positive_integers(name):
 
 
 @pytest.mark.parametrize("retry", [-1.0, float("inf"), float("nan")])
-def test_retry_is_a_time(retry):
+def test_invalid_retry_is_rejected(retry):
     with pytest.raises(ValueError, match="retry must be 0 s or more"):
         make(retry=retry)
 
 
-def test_reopen_drops_what_came_and_goes_on_elsewhere_at_once():
+def test_reopen_discards_buffered_events():
     core = opened()
     core.feed(frame(1) + frame(2) + frame(3, "session_closed"))
     assert core.take().id == 1
@@ -495,7 +495,7 @@ def test_reopen_drops_what_came_and_goes_on_elsewhere_at_once():
     assert core.step is Step.WAIT, "the end of the session was dropped too"
 
 
-def test_reopen_after_a_resync_keeps_to_its_place():
+def test_reopen_after_resync_keeps_given_cursor():
     core = opened()
     core.feed(control("state_resync_required", reason="ring_evicted"))
     core.take()
@@ -516,7 +516,7 @@ def test_reopen_after_a_refusal_tries_again():
         core.failed("no")
 
 
-def test_close_ends_all_and_keeps_the_first_reason():
+def test_close_keeps_the_first_end_reason():
     core = opened()
     core.feed(frame(1))
     core.close()
@@ -527,7 +527,7 @@ def test_close_ends_all_and_keeps_the_first_reason():
     assert other.end_reason == "no_content"
 
 
-def test_each_phase_is_told():
+def test_on_state_reports_each_phase():
     told = []
     core = make(on_state=told.append, retry=2.0)
     assert told == []
@@ -557,7 +557,7 @@ def test_an_outage_is_a_warning_once(caplog):
     assert "ticket" not in caplog.text
 
 
-def test_statistics_count_what_happened():
+def test_statistics_track_connects_and_events():
     core = opened()
     core.feed(frame(1) + frame(2))
     drain(core)
@@ -584,7 +584,7 @@ class Server:
 
 @settings(max_examples=2 * settings().max_examples, deadline=None)
 @given(st.integers(0, 30), st.lists(st.integers(1, 400), max_size=40), st.data())
-def test_cut_anywhere_each_event_comes_exactly_once(events, cuts, data):
+def test_arbitrary_disconnects_deliver_exactly_once(events, cuts, data):
     server = Server(events)
     core = make(last_event_id="e1-0")
     got = []
@@ -610,7 +610,7 @@ def positions(core):
     return [event.position for event in iter(core.take, None)]
 
 
-def test_a_stream_of_channels_asks_for_nothing_of_sessions():
+def test_channel_stream_omits_session_parameters():
     core = channels("a", "b", last_event_id="5")
     request = core.request()
     assert request.url == "http://h/v1/stream?channel=a&channel=b"
@@ -620,21 +620,21 @@ def test_a_stream_of_channels_asks_for_nothing_of_sessions():
     assert make().channels == ()
 
 
-def test_a_place_in_channels_is_a_text():
+def test_channel_cursor_must_be_a_string():
     with pytest.raises(TypeError, match="a string, not int"):
         channels("a", last_event_id=5)
     with pytest.raises(ValueError, match="includes its epochs"):
         channels("a", last_event_id="5", epoch="e1")
 
 
-def test_the_url_of_a_stream_without_channels_is_refused_unless_it_is_anothers():
+def test_url_without_channels_requires_plain():
     with pytest.raises(ValueError, match="no channels given"):
         make("http://h/v1/stream")
     assert make("http://h/v1/stream", plain=True).request().url == "http://h/v1/stream"
 
 
 @pytest.mark.parametrize("cursor", ["5", "e1-5"])
-def test_a_cursor_of_channels_that_looks_older_is_the_servers_word(cursor):
+def test_channel_cursors_are_not_compared(cursor):
     core = opened(channels("a", last_event_id="e1-9"))
     core.feed(published(1).replace(b"id: c.p01", f"id: {cursor}".encode()))
     assert positions(core) == ["p01"]
@@ -669,7 +669,7 @@ def test_a_control_frame_without_an_id_moves_nothing():
     assert asked(core) == "c.0"
 
 
-def test_two_drops_without_an_event_ask_for_the_same_place_in_channels():
+def test_repeated_drops_keep_the_channel_cursor():
     core = opened(channels("a"), headers={"last-event-id": "c.p00"})
     for _ in range(3):
         lose(core)
@@ -677,7 +677,7 @@ def test_two_drops_without_an_event_ask_for_the_same_place_in_channels():
         opened(core, headers={"last-event-id": "c.p05"})
 
 
-def test_the_beginning_is_asked_for_until_there_is_a_cursor():
+def test_start_option_is_sent_until_first_cursor():
     for selection, query in (
         ({"tail": 3}, "&tail=3"),
         ({"from_beginning": True}, "&from=beginning"),
@@ -696,13 +696,13 @@ def test_the_beginning_is_asked_for_until_there_is_a_cursor():
     assert core.request().url == "http://h/v1/stream?channel=a"
 
 
-def test_a_stream_that_is_reopened_without_a_place_is_live():
+def test_reopen_without_cursor_is_live():
     core = channels("a", selection={"from_beginning": True})
     core.reopen(None)
     assert core.request().url == "http://h/v1/stream?channel=a"
 
 
-def test_a_gap_raises_once_and_the_next_step_goes_back_before_it():
+def test_gap_raises_once_and_resumes_before_it():
     core = opened(channels("a"))
     core.feed(stream_open("a") + published(1) + published(3) + published(4))
     assert core.take().type == "stream_open"
@@ -721,7 +721,7 @@ def test_a_gap_raises_once_and_the_next_step_goes_back_before_it():
     assert positions(core) == [None, "p02", "p03"]
 
 
-def test_an_event_that_comes_again_is_not_handed_out_again_and_moves_the_cursor():
+def test_duplicate_is_skipped_but_advances_cursor():
     core = opened(channels("a"))
     core.feed(stream_open("a") + published(1))
     assert positions(core) == [None, "p01"]
@@ -748,7 +748,7 @@ def test_a_malformed_event_of_a_channel_is_a_gap():
     assert positions(core) == [None, "p02"]
 
 
-def test_the_chain_is_checked_on_any_stream_that_speaks_of_channels():
+def test_chain_is_checked_on_custom_urls():
     core = opened(make("http://h/my-room"))
     core.feed(stream_open("a") + published(2))
     with pytest.raises(ChainBroken):

@@ -10,13 +10,13 @@ epochs = st.text("abcdefXYZ019._~-", min_size=1, max_size=20).filter(lambda e: n
 numbers = st.integers(0, MAX_NUMBER)
 
 
-def test_a_plain_number_takes_the_epoch_beside_it():
+def test_plain_number_uses_the_given_epoch():
     assert Cursor.read("5", "e1") == Cursor("5", "e1", 5, plain=True)
     assert Cursor.read("007") == Cursor("007", None, 7, plain=True)
 
 
 @given(epochs, numbers)
-def test_an_epoch_in_the_id_is_read_and_one_beside_it_ignored(epoch, number):
+def test_embedded_epoch_overrides_the_given_one(epoch, number):
     cursor = Cursor.read(f"{epoch}-{number}", "other")
     assert cursor == Cursor(f"{epoch}-{number}", epoch, number)
 
@@ -35,12 +35,12 @@ def test_an_epoch_in_the_id_is_read_and_one_beside_it_ignored(epoch, number):
         f"e-{MAX_NUMBER + 1}",
     ],
 )
-def test_anything_else_is_opaque(text):
+def test_other_cursors_are_opaque(text):
     assert Cursor.read(text) == Cursor(text)
 
 
 @pytest.mark.parametrize("text", ["", " ", "a b", "é", "a\r\nb", "a\0", "x" * 4097, "\u0661"])
-def test_what_no_header_carries_is_no_cursor(text):
+def test_header_unsafe_cursor_is_rejected(text):
     assert Cursor.read(text) is None
 
 
@@ -50,14 +50,14 @@ def test_a_plain_number_and_one_with_the_same_epoch_are_compared():
     assert Cursor.read("e-6").after(plain) == Cursor.read("e-6")
 
 
-def test_opaque_cursors_are_the_servers_word():
+def test_newest_opaque_cursor_wins():
     first, second = Cursor.read("zzz"), Cursor.read("aaa")
     assert second.after(first) is second
     assert Cursor.read("e-1").after(first) == Cursor.read("e-1")
     assert first.after(Cursor.read("e-9")) is first
 
 
-def test_a_caller_gives_a_number_a_text_or_nothing():
+def test_given_accepts_int_str_or_none():
     assert Cursor.given(None, "e1") is None
     assert Cursor.given(0) == Cursor("0", None, 0, plain=True)
     assert Cursor.given(7, "e1") == Cursor("7", "e1", 7, plain=True)
@@ -92,7 +92,7 @@ def test_an_epoch_of_another_type_is_refused():
         ("opaque", "e2", "this cursor carries its own"),
     ],
 )
-def test_what_is_out_of_range_is_refused(last_event_id, epoch, message):
+def test_out_of_range_cursor_is_rejected(last_event_id, epoch, message):
     with pytest.raises(ValueError, match=message):
         Cursor.given(last_event_id, epoch)
 
@@ -103,7 +103,7 @@ def test_an_epoch_of_a_response_is_kept(epoch):
 
 
 @pytest.mark.parametrize("odd", [None, "", "x" * 129, "a b", "é", "\u20ac", "a\n", "a,b", "\x00"])
-def test_what_no_request_could_carry_back_is_no_epoch(odd):
+def test_invalid_epoch_is_ignored(odd):
     assert parse_epoch(odd) is None
 
 
@@ -116,13 +116,13 @@ def test_the_cursor_of_channels_is_never_parsed(text):
 
 
 @pytest.mark.parametrize("text", ["", "a b", "é", "a\n", "x" * 8193])
-def test_what_no_header_carries_is_no_cursor_of_channels(text):
+def test_header_unsafe_channel_cursor_is_rejected(text):
     assert Cursor.opaque(text) is None
     with pytest.raises(ValueError, match="a cursor must be 1 to 8192"):
         Cursor.given_opaque(text)
 
 
-def test_a_caller_gives_the_cursor_of_channels_as_a_text_alone():
+def test_channel_cursor_must_be_a_string():
     assert Cursor.given_opaque(None) is None
     with pytest.raises(TypeError, match=r"a string, not int; use stream\.cursor"):
         Cursor.given_opaque(5)

@@ -19,7 +19,7 @@ def sse(data, cursor="", kind="message"):
     return ServerSentEvent(kind, data if isinstance(data, str) else json.dumps(data), cursor)
 
 
-def test_every_field_of_an_envelope_is_there():
+def test_envelope_fields_are_parsed():
     envelope = {
         "id": 7,
         "v": 1,
@@ -46,7 +46,7 @@ def test_a_control_frame_has_no_id_and_the_cursor_in_force():
     assert parse(sse({"v": 1, "type": "x"})).cursor is None
 
 
-def test_meta_and_originator_of_another_kind_are_left_out():
+def test_malformed_meta_and_originator_are_dropped():
     event = parse(sse({"v": 1, "type": "x", "_meta": [1], "originatorClientId": 5}))
     assert (event.meta, event.originator_client_id) == ({}, None)
 
@@ -72,13 +72,13 @@ def test_meta_and_originator_of_another_kind_are_left_out():
         ({"v": 1, "type": "x", "id": {}}, "id is neither"),
     ],
 )
-def test_what_is_no_envelope_says_why(data, problem):
+def test_invalid_envelope_names_the_problem(data, problem):
     with pytest.raises(MalformedFrame, match=problem):
         parse(sse(data))
 
 
 @given(st.text() | st.recursive(st.none() | st.integers() | st.text(), st.lists).map(json.dumps))
-def test_no_data_at_all_raises_anything_else(data):
+def test_arbitrary_data_raises_only_malformed_frame(data):
     try:
         event = parse(sse(data, "1"))
     except MalformedFrame:
@@ -86,7 +86,7 @@ def test_no_data_at_all_raises_anything_else(data):
     assert isinstance(event.type, str)
 
 
-def test_a_plain_frame_is_handed_over_as_it_is():
+def test_plain_frame_passes_unchanged():
     event = plain_frame(sse("hello\nworld", "42", "greeting"), Cursor.read("42"))
     assert (event.id, event.cursor, event.type, event.data) == (
         None,
@@ -97,7 +97,7 @@ def test_a_plain_frame_is_handed_over_as_it_is():
     assert event.envelope == {}
 
 
-def test_an_event_of_a_channel_says_where_it_stands():
+def test_channel_event_has_its_position():
     envelope = {
         "id": "p7",
         "v": 1,
@@ -126,7 +126,7 @@ def test_an_event_of_a_channel_says_where_it_stands():
     )
 
 
-def test_the_position_is_the_id_of_a_channels_event_and_of_no_other():
+def test_only_channel_events_have_a_position():
     assert parse(sse({"v": 1, "type": "x", "id": 3})).position is None
     assert parse(sse({"v": 1, "type": "x"})).position is None
     envelope = {"v": 1, "type": "x", "id": "p", "channel": "a", "epoch": "e", "prev": ""}
@@ -135,7 +135,7 @@ def test_the_position_is_the_id_of_a_channels_event_and_of_no_other():
 
 
 @pytest.mark.parametrize("missing", ["channel", "epoch", "prev"])
-def test_an_envelope_that_lacks_a_part_of_the_place_has_none(missing):
+def test_incomplete_envelope_has_no_position(missing):
     envelope = {"v": 1, "type": "x", "id": "p", "channel": "a", "epoch": "e", "prev": "o"}
     del envelope[missing]
     event = parse(sse(envelope))
@@ -143,7 +143,7 @@ def test_an_envelope_that_lacks_a_part_of_the_place_has_none(missing):
     assert event.envelope["id"] == "p"
 
 
-def test_a_control_frame_says_its_channel_in_its_data():
+def test_control_frame_channel_comes_from_data():
     event = parse(sse({"v": 1, "type": "replay_complete", "data": {"channel": "a"}}))
     assert (event.id, event.channel, event.epoch) == (None, "a", None)
     event = parse(sse({"v": 1, "type": "x", "data": {"channel": "a", "epoch": "e2"}}), "e1")

@@ -105,7 +105,7 @@ async def test_a_fresh_view_loads_and_then_follows_to_the_end():
         await eventually(lambda: not server.open)
 
 
-def test_the_same_without_a_loop():
+def test_sync_view_loads_then_follows():
     session = Session(events=5, snapshot=2)
     with scripted(session) as server:
         view = SessionView(lambda: load_session_sync(server.session), collect, initial=[])
@@ -118,7 +118,7 @@ def test_the_same_without_a_loop():
         wait_until(lambda: not server.open)
 
 
-async def test_a_stream_that_begins_somewhere_needs_no_load_until_it_does_not_link():
+async def test_given_cursor_loads_only_on_resync():
     session = Session(events=20, first=10, snapshot=15)
     with scripted(session) as server:
         view = SessionView(lambda: load_session(server.session), collect, initial=[])
@@ -130,7 +130,7 @@ async def test_a_stream_that_begins_somewhere_needs_no_load_until_it_does_not_li
         assert session.cursors == [("e1-0", None), ("15", "e1")]
 
 
-def test_a_resync_without_a_loop():
+def test_sync_view_resyncs():
     session = Session(events=20, first=10, snapshot=15)
     with scripted(session) as server:
         view = SessionView(lambda: load_session_sync(server.session), collect, initial=[])
@@ -139,7 +139,7 @@ def test_a_resync_without_a_loop():
         assert session.cursors == [("e1-0", None), ("15", "e1")]
 
 
-async def test_another_life_of_the_session_is_loaded():
+async def test_new_epoch_reloads_the_session():
     session = Session(events=4, epoch="e2")
     with scripted(session) as server:
         view = SessionView(lambda: load_session(server.session), collect, initial=[])
@@ -172,7 +172,7 @@ async def test_a_view_follows_a_real_server_through_a_restart():
         assert view.last_resync.data["reason"] == "epoch_reset"
 
 
-async def test_an_incomplete_load_is_lived_with():
+async def test_incomplete_load_is_accepted():
     session = Session(events=20, first=10)
     with scripted(session) as server:
         view = SessionView(lambda: load_session(server.session), collect, initial=[])
@@ -182,7 +182,7 @@ async def test_an_incomplete_load_is_lived_with():
         assert (session.loads, session.cursors) == (1, [("9", "e1")])
 
 
-async def test_a_view_goes_on_where_it_stopped():
+async def test_view_resumes_from_its_cursor():
     session = Session(events=6)
     with scripted(session) as server:
         view = SessionView(lambda: load_session(server.session), collect, initial=[])
@@ -196,7 +196,7 @@ async def test_a_view_goes_on_where_it_stopped():
         assert session.cursors == [("0", "e1"), ("e1-3", None)]
 
 
-async def test_a_stream_of_the_callers_is_left_open():
+async def test_caller_stream_is_left_open():
     session = Session(events=3)
     session.closes = False
     with scripted(session) as server:
@@ -208,7 +208,7 @@ async def test_a_stream_of_the_callers_is_left_open():
             assert (await anext(stream)).id == 2
 
 
-def test_a_stream_of_the_callers_is_left_open_without_a_loop():
+def test_sync_caller_stream_is_left_open():
     session = Session(events=3)
     session.closes = False
     with scripted(session) as server:
@@ -249,7 +249,7 @@ async def test_a_cancelled_wait_loses_nothing():
         assert session.cursors == [("0", "e1")]
 
 
-async def test_a_cancel_between_load_and_reopen_is_made_good(monkeypatch):
+async def test_cancel_between_load_and_reopen_recovers(monkeypatch):
     session = Session(events=20, first=10, snapshot=15)
     with scripted(session) as server:
         view = SessionView(lambda: load_session(server.session), collect, initial=[])
@@ -282,7 +282,7 @@ async def test_a_load_that_fails_is_tried_again_and_then_given_up():
     assert len(calls) == 5
 
 
-def test_a_load_that_fails_is_tried_again_without_a_loop():
+def test_sync_load_is_retried():
     session = Session(events=2)
     answers = iter([OSError("away"), ClientError("away")])
     with scripted(session) as server:
@@ -306,7 +306,7 @@ async def test_a_load_that_is_final_is_not_tried_again():
         assert len(server.requests) == 1
 
 
-async def test_a_load_that_takes_too_long_has_failed():
+async def test_slow_load_times_out():
     async def load():
         await asyncio.Event().wait()
 
@@ -327,7 +327,7 @@ async def test_states_that_never_link_are_given_up():
         assert [cursor for cursor, _ in session.cursors] == ["3"] * 5
 
 
-async def test_an_asynchronous_load_is_refused_without_a_loop():
+async def test_sync_follow_rejects_async_load():
     async def load():
         raise AssertionError
 
@@ -339,7 +339,7 @@ async def test_an_asynchronous_load_is_refused_without_a_loop():
         next(view.follow_sync("http://h/session/a"))
 
 
-async def test_what_the_stream_and_reduce_raise_comes_out():
+async def test_stream_and_reducer_errors_propagate():
     def refuse(state, event):
         raise KeyError(event.id)
 
@@ -388,7 +388,7 @@ def test_close_from_another_thread_ends_the_loading():
         assert waiting.result(20) == "the end"
 
 
-def test_patience_waits_longer_each_time_and_not_before_the_first_load():
+def test_load_backoff_grows_after_first_attempt():
     patience = LoadBackoff(attempts=4, random=lambda: 1.0)
     assert patience.before() == 0
     assert [patience.failed(OSError()) for _ in range(3)] == [1, 2, 4]

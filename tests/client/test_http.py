@@ -39,7 +39,7 @@ else:
     )
 
 
-def test_a_time_out_is_more_than_nothing():
+def test_timeout_must_be_positive():
     assert http.timeouts(5).read == 5
     assert http.timeouts(5).connect == http.CONNECT_TIMEOUT
     for wrong in (0, -1, float("nan")):
@@ -47,7 +47,7 @@ def test_a_time_out_is_more_than_nothing():
             http.timeouts(wrong)
 
 
-def test_a_url_that_httpx_cannot_take_is_a_value_error():
+def test_invalid_url_raises_value_error():
     assert http.checked_url(URL) == URL
     assert http.checked_url(5) == 5
     with pytest.raises(ValueError, match="not a URL"):
@@ -62,7 +62,7 @@ def test_a_url_that_httpx_cannot_take_is_a_value_error():
         (httpx.LocalProtocolError("Illegal header value b's3cret\\n'"), "characters that HTTP"),
     ],
 )
-def test_what_the_next_attempt_would_meet_again_is_final(error, message):
+def test_permanent_transport_errors_are_final(error, message):
     core = StreamCore(URL)
     with pytest.raises(ClientError, match=message) as raised:
         http.failed(core, error)
@@ -70,7 +70,7 @@ def test_what_the_next_attempt_would_meet_again_is_final(error, message):
     assert core.end_reason == "refused"
 
 
-def test_anything_else_is_tried_again_as_long_as_it_may():
+def test_other_errors_retry_up_to_max_attempts():
     core = StreamCore(URL, max_attempts=2)
     http.failed(core, httpx.ReadTimeout(""))
     assert core.step is Step.WAIT
@@ -82,20 +82,20 @@ def test_anything_else_is_tried_again_as_long_as_it_may():
     assert raised.value.__cause__ is error
 
 
-def test_which_errors_prove_that_nothing_was_sent():
+def test_never_sent_classifies_errors():
     sure = [httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout]
     unsure = [httpx.ReadTimeout, httpx.WriteError, httpx.RemoteProtocolError, httpx.ReadError]
     assert all(http.never_sent(kind("x")) for kind in sure)
     assert not any(http.never_sent(kind("x")) for kind in unsure)
 
 
-def test_an_error_that_quotes_the_server_is_shown_harmless():
+def test_error_description_is_sanitized():
     text = http.describe_error(httpx.RemoteProtocolError("\x1b[2J\n" * 1000))
     assert text.isprintable()
     assert len(text) < 600
 
 
-def test_a_host_that_nobody_can_be_is_not_reached():
+def test_invalid_host_is_a_connect_error():
     with httpx.Client() as client, pytest.raises(httpx.ConnectError) as raised:
         http.send_sync(client, client.build_request("GET", "http://a..b"))
     assert http.never_sent(raised.value)
@@ -113,12 +113,12 @@ def test_a_host_that_nobody_can_be_is_not_reached():
         ("\x9b", r"\x9b"),
     ],
 )
-def test_an_encoding_that_was_not_asked_for_is_named(header, encoding):
+def test_unexpected_encoding_is_detected(header, encoding):
     headers = [] if header is None else [(b"content-encoding", header.encode("latin-1"))]
     assert http.unexpected_encoding(httpx.Response(200, headers=headers)) == encoding
 
 
-async def test_a_compressed_body_is_not_made_larger():
+async def test_compressed_body_is_not_inflated():
     sent = gzip.compress(b"x" * 10**6)
     with scripted(lambda peer: peer.answer(200, sent, content_encoding="gzip")) as server:
         async with httpx.AsyncClient() as client, client.stream("GET", server.url) as response:
@@ -128,7 +128,7 @@ async def test_a_compressed_body_is_not_made_larger():
 
 
 @pytest.mark.parametrize("size", [0, 10, 100_000])
-async def test_no_more_of_a_body_is_read_than_its_bound(size):
+async def test_body_read_is_bounded(size):
     with scripted(lambda peer: peer.answer(200, b"x" * size)) as server:
         async with httpx.AsyncClient() as client, client.stream("GET", server.url) as response:
             assert await http.read_body(response, 5000) == b"x" * min(size, 5000)

@@ -13,7 +13,7 @@ async def both(server, method="GET", **options):
     return [await fetch(question, None, 20.0), fetch_sync(question, None, 20.0)]
 
 
-async def test_a_404_of_a_known_code_is_an_answer_and_no_other_is():
+async def test_only_expected_404_code_means_absent():
     with scripted(lambda peer: peer.answer(404, {"error": "no", "code": "none"})) as server:
         assert await both(server, absent="none") == [None, None]
         with pytest.raises(LoadFailed, match=r"returned 404 \(none\): no"):
@@ -28,7 +28,7 @@ async def test_a_404_of_a_known_code_is_an_answer_and_no_other_is():
         await both(server, absent="none")
 
 
-async def test_no_connection_may_pass():
+async def test_connect_error_is_retryable():
     with scripted(lambda peer: peer.cut()) as server:
         question = StateRequest("GET", f"{server.url}/x?secret", None, None)
         with pytest.raises(ClientError, match="no state could be loaded from http") as raised:
@@ -39,7 +39,7 @@ async def test_no_connection_may_pass():
         fetch_sync(StateRequest("GET", "http://a..b", None, None), None, 20.0)
 
 
-async def test_what_is_no_json_is_final():
+async def test_non_json_response_is_final():
     with (
         scripted(lambda peer: peer.answer(200, b"<html>")) as server,
         pytest.raises(LoadFailed, match="did not respond with JSON"),

@@ -28,7 +28,7 @@ async def post(server, *, idempotent=True, deadline=20.0, **options):
         await made.aclose()
 
 
-async def test_an_answer_is_decoded_and_the_publishers_headers_stand_above_the_callers():
+async def test_post_decodes_response_and_merges_headers():
     with scripted(accept) as server:
         made = poster(token="t", headers={"X": "1", "Y": "1"}, own={"x": "2"})
         assert await made.post(f"{server.url}/x", {"a": 1}, dict, 20.0) == {"n": 1}
@@ -40,14 +40,14 @@ async def test_an_answer_is_decoded_and_the_publishers_headers_stand_above_the_c
 
 
 @pytest.mark.parametrize("status", [408, 429, 500, 502, 503, 504])
-async def test_what_is_harmless_is_repeated_when_it_may_help(status):
+async def test_idempotent_post_retries_temporary_statuses(status):
     with scripted(in_turn(lambda peer: peer.answer(status), accept)) as server:
         assert await post(server) == {"n": 1}
         assert len(server.requests) == 2
         assert server.requests[0].body == server.requests[1].body
 
 
-async def test_what_is_harmless_is_repeated_after_a_silence(monkeypatch):
+async def test_idempotent_post_retries_after_timeout(monkeypatch):
     monkeypatch.setattr(http, "ATTEMPT_TIMEOUT", 0.05)
     with scripted(in_turn(lambda peer: peer.wait_gone(), accept)) as server:
         assert await post(server) == {"n": 1}
@@ -55,7 +55,7 @@ async def test_what_is_harmless_is_repeated_after_a_silence(monkeypatch):
 
 
 @pytest.mark.parametrize("status", [301, 400, 401, 403, 404, 409, 413])
-async def test_a_no_is_a_no_also_to_what_is_harmless(status):
+async def test_rejection_is_not_retried(status):
     with scripted(lambda peer: peer.answer(status, {"error": "no", "code": "c"})) as server:
         with pytest.raises(PublishRefused, match="no") as raised:
             await post(server)
@@ -64,14 +64,14 @@ async def test_a_no_is_a_no_also_to_what_is_harmless(status):
 
 
 @pytest.mark.parametrize("status", [408, 429, 500, 503])
-async def test_what_may_do_harm_is_not_repeated(status):
+async def test_non_idempotent_post_is_not_retried(status):
     with scripted(in_turn(lambda peer: peer.answer(status), accept)) as server:
         with pytest.raises((PublishRefused, ClientError)):
             await post(server, idempotent=False)
         assert len(server.requests) == 1
 
 
-async def test_the_server_says_when():
+async def test_retry_after_is_honoured():
     waits = iter([0.0, 0.5])
     with scripted(
         in_turn(lambda peer: peer.answer(503, retry_after="Thu, 01 Jan 1970 00:00:10 GMT"), accept)
@@ -79,7 +79,7 @@ async def test_the_server_says_when():
         assert await post(server, now=lambda: 10.0, random=lambda: next(waits)) == {"n": 1}
 
 
-async def test_each_wait_is_told():
+async def test_on_state_reports_each_wait():
     told = []
     scripts = [lambda peer: peer.cut(), lambda peer: peer.answer(503, {"error": "later"}), accept]
     with scripted(in_turn(*scripts)) as server:
@@ -92,7 +92,7 @@ async def test_each_wait_is_told():
     assert "later" in told[1].cause
 
 
-async def test_a_wait_that_is_longer_than_the_deadline_is_not_begun():
+async def test_retry_after_beyond_deadline_raises():
     with scripted(lambda peer: peer.answer(503, {"error": "later"}, retry_after="60")) as server:
         with pytest.raises(PublishRefused, match="later"):
             await post(server, deadline=30.0)
@@ -106,7 +106,7 @@ async def test_without_retries_the_first_failure_raises():
         assert len(server.requests) == 1
 
 
-async def test_an_answer_of_another_form_is_not_asked_for_again():
+async def test_invalid_response_is_not_retried():
     with scripted(lambda peer: peer.answer(200, [1])) as server:
         with pytest.raises(ClientError, match="sent an invalid response"):
             await post(server)

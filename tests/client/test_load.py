@@ -22,7 +22,7 @@ ANSWER = {
 LOADED = Loaded({"n": 1}, 7, "e1", complete=False)
 
 
-def test_the_answer_of_the_route_is_read():
+def test_load_response_is_parsed():
     assert Loaded.read(ANSWER) == LOADED
     assert Loaded.read(LOADED) is LOADED
     assert Loaded.read({"state": None, "lastEventId": 0}) == Loaded(None)
@@ -45,7 +45,7 @@ def test_the_answer_of_the_route_is_read():
         {"state": 1, "lastEventId": 1, "epoch": "a b"},
     ],
 )
-def test_anything_else_is_no_state(answer):
+def test_invalid_load_response_is_rejected(answer):
     with pytest.raises(LoadFailed, match="not a session state"):
         Loaded.read(answer)
 
@@ -68,7 +68,7 @@ async def both(url, **options):
 
 
 @pytest.mark.parametrize("end", ["", "/events", "/load"])
-async def test_any_url_of_the_session_will_do(end):
+async def test_any_session_url_is_accepted(end):
     with scripted(lambda peer: peer.answer(200, ANSWER)) as server:
         assert await both(f"{server.session}{end}", token="t", headers={"X-Mine": "1"}) == LOADED
         for peer in server.requests:
@@ -91,7 +91,7 @@ async def test_a_refusal_is_final():
 
 
 @pytest.mark.parametrize("status", [408, 429, 500, 503])
-async def test_what_may_pass_is_no_final_failure(status):
+async def test_temporary_status_is_retryable(status):
     with scripted(lambda peer: peer.answer(status)) as server:
         error = await both(server.session)
         assert type(error) is ClientError
@@ -99,12 +99,12 @@ async def test_what_may_pass_is_no_final_failure(status):
 
 
 @pytest.mark.parametrize("body", [b"<html>", json.dumps([1]).encode(), b'{"state": 1}'])
-async def test_an_answer_that_is_no_state_is_final(body):
+async def test_invalid_state_response_is_final(body):
     with scripted(lambda peer: peer.answer(200, body)) as server:
         assert isinstance(await both(server.session), LoadFailed)
 
 
-async def test_an_answer_longer_than_is_read_is_final_and_not_read_to_its_end(monkeypatch):
+async def test_oversized_response_is_final(monkeypatch):
     exact = json.dumps(ANSWER).encode()
     monkeypatch.setattr("tidegate.client.http.MAX_STATE", len(exact))
 
@@ -122,7 +122,7 @@ async def test_an_answer_longer_than_is_read_is_final_and_not_read_to_its_end(mo
             assert f"exceeds the limit of {len(exact)} bytes" in str(error)
 
 
-async def test_an_error_without_an_end_is_not_read_to_its_end():
+async def test_endless_error_body_is_truncated():
     def endless(peer):
         peer.head(403, transfer_encoding="chunked")
         while True:
@@ -134,7 +134,7 @@ async def test_an_error_without_an_end_is_not_read_to_its_end():
         assert "returned 403: Whatever" in str(error)
 
 
-async def test_a_compressed_answer_was_not_asked_for():
+async def test_compressed_response_is_rejected():
     body = gzip.compress(json.dumps(ANSWER).encode())
     with scripted(lambda peer: peer.answer(200, body, content_encoding="gzip")) as server:
         error = await both(server.session)
@@ -142,7 +142,7 @@ async def test_a_compressed_answer_was_not_asked_for():
         assert str(error).endswith("/load responded with the unrequested content encoding gzip")
 
 
-async def test_what_a_server_says_is_harmless_to_print():
+async def test_server_error_text_is_sanitized():
     sentence = "\x1b[2J\x9b\u202e\n" * 1000
     with scripted(lambda peer: peer.answer(404, {"error": sentence, "code": sentence})) as server:
         error = await both(server.session)
@@ -150,7 +150,7 @@ async def test_what_a_server_says_is_harmless_to_print():
         assert len(str(error)) < 1000
 
 
-async def test_no_server_is_no_final_failure():
+async def test_connect_error_is_retryable():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     error = await both(f"http://127.0.0.1:{port}/session/a1")

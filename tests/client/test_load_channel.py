@@ -10,7 +10,7 @@ from tidegate.errors import LoadFailed
 ANSWER = {"state": {"n": 1}, "position": "p1", "epoch": "e1", "cursor": "1abc.x"}
 
 
-async def test_a_state_is_loaded_with_its_place():
+async def test_snapshot_is_loaded_with_its_cursor():
     with scripted(lambda peer: peer.answer(200, ANSWER)) as server:
         url = f"{server.url}/live"
         loaded = LoadedChannel({"n": 1}, "p1", "e1", "1abc.x")
@@ -31,7 +31,7 @@ async def test_a_channel_without_a_snapshot_has_none():
         assert load_channel_sync(server.url, "a").cursor is None
 
 
-async def test_an_unknown_route_is_no_answer():
+async def test_unknown_route_raises():
     answer = {"error": "x", "code": "not_found"}
     with (
         scripted(lambda peer: peer.answer(404, answer)) as server,
@@ -40,7 +40,7 @@ async def test_an_unknown_route_is_no_answer():
         await load_channel(server.url, "a")
 
 
-def test_what_is_no_name_or_url_is_refused_before_anything_is_asked():
+def test_invalid_name_or_url_is_rejected_early():
     with pytest.raises(ValueError, match="invalid channel name"):
         load_channel_sync("http://h", "a/b")
     with pytest.raises(ValueError, match="http://HOST"):
@@ -50,11 +50,11 @@ def test_what_is_no_name_or_url_is_refused_before_anything_is_asked():
 @pytest.mark.parametrize(
     "answer", [None, {"cursor": None}, {"state": None}, {**ANSWER, "cursor": None}]
 )
-def test_an_answer_without_a_cursor_says_that_nothing_is_stored(answer):
+def test_missing_cursor_means_no_snapshot(answer):
     assert LoadedChannel.read(answer) == LoadedChannel()
 
 
-def test_an_answer_that_was_read_is_one():
+def test_read_accepts_a_loaded_channel():
     loaded = LoadedChannel.read(ANSWER)
     assert LoadedChannel.read(loaded) is loaded
     assert LoadedChannel.read({**ANSWER, "state": None, "more": 1}).cursor == "1abc.x"
@@ -75,6 +75,6 @@ def test_an_answer_that_was_read_is_one():
         {key: value for key, value in ANSWER.items() if key != "state"},
     ],
 )
-def test_any_other_answer_is_none(answer):
+def test_invalid_response_is_rejected(answer):
     with pytest.raises(LoadFailed, match="not a channel state"):
         LoadedChannel.read(answer)

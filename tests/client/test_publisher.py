@@ -58,7 +58,7 @@ async def test_events_are_published_as_one_array():
         assert peer.headers["tidegate-client-id"] == "me"
 
 
-async def test_no_event_is_no_request():
+async def test_empty_batch_sends_no_request():
     with scripted(accept) as server:
         async with publisher(server) as sessions:
             assert await sessions.publish("a1", []) is None
@@ -73,7 +73,7 @@ async def test_a_name_is_escaped_in_the_url():
 
 
 @pytest.mark.parametrize("status", [301, 400, 401, 404, 409, 413, 429, 503])
-async def test_a_no_is_not_repeated(status):
+async def test_rejection_is_not_retried(status):
     def script(peer):
         peer.answer(status, {"error": "no", "code": "bad"}, location="/elsewhere")
 
@@ -86,7 +86,7 @@ async def test_a_no_is_not_repeated(status):
 
 
 @pytest.mark.parametrize("status", [429, 503])
-async def test_a_no_that_says_when_is_repeated_then(status):
+async def test_rejection_with_retry_after_is_retried(status):
     busy = in_turn(lambda peer: peer.answer(status, retry_after="0"), accept)
     with scripted(busy) as server:
         async with publisher(server) as sessions:
@@ -107,7 +107,7 @@ async def test_without_retries_every_failure_raises_at_once():
         assert len(server.requests) == 1
 
 
-async def test_a_real_server_takes_what_it_should_and_nothing_else():
+async def test_real_server_accepts_and_rejects_events():
     with serve_sessions() as service:
         async with publisher(service.url, client_id="me") as sessions:
             info = await sessions.create("a1")
@@ -126,7 +126,7 @@ async def test_a_real_server_takes_what_it_should_and_nothing_else():
         assert (event.data, event.originator_client_id) == ({"n": 1}, "me")
 
 
-async def test_a_no_for_longer_than_the_deadline_is_told_at_once():
+async def test_retry_after_beyond_deadline_raises():
     with scripted(lambda peer: peer.answer(503, retry_after="60")) as server:
         async with publisher(server) as sessions:
             with pytest.raises(PublishRefused, match="503"):
@@ -135,7 +135,7 @@ async def test_a_no_for_longer_than_the_deadline_is_told_at_once():
 
 
 @pytest.mark.parametrize("status", [500, 502, 504])
-async def test_an_error_of_which_nobody_knows_how_far_it_came_is_not_repeated(status):
+async def test_ambiguous_server_error_is_not_retried(status):
     with scripted(lambda peer: peer.answer(status, {"error": "boom"})) as server:
         async with publisher(server) as sessions:
             with pytest.raises(ClientError, match=f"returned {status}: boom"):
@@ -143,7 +143,7 @@ async def test_an_error_of_which_nobody_knows_how_far_it_came_is_not_repeated(st
         assert len(server.requests) == 1
 
 
-async def test_a_request_that_was_cut_is_not_repeated():
+async def test_interrupted_request_is_not_retried():
     with scripted(lambda peer: peer.cut()) as server:
         async with publisher(server) as sessions:
             with pytest.raises(ClientError, match="did not respond") as raised:
@@ -152,7 +152,7 @@ async def test_a_request_that_was_cut_is_not_repeated():
         assert len(server.requests) == 1
 
 
-async def test_no_connection_is_tried_again_until_there_is_one():
+async def test_connect_errors_are_retried():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     async with publisher(f"http://127.0.0.1:{port}") as sessions:
@@ -163,7 +163,7 @@ async def test_no_connection_is_tried_again_until_there_is_one():
             assert await publishing == 3
 
 
-async def test_no_connection_within_the_deadline_is_told():
+async def test_connect_errors_raise_at_the_deadline():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     sessions = SessionPublisher(f"http://127.0.0.1:{port}", random=lambda: 0.5)
@@ -172,7 +172,7 @@ async def test_no_connection_within_the_deadline_is_told():
             await sessions.publish("a1", [EVENT], deadline=0.2)
 
 
-async def test_no_answer_within_the_deadline_is_told():
+async def test_silent_server_times_out():
     with scripted(lambda peer: peer.wait_gone()) as server:
         async with publisher(server) as sessions:
             with pytest.raises(ClientError, match=r"did not respond within 0\.1 s"):
@@ -181,7 +181,7 @@ async def test_no_answer_within_the_deadline_is_told():
 
 
 @pytest.mark.parametrize("answer", [b"<html>", b"{}", b"[" * 100_000])
-async def test_an_answer_that_is_none_is_told(answer):
+async def test_invalid_response_raises(answer):
     with scripted(lambda peer: peer.answer(200, answer)) as server:
         async with publisher(server) as sessions:
             with pytest.raises(ClientError, match="sent an invalid response"):
@@ -190,7 +190,7 @@ async def test_an_answer_that_is_none_is_told(answer):
                 await sessions.create()
 
 
-async def test_no_more_of_an_answer_is_read_than_its_bound():
+async def test_response_size_is_bounded():
     def endless(peer):
         peer.stream(b'{"lastEventId": 3}', content_type="application/json")
         while True:
@@ -205,7 +205,7 @@ async def test_no_more_of_an_answer_is_read_than_its_bound():
             await eventually(lambda: not server.open)
 
 
-async def test_a_refusal_without_an_end_is_not_read_to_its_end():
+async def test_endless_rejection_body_is_truncated():
     def endless(peer):
         peer.head(404, transfer_encoding="chunked")
         while True:
@@ -217,7 +217,7 @@ async def test_a_refusal_without_an_end_is_not_read_to_its_end():
                 await sessions.publish("a1", [EVENT])
 
 
-async def test_a_compressed_answer_was_not_asked_for():
+async def test_compressed_response_is_rejected():
     body = gzip.compress(b'{"lastEventId": 3}')
     with scripted(lambda peer: peer.answer(202, body, content_encoding="gzip")) as server:
         async with publisher(server) as sessions:
@@ -226,7 +226,7 @@ async def test_a_compressed_answer_was_not_asked_for():
 
 
 @pytest.mark.parametrize("status", [404, 500])
-async def test_what_a_server_says_is_harmless_to_print(status):
+async def test_server_error_text_is_sanitized(status):
     sentence = "\x1b[2J\x9b\u202e\n" * 1000
     answer = {"error": sentence, "code": sentence}
     with scripted(lambda peer: peer.answer(status, answer)) as server:
@@ -237,7 +237,7 @@ async def test_what_a_server_says_is_harmless_to_print(status):
     assert len(str(raised.value)) < 1000
 
 
-async def test_what_json_cannot_say_is_refused_before_anything_is_sent():
+async def test_unserializable_event_is_rejected_before_sending():
     with scripted(accept) as server:
         async with publisher(server) as sessions:
             with pytest.raises(TypeError):
@@ -245,7 +245,7 @@ async def test_what_json_cannot_say_is_refused_before_anything_is_sent():
         assert server.requests == []
 
 
-async def test_a_header_that_http_does_not_allow_is_told_and_not_repeated():
+async def test_invalid_header_raises_without_retry():
     with scripted(accept) as server:
         async with publisher(server, headers={"X": "s3cret\n"}) as sessions:
             with pytest.raises(ClientError, match="does not allow") as raised:

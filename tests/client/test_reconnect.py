@@ -36,14 +36,14 @@ def test_200_of_another_content_type_is_final(content_type):
 
 
 @pytest.mark.parametrize("status", [408, 429, 500, 502, 503, 504, 599])
-def test_what_may_pass_is_tried_again(status):
+def test_temporary_statuses_are_retried(status):
     assert classify_response(status, "text/event-stream", can_refresh=True) is Verdict.RETRY
 
 
 @pytest.mark.parametrize(
     "status", [201, 202, 205, 206, 301, 304, 400, 402, 403, 404, 405, 409, 410, 413, 421, 451]
 )
-def test_what_will_not_pass_is_final(status):
+def test_permanent_statuses_are_final(status):
     assert classify_response(status, "text/event-stream", can_refresh=True) is Verdict.REFUSED
 
 
@@ -78,12 +78,12 @@ def test_retry_after_as_a_date():
 
 
 @given(st.datetimes(timezones=st.just(UTC)).map(lambda d: format_datetime(d, usegmt=True)))
-def test_no_date_is_too_far(date):
+def test_retry_after_date_is_capped(date):
     assert 0 <= retry_after(date, 1e9) <= MAX_RETRY
 
 
 @given(st.text())
-def test_no_header_raises(value):
+def test_arbitrary_retry_after_never_raises(value):
     seconds = retry_after(value, 1e9)
     assert seconds is None or 0 <= seconds <= MAX_RETRY
 
@@ -108,7 +108,7 @@ def test_the_delay_is_the_servers_retry_and_the_backoff(retry_ms, fraction, fail
     )
 
 
-def test_retry_after_takes_the_place_of_the_servers_retry_once():
+def test_retry_after_overrides_server_retry_once():
     state = Reconnect(retry=3.0)
     assert state.delay(lambda: 0.5, after=20.0) == 20.5
     assert state.delay(lambda: 0.5) == 4.0
@@ -130,7 +130,7 @@ def test_the_cursor_never_goes_back_within_an_epoch(steps):
             assert (after.epoch, after.number) == (epoch, number)
 
 
-def test_after_a_resync_the_next_id_counts_whatever_it_is():
+def test_resync_accepts_any_next_id():
     state = Reconnect(Cursor.given(100))
     state.resynced()
     state.moved(Cursor.read("100"))  # the id in force, of before: it settles nothing
@@ -141,7 +141,7 @@ def test_after_a_resync_the_next_id_counts_whatever_it_is():
     assert state.cursor.number == 3
 
 
-def test_restarted_begins_anywhere():
+def test_restart_resets_cursor_and_attempts():
     state = Reconnect(Cursor.given("e-100"))
     state.delay(lambda: 0.0)
     state.restarted(Cursor.given("e-5"))
