@@ -1,5 +1,6 @@
 """PostgreSQL as a broker: a database of an ordinary user, and faults of its server."""
 
+import asyncio
 import os
 import shutil
 import signal
@@ -17,6 +18,14 @@ def query(url, statement):
     with psycopg.connect(url, autocommit=True) as connection:
         cursor = connection.execute(statement)
         return cursor.description and cursor.fetchall()
+
+
+async def query_in_thread(url, statement):
+    """Use this for a statement that takes locks while Tidegate runs on the test's event loop.
+
+    Blocking the loop would keep a transaction of Tidegate's open, and wait for it forever.
+    """
+    return await asyncio.to_thread(query, url, statement)
 
 
 def create_owned_database(server):

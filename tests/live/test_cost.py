@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import psycopg
 import pytest
@@ -115,8 +115,16 @@ async def test_last_commit_of_a_burst_needs_no_poll(site, monkeypatch):
 async def test_lease_is_renewed_while_the_outbox_is_locked(site):
     await relay_one_by_one(site, 1)
     expiry = "SELECT id, expires_at FROM tidegate_outbox_relay"
+
+    def lock_tables():
+        # Waiting would block the event loop, on which the lock's holder has to commit.
+        with suppress(psycopg.errors.LockNotAvailable):
+            return blocker.execute("LOCK TABLE tidegate_outbox, tidegate_broker_event NOWAIT")
+        blocker.rollback()
+        return None
+
     with psycopg.connect(site.admin) as blocker:
-        blocker.execute("LOCK TABLE tidegate_outbox, tidegate_broker_event")
+        await eventually(lock_tables, 60)
         for _ in range(2):
             before = query(site.admin, expiry)
             await eventually(lambda before=before: query(site.admin, expiry) > before)

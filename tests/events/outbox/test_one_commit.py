@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tests.databases import pgbouncer
 from tests.events.outbox.support import Sink, live_bus, to_channels, until_history, until_status
-from tests.postgres_servers import create_owned_database, query
+from tests.postgres_servers import create_owned_database, query, query_in_thread
 from tests.servers import eventually
 from tidegate import Gateway
 from tidegate.events.middleware import Middleware
@@ -34,13 +34,15 @@ async def gateway(url):
 
 @pytest.mark.parametrize("other_targets", [0, 1])
 async def test_no_event_is_stored_unless_its_row_is_recorded(url, gateway, other_targets, caplog):
-    query(url, "ALTER TABLE tidegate_outbox_journal ADD CONSTRAINT broken CHECK (false)")
+    await query_in_thread(
+        url, "ALTER TABLE tidegate_outbox_journal ADD CONSTRAINT broken CHECK (false)"
+    )
     live = LiveTransport(url=url) if other_targets else LiveTransport(gateway)
     async with live_bus(url, live, *[Sink()] * other_targets, batch_size=700) as bus:
         await bus.publish_batch(to_channels(n, "a", "b") for n in range(800))
         await eventually(lambda: "broken" in caplog.text)
         assert not (await gateway.history("a")).publications
-        query(url, "ALTER TABLE tidegate_outbox_journal DROP CONSTRAINT broken")
+        await query_in_thread(url, "ALTER TABLE tidegate_outbox_journal DROP CONSTRAINT broken")
         await until_status(bus, backlog=0)
     for channel in "ab":
         await until_history(gateway, list(range(800)), channel)

@@ -16,7 +16,7 @@ from tests.events.outbox.support import (
     sync_engine,
     until_status,
 )
-from tests.postgres_servers import create_owned_database, query
+from tests.postgres_servers import create_owned_database, query, query_in_thread
 from tests.servers import eventually
 from tidegate.events.transports.outbox.relay.postgres import PostgresStore
 
@@ -173,7 +173,7 @@ async def test_rows_are_found_after_ids_restart(postgres, sequence, restore, mon
     async with make_bus(url, sink) as bus:
         await offer_a_higher_floor(bus, sink)
         if restore == "table":
-            query(admin, "TRUNCATE tidegate_outbox RESTART IDENTITY")
+            await query_in_thread(admin, "TRUNCATE tidegate_outbox RESTART IDENTITY")
         else:
             query(admin, "SELECT setval('tidegate_outbox_id_seq', 1)")
         await bus.publish(item("restored"))

@@ -14,7 +14,7 @@ import httpx
 import psycopg
 import pytest
 
-from tests.postgres_servers import create_owned_database, postgres_broker, query
+from tests.postgres_servers import create_owned_database, postgres_broker, query, query_in_thread
 from tests.servers import eventually, open_stream, read_until, serve_process
 from tidegate import Gateway
 from tidegate.client import Publisher
@@ -69,10 +69,14 @@ class Faults(BrokerFaults):
     async def trim(self, channel, keep):
         numbers = f"SELECT number FROM tidegate_broker_event WHERE channel = '{channel}'"
         old = f"{numbers} ORDER BY 1 DESC OFFSET {keep}"
-        query(self.database.direct, f"DELETE FROM tidegate_broker_event WHERE number IN ({old})")
+        await query_in_thread(
+            self.database.direct, f"DELETE FROM tidegate_broker_event WHERE number IN ({old})"
+        )
 
     async def forget(self, channel):
-        query(self.database.direct, f"DELETE FROM tidegate_broker_channel WHERE name = '{channel}'")
+        await query_in_thread(
+            self.database.direct, f"DELETE FROM tidegate_broker_channel WHERE name = '{channel}'"
+        )
 
 
 @pytest.mark.timeout(300)
@@ -94,7 +98,7 @@ async def test_errors_name_the_fix(url, postgres_url):
     await refused(f"{url.partition('@')[0]}@{postgres_url.partition('@')[2]}", "needs SELECT")
     await refused(f"{url}?listen_url={quote(postgres_url)}", "same database")
     async with running(f"{url}?listen_url={quote(url)}") as broker:
-        query(url, "DROP TABLE tidegate_broker_event CASCADE")
+        await query_in_thread(url, "DROP TABLE tidegate_broker_event CASCADE")
         with pytest.raises(BrokerUnavailable, match="tidegate db upgrade"):
             await broker.history("a")
         await upgrade(f"{url}?listen_url={quote(url)}")
@@ -126,7 +130,7 @@ async def test_the_size_levels_off(url):
             ]
             stored(await broker.publish(batch))
             await until_rows(url, event=30, key=0)
-            query(url, "VACUUM tidegate_broker_event, tidegate_broker_key")
+            await query_in_thread(url, "VACUUM tidegate_broker_event, tidegate_broker_key")
             sizes.append(query(url, measure)[0][0])
         assert len((await broker.history("c0")).publications) == 10
     assert sizes[-1] < sizes[2] * 3 / 2, sizes
@@ -171,7 +175,7 @@ async def test_a_blocked_publish_times_out_and_reads_continue(url):
     async with running(url, timeout=3) as broker:
         stored(await broker.publish(requests_for("a", [1])))
         with psycopg.connect(url) as other:
-            other.execute("LOCK tidegate_broker_event IN SHARE MODE")
+            await asyncio.to_thread(other.execute, "LOCK tidegate_broker_event IN SHARE MODE")
             blocked = asyncio.create_task(broker.publish(requests_for("a", [2])))
             assert len((await broker.history("a")).publications) == 1
             assert [(one.code, one.certain) for one in await blocked] == [
@@ -203,7 +207,7 @@ async def test_stores_take_any_user_id_and_notice_lost_writes(url):
             assert await revocations.poll_revocations() == []
             await revocations.add_revocation(entry)
             assert await revocations.poll_revocations() == [entry]
-        query(url, "TRUNCATE tidegate_broker_owner, tidegate_broker_revocation_log")
+        await query_in_thread(url, "TRUNCATE tidegate_broker_owner, tidegate_broker_revocation_log")
         assert await revocations.poll_revocations() is None
         assert await presence.audit("n") == (False, set())
 
