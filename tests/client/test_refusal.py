@@ -27,14 +27,14 @@ def stream_error(**data):
     return only(control("stream_error", **data))
 
 
-def test_what_a_terminal_would_obey_is_escaped_and_what_prints_is_kept():
+def test_escape_text_keeps_only_printable_characters():
     assert escape_text(HOSTILE) == (
         r"\x1b[2J\x07\x9b31m\x7f\u202eevil\u2066\u200b\u2028\r\n\ud800 é日"
     )
 
 
 @given(st.text(st.characters()), st.integers(1, 100))
-def test_nothing_that_comes_out_controls_anything_or_is_over_its_bound(text, limit):
+def test_escaped_text_is_safe_and_bounded(text, limit):
     out = escape_text(text, limit)
     assert len(out) <= limit
     assert not any(unicodedata.category(one) in {"Cc", "Cf", "Cs", "Zl", "Zp"} for one in out)
@@ -42,7 +42,7 @@ def test_nothing_that_comes_out_controls_anything_or_is_over_its_bound(text, lim
         assert out == text
 
 
-def test_what_is_cut_off_is_seen_to_be():
+def test_truncation_adds_an_ellipsis():
     assert escape_text("x" * 512) == "x" * 512
     assert escape_text("x" * 10**6) == "x" * 511 + "…"
     assert len(escape_text("\x1b" * 10**6)) == MAX_SHOWN
@@ -58,16 +58,16 @@ def test_what_is_cut_off_is_seen_to_be():
         (b"", None, "Not Found"),
     ],
 )
-def test_a_refusals_body_says_why(body, code, message):
+def test_refusal_body_gives_code_and_message(body, code, message):
     assert refusal("Not Found", body) == (code, message)
 
 
-def test_a_refusal_that_says_nothing():
+def test_empty_refusal_has_a_default_message():
     assert refusal("", b"") == (None, "no reason given")
     assert refusal("", b'{"error": ""}') == (None, "no reason given")
 
 
-def test_all_texts_of_a_refusal_are_harmless():
+def test_refusal_texts_are_sanitized():
     hostile = HOSTILE.replace("\ud800", "") * 100
     body = json.dumps({"error": hostile, "code": hostile}).encode()
     for text in (*refusal("x", body), *refusal(hostile, b"")[1:]):
@@ -75,7 +75,7 @@ def test_all_texts_of_a_refusal_are_harmless():
         assert len(text) <= MAX_SHOWN
 
 
-def test_a_first_frame_that_refuses_says_why():
+def test_rejection_frame_gives_the_reason():
     frame_ = stream_error(error="full\x1b[2J", errorKind="subscriber_limit")
     assert parse_rejection_frame(frame_) == r"subscriber_limit: full\x1b[2J"
     assert parse_rejection_frame(stream_error(errorKind="draining")) == "draining"
@@ -98,12 +98,12 @@ def test_a_first_frame_that_refuses_says_why():
         b"event: stream_error\ndata: draining\n\n",
     ],
 )
-def test_any_other_first_frame_is_no_refusal(first):
+def test_other_first_frames_are_not_rejections(first):
     assert parse_rejection_frame(only(first)) is None
 
 
 @pytest.mark.parametrize("kind", typing.get_args(StreamErrorKind))
-def test_the_server_refuses_with_the_kinds_that_refuse_here(kind):
+def test_rejection_kinds_match_the_server(kind):
     scope = {"headers": [(b"accept", b"text/event-stream")]}
     try:
         status = refuse(scope, kind, "why", form="status").status_code

@@ -45,7 +45,7 @@ class Model(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("payload_class", [Struct, Data, Model])
-def test_every_kind_of_class_is_taken(payload_class):
+def test_supported_payload_classes(payload_class):
     schema = EventSchema()
     assert schema.register("token", payload_class) is payload_class
     typed = schema.decode(event("token", {"text": "hi"}))
@@ -59,7 +59,7 @@ def test_every_kind_of_class_is_taken(payload_class):
     assert typed.event.id == 1
 
 
-def test_named_tuples_and_typed_dicts_are_taken():
+def test_named_tuples_and_typed_dicts_decode():
     schema = EventSchema()
     schema.register("tuple", Tuple)
     schema.register("dict", Dict)
@@ -87,7 +87,7 @@ def test_an_unknown_type_passes_through():
 
 @pytest.mark.parametrize("payload_class", [Struct, Data, Model])
 @pytest.mark.parametrize("data", [None, {}, {"text": 5}, [], "x"])
-def test_a_payload_that_does_not_fit_is_counted_told_and_handed_on(payload_class, data, caplog):
+def test_invalid_payload_is_reported_and_passed_on(payload_class, data, caplog):
     told = []
     schema = EventSchema(on_bad=told.append)
     schema.register("token", payload_class)
@@ -165,19 +165,19 @@ def test_control_frames_have_their_structs():
 
 
 @pytest.mark.parametrize("kind", ["", "a b", "x" * 129, "error", "open", "stream_error", 5])
-def test_what_is_no_type_or_reserved_is_refused(kind):
+def test_invalid_or_reserved_type_is_rejected(kind):
     with pytest.raises(ValueError, match="an event type must be"):
         EventSchema().register(kind, Struct)
 
 
-def test_the_end_of_a_session_may_have_a_class():
+def test_session_closed_can_have_a_class():
     schema = EventSchema()
     assert not schema.decode(event("session_closed", {"text": "bye"})).known
     schema.register("session_closed", Struct)
     assert schema.decode(event("session_closed", {"text": "bye"})).payload == Struct("bye")
 
 
-def test_a_type_has_one_class():
+def test_conflicting_registration_is_rejected():
     schema = EventSchema()
     schema.register("token", Struct)
     schema.register("token", Struct)
@@ -185,7 +185,7 @@ def test_a_type_has_one_class():
         schema.register("token", Data)
 
 
-def test_a_class_that_does_not_say_what_its_fields_are_is_refused():
+def test_class_without_fields_is_rejected():
     class Opaque:
         pass
 

@@ -14,7 +14,7 @@ names = st.text("AZaz09._~:@-", min_size=1, max_size=200).filter(is_channel_name
 
 
 @given(st.one_of(names, st.text(max_size=5), st.none(), st.integers()))
-def test_a_channels_name_is_what_the_gateway_says(name):
+def test_channel_name_rules_match_the_gateway(name):
     if is_channel_name(name):
         assert checked_channel(name) == name
     else:
@@ -23,12 +23,12 @@ def test_a_channels_name_is_what_the_gateway_says(name):
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a b", "a/b", "a\n", "é", "x" * 201])
-def test_what_is_no_name_is_a_value_error(name):
+def test_invalid_channel_name_raises_value_error(name):
     with pytest.raises(ValueError, match="invalid channel name"):
         Selection.given(["ok", name])
 
 
-def test_a_channel_that_is_named_twice_counts_once_and_the_order_is_kept():
+def test_duplicate_channels_are_merged_in_order():
     assert Selection.given(iter(["b", "a", "b"])).channels == ("b", "a")
 
 
@@ -38,7 +38,7 @@ def test_channels_are_a_list(channels):
         Selection.given(channels)
 
 
-def test_no_channel_at_all_is_no_stream():
+def test_empty_channel_list_is_rejected():
     with pytest.raises(ValueError, match="at least one channel"):
         Selection.given([])
     assert not Selection.given(None).has_options
@@ -50,7 +50,7 @@ def test_a_tail_is_a_number(tail):
         Selection.given(["a"], tail=tail)
 
 
-def test_a_tail_is_not_negative_and_not_beside_the_beginning():
+def test_negative_or_conflicting_tail_is_rejected():
     with pytest.raises(ValueError, match="tail must be 0 or more"):
         Selection.given(["a"], tail=-1)
     with pytest.raises(ValueError, match="not both"):
@@ -58,24 +58,24 @@ def test_a_tail_is_not_negative_and_not_beside_the_beginning():
 
 
 @pytest.mark.parametrize("tags", ["k:v", [("k", "v")], {"k": 1}, {1: "v"}])
-def test_tags_are_a_mapping_of_texts(tags):
+def test_tags_must_map_strings_to_strings(tags):
     with pytest.raises(TypeError, match="tags must be a mapping"):
         Selection.given(["a"], tags)
 
 
 @pytest.mark.parametrize("key", ["", "a:b"])
-def test_a_tags_name_can_be_told_from_its_value(key):
+def test_invalid_tag_name_is_rejected(key):
     with pytest.raises(ValueError, match="a tag name"):
         Selection.given(["a"], {key: "v"})
 
 
 @pytest.mark.parametrize("tags", [{"k": "\udcff"}, {"\ud800": "v"}])
-def test_a_tag_that_is_no_text_is_refused_before_anything_is_asked(tags):
+def test_tag_with_lone_surrogate_is_rejected(tags):
     with pytest.raises(ValueError, match="a lone surrogate"):
         Selection.given(["a"], tags)
 
 
-def test_query_and_body_say_the_same():
+def test_query_and_body_are_equivalent():
     asked = Selection.given(["room:1", "b"], {"k": "v w"}, tail=5)
     query = "&".join(f"{name}={value}" for name, value in asked.query())
     assert query == "channel=room:1&channel=b&tail=5&tags=k:v%20w"
@@ -89,7 +89,7 @@ def test_query_and_body_say_the_same():
     st.lists(names, min_size=1, max_size=5),
     st.dictionaries(st.text("ab& =%+#é", min_size=1), st.text("ab:& =%+#é", min_size=1)),
 )
-def test_whatever_is_asked_arrives(channels, tags):
+def test_selection_round_trips_through_the_query(channels, tags):
     asked = Selection.given(channels, tags)
     query = "&".join(f"{name}={value}" for name, value in asked.query())
     pairs = parse_qsl(query, keep_blank_values=True, strict_parsing=True)

@@ -3,7 +3,7 @@
 from tidegate.client.state import StreamState, report
 
 
-def test_what_the_callback_raises_is_logged(caplog):
+def test_callback_exception_is_logged(caplog):
     def display(state):
         raise RuntimeError("no screen")
 

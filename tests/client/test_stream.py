@@ -98,7 +98,7 @@ async def test_events_arrive_as_they_are_sent(either):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
-async def test_cut_50_times_each_event_comes_exactly_once(either, seed):
+async def test_fifty_disconnects_deliver_exactly_once(either, seed):
     cutter = Cutter(events=1000, cuts=50, seed=seed)
     with scripted(cutter) as server:
         async with either(server.session, last_event_id=0) as stream:
@@ -109,7 +109,7 @@ async def test_cut_50_times_each_event_comes_exactly_once(either, seed):
         assert cutter.resumed_at[0] == "0"
 
 
-async def test_breaking_out_of_a_loop_and_coming_back_goes_on(either):
+async def test_iteration_resumes_after_break(either):
     with scripted(Cutter(events=10, cuts=0, seed=0)) as server:
         async with either(server.session) as stream:
             got = []
@@ -158,7 +158,7 @@ async def test_two_consumers_at_once_are_refused():
                 await waiting
 
 
-async def test_a_stream_is_entered_once_and_read_inside():
+async def test_stream_is_read_only_inside_its_context():
     with scripted(steady) as server:
         stream = follow(server.session)
         with pytest.raises(
@@ -198,7 +198,7 @@ async def test_a_refusal_raises_with_its_reason_at_entering(either, status):
         await eventually(lambda: not server.open)
 
 
-async def test_a_refusal_later_on_raises_at_the_event_and_then_it_is_over():
+async def test_later_refusal_raises_and_ends_stream():
     gone = in_turn(
         lambda peer: [peer.stream(b"retry: 0\n\n", frame(1)), peer.end()],
         lambda peer: peer.answer(404, {"error": "it has ended", "code": "session_not_found"}),
@@ -213,7 +213,7 @@ async def test_a_refusal_later_on_raises_at_the_event_and_then_it_is_over():
         assert stream.end_reason == "refused"
 
 
-async def test_a_refusal_whose_body_breaks_off_is_a_refusal(either):
+async def test_refusal_with_truncated_body_raises(either):
     def script(peer):
         peer.head(403, content_length="1000")
         peer.sock.sendall(b"{")
@@ -231,7 +231,7 @@ async def test_another_content_type_raises(either):
 
 
 @pytest.mark.parametrize("status", [408, 429, 500, 502, 503])
-async def test_what_may_pass_is_tried_again_at_entering_too(status):
+async def test_temporary_statuses_are_retried_on_enter(status):
     busy = in_turn(
         lambda peer: peer.answer(status), lambda peer: peer.answer(status, retry_after="0"), steady
     )
@@ -276,7 +276,7 @@ def refuse_and_stay(peer):
 
 
 @pytest.mark.parametrize("refuse", [refuse_at_once, refuse_byte_by_byte, refuse_and_stay])
-async def test_a_refusal_as_a_stream_is_come_back_from_and_not_handed_out(either, refuse):
+async def test_stream_refusal_is_retried_not_yielded(either, refuse):
     states = []
     with scripted(in_turn(refuse, refuse, steady)) as server:
         async with either(
@@ -294,7 +294,7 @@ async def test_a_refusal_as_a_stream_is_come_back_from_and_not_handed_out(either
     assert {s.cause for s in states if s.phase == "waiting"} == {"draining: come back later"}
 
 
-async def test_a_refusal_of_a_known_length_is_found_at_entering():
+async def test_refusal_with_content_length_raises_on_enter():
     with scripted(refuse_at_once) as server:
         with pytest.raises(StreamUnavailable, match="in 2 attempts: draining: come back later"):
             await follow(server.session, max_attempts=2).__aenter__()
@@ -312,7 +312,7 @@ async def test_entering_does_not_wait_for_a_silent_stream():
             pass
 
 
-async def test_an_odd_epoch_of_the_server_does_no_harm():
+async def test_invalid_epoch_is_ignored():
     def script(peer):
         peer.stream(b"retry: 0\n\n", tidegate_epoch="\xe9\x9b")
         peer.write(frame(len(server.requests)).replace(b"id: e1-", b"id: "))
@@ -326,7 +326,7 @@ async def test_an_odd_epoch_of_the_server_does_no_harm():
 
 
 @pytest.mark.slow
-async def test_a_frame_over_the_bound_behind_a_good_one_in_the_last_chunk_raises():
+async def test_oversized_frame_raises_after_valid_event():
     def script(peer):
         peer.answer(200, frame(1) + b"x" * (17 * 2**20), content_type="text/event-stream")
 
@@ -338,7 +338,7 @@ async def test_a_frame_over_the_bound_behind_a_good_one_in_the_last_chunk_raises
         assert stream.end_reason == "limit"
 
 
-async def test_no_connection_is_tried_again_until_there_is_one():
+async def test_connect_errors_are_retried():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     states = []
@@ -359,7 +359,7 @@ async def test_max_attempts_gives_up():
         assert len(server.requests) == 3
 
 
-async def test_a_token_comes_from_where_it_is_given():
+async def test_token_and_get_token_are_sent():
     with scripted(steady) as server:
         async with follow(server.session, token="t0") as stream:
             await anext(stream)
@@ -377,7 +377,7 @@ async def test_a_token_comes_from_where_it_is_given():
         assert not any("t1" in peer.target for peer in server.requests)
 
 
-async def test_a_401_asks_for_one_new_token_and_goes_on_at_the_cursor(either):
+async def test_401_refreshes_token_and_resumes(either):
     asked = []
 
     def get_token():
@@ -405,7 +405,7 @@ async def test_a_second_401_in_a_row_is_final():
         assert len(server.requests) == 2
 
 
-async def test_what_get_token_raises_comes_out_and_the_next_event_asks_again():
+async def test_get_token_error_propagates_and_is_retried():
     answers = iter(["t1", OSError("no token server"), "t2"])
 
     def get_token():
@@ -427,7 +427,7 @@ async def test_what_get_token_raises_comes_out_and_the_next_event_asks_again():
 
 
 @pytest.mark.slow
-async def test_silence_is_a_dead_stream_and_a_heartbeat_a_living_one():
+async def test_silence_reconnects_but_heartbeats_do_not():
     def silent(peer):
         peer.stream(frame(1))
         peer.wait_gone()
@@ -453,7 +453,7 @@ async def test_silence_is_a_dead_stream_and_a_heartbeat_a_living_one():
             resting.set()
 
 
-async def test_redirects_are_followed_and_not_without_an_end(either):
+async def test_redirects_are_followed_with_limits(either):
     def script(peer):
         if peer.path == "/session/a1/events":
             peer.answer(307, location="/elsewhere")
@@ -481,7 +481,7 @@ async def test_a_header_that_http_does_not_allow_is_final_and_not_shown():
         assert server.requests == []
 
 
-async def test_max_queued_is_asked_about_first(either):
+async def test_max_queued_triggers_a_preflight(either):
     def script(peer):
         if peer.path == "/capabilities":
             limits = {"maxQueued": [16, 2048]}
@@ -501,7 +501,7 @@ async def test_max_queued_is_asked_about_first(either):
             await either(server.session, max_queued=5).__aenter__()
 
 
-async def test_a_preflight_that_breaks_off_is_made_again(either):
+async def test_truncated_preflight_is_retried(either):
     def broken(peer):
         peer.head(200, content_length="1000")
         peer.sock.sendall(b"{")
@@ -529,7 +529,7 @@ async def test_a_frame_over_the_bound_raises_and_closes(either):
         assert stream.end_reason == "limit"
 
 
-async def test_reopen_goes_on_elsewhere_and_drops_what_came(either):
+async def test_reopen_discards_buffered_events(either):
     with scripted(steady) as server:
         async with either(server.session, last_event_id="e1-0") as stream:
             assert (await anext(stream)).id == 1
@@ -541,7 +541,7 @@ async def test_reopen_goes_on_elsewhere_and_drops_what_came(either):
         assert cursors == [("e1-0", None), ("40", "e7"), (None, None)]
 
 
-async def test_reopen_before_entering_says_where_to_begin(either):
+async def test_reopen_before_enter_sets_the_cursor(either):
     with scripted(steady) as server:
         stream = either(server.session)
         await stream.reopen("e1-5")
@@ -550,7 +550,7 @@ async def test_reopen_before_entering_says_where_to_begin(either):
         assert server.requests[0].cursor == "e1-5"
 
 
-async def test_reopen_refuses_what_is_no_place_and_changes_nothing():
+async def test_reopen_rejects_an_invalid_cursor():
     with scripted(steady) as server:
         async with follow(server.session) as stream:
             with pytest.raises(ValueError, match="0 to 2"):
@@ -671,7 +671,7 @@ def two_lives():
 
 
 @pytest.mark.parametrize("kind", ["a cursor", "a number and its epoch"])
-async def test_a_restart_of_the_server_is_seen_and_nothing_of_the_new_life_is_missed(kind):
+async def test_server_restart_resyncs_without_loss(kind):
     with two_lives() as (first, second, url, publish, restart):
         publish(first, "a", "b", "c")
         epoch = first.create("a1")
@@ -712,7 +712,7 @@ async def test_a_route_that_writes_plain_ids_is_resumed_with_the_epoch_beside_th
         served.call(channel.close)
 
 
-async def test_a_real_server_is_asked_for_a_backlog_that_it_allows():
+async def test_real_server_validates_max_queued():
     with serve_sessions() as service:
         service.create("a1")
         url = f"{service.url}/session/a1"
@@ -723,7 +723,7 @@ async def test_a_real_server_is_asked_for_a_backlog_that_it_allows():
 
 
 @pytest.mark.parametrize("form", ["status", "auto"])
-async def test_a_real_server_that_is_full_is_come_back_to(form):
+async def test_full_server_is_retried(form):
     with serve_sessions(max_subscribers=1, refusal=form) as service:
         service.create("a1")
         url, states = f"{service.url}/session/a1", []
@@ -740,7 +740,7 @@ async def test_a_real_server_that_is_full_is_come_back_to(form):
 
 
 @pytest.mark.parametrize("form", ["status", "auto"])
-async def test_a_real_server_that_is_full_is_given_up_at_entering(either, form):
+async def test_full_server_exhausts_attempts_on_enter(either, form):
     with serve_sessions(max_subscribers=1, refusal=form) as service:
         service.create("a1")
         url, states = f"{service.url}/session/a1", []
@@ -751,7 +751,7 @@ async def test_a_real_server_that_is_full_is_given_up_at_entering(either, form):
 
 
 @pytest.mark.parametrize("form", ["status", "auto"])
-async def test_a_real_server_that_is_full_later_on_is_given_up_too(form):
+async def test_full_server_exhausts_attempts_on_reconnect(form):
     with (
         serve_sessions(max_subscribers=1, refusal=form) as service,
         proxy_to(service.address) as proxy,
@@ -780,7 +780,7 @@ async def test_a_real_stream_is_open_before_its_first_event():
 
 
 @pytest.mark.parametrize("before", [0, 3])
-async def test_a_live_stream_that_is_cut_before_its_first_event_misses_nothing(before):
+async def test_disconnect_before_first_event_loses_nothing(before):
     with serve_sessions() as service, proxy_to(service.address) as proxy:
         service.create("a1")
         channel = service.sessions.get("a1").channel
@@ -823,7 +823,7 @@ async def test_channels_are_followed_below_the_base_url():
         assert server.requests[0].target == "/v1/stream?channel=a&channel=b&tail=2&tags=k:v"
 
 
-async def test_many_channels_are_asked_for_in_a_body(either):
+async def test_many_channels_use_a_post_body(either):
     names = [f"{n:0>200}" for n in range(50)]
 
     def script(peer):
@@ -838,7 +838,7 @@ async def test_many_channels_are_asked_for_in_a_body(either):
         assert json.loads(peer.body) == {"channels": names, "from": "beginning"}
 
 
-async def test_a_new_stream_of_channels_that_is_cut_before_its_first_frame_is_resumed():
+async def test_disconnect_before_first_frame_resumes_channels():
     def headed(peer):
         peer.stream(b"retry: 0\n\n", tidegate_stream_id="s1", last_event_id="1abc.xyz")
         peer.cut()
@@ -854,7 +854,7 @@ async def test_a_new_stream_of_channels_that_is_cut_before_its_first_frame_is_re
         assert server.requests[1].target == "/v1/stream?channel=a"
 
 
-async def test_a_gap_raises_closes_the_connection_and_is_healed_by_coming_back(either):
+async def test_gap_raises_and_reconnect_repairs_it(either):
     def gap(peer):
         peer.stream(b"retry: 0\n\n", opened("a"), published(1), published(3))
         peer.wait_gone()
@@ -875,7 +875,7 @@ async def test_a_gap_raises_closes_the_connection_and_is_healed_by_coming_back(e
         assert targets == [("/v1/stream?channel=a&tail=1", None), ("/v1/stream?channel=a", "c.p01")]
 
 
-async def test_a_gap_that_the_caller_accepts_is_passed_by_reopening_behind_it():
+async def test_reopen_skips_an_accepted_gap():
     def gap(peer):
         peer.stream(b"retry: 0\n\n", opened("a"), published(3))
         peer.wait_gone()
@@ -896,7 +896,7 @@ async def test_a_gap_that_the_caller_accepts_is_passed_by_reopening_behind_it():
         assert server.requests[1].cursor == "c.p03"
 
 
-async def test_a_stream_left_at_a_gap_leaves_nothing_behind():
+async def test_exit_at_a_gap_closes_the_connection():
     def gap(peer):
         peer.stream(opened("a"), published(3))
         peer.wait_gone()
@@ -911,7 +911,7 @@ async def test_a_stream_left_at_a_gap_leaves_nothing_behind():
         assert stream.end_reason == "closed"
 
 
-def test_what_is_no_selection_of_channels_is_refused_at_once():
+def test_invalid_channel_selection_is_rejected():
     with pytest.raises(ValueError, match="invalid channel name"):
         connect("http://h", channels=["a b"])
     with pytest.raises(TypeError, match="channels must be a list"):

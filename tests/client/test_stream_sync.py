@@ -27,7 +27,7 @@ def in_thread():
         yield pool.submit
 
 
-def test_a_stream_is_entered_once_and_read_inside():
+def test_stream_is_read_only_inside_its_context():
     with scripted(steady) as server:
         stream = follow(server.session)
         with pytest.raises(RuntimeError, match=r"write: with connect_sync\(url\) as stream: for"):
@@ -72,7 +72,7 @@ def test_max_attempts_gives_up():
         assert len(server.requests) == 3
 
 
-def test_a_host_that_nobody_can_be_is_one_that_does_not_answer():
+def test_invalid_host_is_a_connect_error():
     with pytest.raises(StreamUnavailable, match="ConnectError"):
         follow("http://a..b/session/a", max_attempts=1).__enter__()
 
@@ -92,7 +92,7 @@ def test_a_callers_client_is_used_and_left_open():
         assert server.requests[0].headers["x-from"] == "caller"
 
 
-def test_many_closes_at_once_end_in_one_place():
+def test_concurrent_closes_are_safe():
     with scripted(steady) as server:
         for _ in range(20):
             with follow(server.session) as stream, ThreadPoolExecutor(3) as pool:
@@ -114,7 +114,7 @@ def test_many_closes_at_once_end_in_one_place():
         wait_until(lambda: not server.open)
 
 
-def test_nothing_is_read_while_nobody_asks():
+def test_idle_consumer_applies_backpressure():
     """The server's writes block: it can see that this client is slow, and warn it."""
     blocked = threading.Event()
 

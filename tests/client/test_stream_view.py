@@ -23,17 +23,17 @@ def view(request):
 @pytest.mark.parametrize(
     "kind", ["slow_client_warning", "stream_open", "stream_cursor", "channel_snapshot"]
 )
-def test_what_speaks_of_the_stream_is_not_reduced(view, kind):
+def test_control_frames_are_not_reduced(view, kind):
     assert view.apply(control(kind)) is Applied.NOTHING
     assert view.state == []
 
 
-def test_an_event_without_a_place_is_applied(view):
+def test_event_without_position_is_applied(view):
     assert view.apply(control("add", n=1)) is Applied.CHANGED
     assert view.state == [{"n": 1}]
 
 
-def test_what_passes_through_needs_no_state(view):
+def test_terminal_events_apply_during_resync(view):
     assert view.apply(control("state_resync_required", reason="ring_evicted")) is Applied.RESYNC
     assert (view.awaiting_resync, view.awaiting_load, view.resyncs) == (True, True, 1)
     assert view.apply(control("add")) is Applied.NOTHING

@@ -12,7 +12,7 @@ SESSION = Target(f"{BASE}/session/a~1/events", f"{BASE}/session/a~1/load", f"{BA
 
 
 @pytest.mark.parametrize("end", ["", "/", "/events", "/events/", "/load", "/snapshot"])
-def test_every_url_of_a_session_names_it(end):
+def test_session_url_forms(end):
     assert Target.read(f"{BASE}/session/a~1{end}") == SESSION
 
 
@@ -39,14 +39,14 @@ def test_a_query_is_kept_for_the_stream_and_a_fragment_dropped():
 @pytest.mark.parametrize(
     "url", ["http://h", "http://h/", "http://h/stream?a=b", "http://h/session", "http://h/session/"]
 )
-def test_any_other_url_is_taken_as_it_is(url):
+def test_other_urls_are_unchanged(url):
     assert Target.read(url) == Target(url)
 
 
 @pytest.mark.parametrize(
     "url", ["", "h/session/a", "ftp://h/x", "http:///x", "http://h:0/", "http://h:x/", "http://[/"]
 )
-def test_what_is_no_url_is_refused(url):
+def test_invalid_url_is_rejected(url):
     with pytest.raises(ValueError, match="http://HOST"):
         Target.read(url)
 
@@ -62,7 +62,7 @@ def stream(target=SESSION, cursor=None, token=None, headers=None, parameters=Non
     )
 
 
-def test_a_live_stream_asks_for_nothing_but_a_stream():
+def test_live_request_has_minimal_headers():
     request = stream()
     assert request.url == SESSION.events
     assert request.headers == {
@@ -80,7 +80,7 @@ def test_parameters_join_the_query_unless_they_are_there():
     assert stream(parameters={"ids": "epoch"}).url == f"{SESSION.events}?ids=epoch"
 
 
-def test_a_cursor_goes_into_a_header_and_its_epoch_beside_a_plain_number_only():
+def test_cursor_and_epoch_headers():
     assert stream(cursor=Cursor.given(5)).headers["Last-Event-ID"] == "5"
     assert "Tidegate-Epoch" not in stream(cursor=Cursor.given(5)).headers
     headers = stream(cursor=Cursor.given(5, "e1")).headers
@@ -96,7 +96,7 @@ def test_a_token_goes_into_a_header_and_not_into_the_url():
     assert "s3cret" not in request.url
 
 
-def test_our_headers_stand_above_the_callers():
+def test_protocol_headers_override_caller_headers():
     given = {"accept": "*/*", "X-Mine": "1", "last-event-id": "9", "authorization": "Basic x"}
     headers = stream(cursor=Cursor.given(5), headers=given).headers
     assert headers["X-Mine"] == "1"
@@ -118,13 +118,13 @@ def test_the_preflight_asks_for_json_with_the_token():
     }
 
 
-def test_a_stream_that_is_no_sessions_has_no_preflight():
+def test_non_session_url_has_no_preflight():
     with pytest.raises(ValueError, match="session/ID/events"):
         Target.read("http://h/stream").preflight(token=None, headers={})
 
 
 @pytest.mark.parametrize("token", ["", "a b", "a\r\nX: y", "é", "\x7f", "a\0"])
-def test_a_token_that_no_header_carries_is_refused_and_not_shown(token):
+def test_invalid_token_error_hides_the_token(token):
     with pytest.raises(ValueError, match="visible ASCII") as raised:
         bearer(token)
     assert not token or token not in str(raised.value)
@@ -169,7 +169,7 @@ def test_a_query_of_the_callers_is_kept_beside_the_channels():
     assert (request.method, request.body) == ("GET", None)
 
 
-def test_a_url_may_name_its_channels_itself():
+def test_url_can_list_its_channels():
     url = "http://h/v1/stream?channel=a&channel=b%3A1&channel=a"
     target = Target.read(url)
     assert target.channels == ("a", "b:1")
@@ -177,14 +177,14 @@ def test_a_url_may_name_its_channels_itself():
     assert asks(url, tags={"k": "v"}, from_beginning=True).url == f"{url}&from=beginning&tags=k:v"
 
 
-def test_beside_a_cursor_nothing_is_said_of_the_beginning():
+def test_cursor_suppresses_start_options():
     request = asks("http://h", "a", cursor="1x", tail=5, tags={"k": "v"})
     assert request.url == "http://h/v1/stream?channel=a&tags=k:v"
     assert request.headers["Last-Event-ID"] == "1x"
     assert "Tidegate-Epoch" not in request.headers
 
 
-def test_channels_that_no_url_holds_go_into_a_body():
+def test_long_channel_list_uses_post():
     names = [f"{n:0>200}" for n in range(40)]
     request = asks("http://h/?ticket=t", *names, tail=3, tags={"k": "v"})
     assert (request.method, request.url) == ("POST", "http://h/v1/stream?ticket=t")
@@ -196,18 +196,18 @@ def test_channels_that_no_url_holds_go_into_a_body():
     assert len(few.url) <= MAX_URL
 
 
-def test_a_url_that_names_its_channels_is_never_made_a_body():
+def test_url_with_channels_stays_a_get():
     url = "http://h/v1/stream?" + "&".join(f"channel={n:0>200}" for n in range(50))
     assert (asks(url).method, asks(url).url) == ("GET", url)
 
 
 @pytest.mark.parametrize("url", ["http://h", "http://h/v1/stream", "http://h/feed"])
-def test_channels_have_to_stand_somewhere(url):
+def test_missing_channels_are_rejected(url):
     with pytest.raises(ValueError, match=r"channels=\[…\] or add \?channel="):
         Target.of_channels(url, Selection.given(None, tail=5))
 
 
-def test_channels_stand_in_one_place():
+def test_conflicting_channel_sources_are_rejected():
     with pytest.raises(ValueError, match="already lists channels"):
         asks("http://h/v1/stream?channel=a", "b")
     with pytest.raises(ValueError, match="not a session URL"):
@@ -224,10 +224,10 @@ def test_channels_stand_in_one_place():
         ("http://h/v1/publish?ticket=t", "http://h/v1/channels/a:b@c/snapshot"),
     ],
 )
-def test_a_gateways_other_routes_are_beside_its_stream(url, where):
+def test_gateway_url_joins_route_segments(url, where):
     assert gateway_url(url, "channels", "a:b@c", "snapshot") == where
 
 
-def test_a_gateways_url_is_one():
+def test_invalid_gateway_url_is_rejected():
     with pytest.raises(ValueError, match="http://HOST"):
         gateway_url("h", "publish")

@@ -42,20 +42,20 @@ def test_each_event_goes_through_reduce_once_in_order():
     assert view.place == Cursor("e1-3", "e1", 3)
 
 
-def test_an_event_of_another_epoch_is_another_event():
+def test_new_epoch_event_is_not_a_duplicate():
     view = make()
     view.apply(event(5))
     view.apply(event(1, epoch="e2"))
     assert (view.state, view.place.text) == ([5, 1], "e2-1")
 
 
-def test_an_event_without_a_cursor_is_applied_and_the_place_stays():
+def test_event_without_cursor_keeps_the_position():
     view = make()
     assert view.apply(StreamEvent(None, None, None, "add", 9)) is Applied.CHANGED
     assert (view.state, view.place) == ([9], None)
 
 
-def test_what_reduce_raises_comes_out_and_the_event_is_not_applied():
+def test_reducer_error_propagates_without_applying_event():
     def reduce(state, event):
         if event.data == "bad":
             raise KeyError("bad")
@@ -68,18 +68,18 @@ def test_what_reduce_raises_comes_out_and_the_event_is_not_applied():
     assert (view.state, view.place.number) == ([1], 1)
 
 
-def test_the_end_of_a_replay_is_told_and_not_reduced():
+def test_replay_complete_is_not_reduced():
     view = make()
     assert view.apply(control("replay_complete", replayedCount=0)) is Applied.CAUGHT_UP
     assert view.state == []
 
 
-def test_an_unserializable_event_is_reduced_since_it_has_a_place():
+def test_unserializable_event_is_reduced():
     view = make()
     assert view.apply(event(1, "event_unserializable")) is Applied.CHANGED
 
 
-def test_a_resync_stops_all_but_what_passes_through():
+def test_resync_applies_only_terminal_events():
     view = make()
     view.apply(event(1))
     frame = resync()
@@ -105,14 +105,14 @@ def test_a_replay_budget_loses_nothing():
     assert view.state == [1, 2]
 
 
-def test_a_resync_whose_data_says_nothing_is_one():
+def test_resync_without_data_still_resyncs():
     view = make()
     assert (
         view.apply(StreamEvent(None, None, None, "state_resync_required", None)) is Applied.RESYNC
     )
 
 
-def test_a_loaded_state_begins_anew_at_its_place():
+def test_load_replaces_state_and_position():
     view = make()
     view.apply(event(1))
     view.apply(resync())
@@ -124,7 +124,7 @@ def test_a_loaded_state_begins_anew_at_its_place():
     assert view.state == [1, 2, 3, 4]
 
 
-def test_no_snapshot_begins_with_the_initial_state_unspoilt():
+def test_missing_snapshot_restores_the_initial_state():
     def reduce(state, event):
         state.append(event.data)
         return state
@@ -138,7 +138,7 @@ def test_no_snapshot_begins_with_the_initial_state_unspoilt():
     assert view.state == [0]
 
 
-def test_what_is_no_state_changes_nothing():
+def test_invalid_load_result_keeps_the_state():
     view = make()
     view.apply(event(1))
     view.apply(resync())
@@ -159,13 +159,13 @@ def test_an_incomplete_load_does_not_resync_again_for_the_same_gap():
     assert view.apply(resync("ring_evicted")) is Applied.RESYNC, "a gap of later"
 
 
-def test_an_incomplete_load_still_resyncs_for_another_life():
+def test_incomplete_load_resyncs_on_new_epoch():
     view = make()
     view.loaded(Loaded(None, 40, "e1", complete=False))
     assert view.apply(resync("epoch_reset")) is Applied.RESYNC
 
 
-def test_a_snapshot_in_the_stream_ends_the_waiting():
+def test_streamed_snapshot_ends_the_resync():
     view = make()
     view.apply(resync())
     snapshot = StreamEvent(None, "e1-9", "e1", "channel_snapshot", {"state": [9], "position": "x"})
@@ -177,7 +177,7 @@ def test_a_snapshot_in_the_stream_ends_the_waiting():
     assert (view.state, view.place.number) == ([], 10)
 
 
-def test_the_first_end_counts_and_a_sessions_wins_over_a_streams():
+def test_session_end_overrides_stream_end():
     view = make()
     view.apply(control("stream_error", n=1))
     view.apply(control("client_evicted"))
@@ -190,7 +190,7 @@ def test_the_first_end_counts_and_a_sessions_wins_over_a_streams():
     assert view.ended
 
 
-def test_a_load_forgets_the_end_of_a_stream_and_not_that_of_the_session():
+def test_load_clears_stream_end_only():
     view = make()
     view.apply(control("client_evicted"))
     view.loaded(Loaded([]))
@@ -206,7 +206,7 @@ kinds = st.sampled_from(
 
 
 @given(st.lists(kinds, max_size=60))
-def test_the_state_is_always_what_the_history_says_up_to_its_place(steps):
+def test_state_always_matches_the_history(steps):
     """Whatever comes between, no event is applied across a gap or twice."""
     view = make()
     head, missed = 0, False
