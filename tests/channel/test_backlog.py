@@ -35,7 +35,7 @@ def test_live_frames_count_until_they_are_taken():
     assert counters(backlog) == (0, 0, 0)
 
 
-def test_forced_frames_never_count_wherever_they_stand():
+def test_forced_frames_are_not_counted():
     backlog = Backlog(2, 10_000)
     backlog.force_push(event(1))
     backlog.push(event(2))
@@ -48,7 +48,7 @@ def test_forced_frames_never_count_wherever_they_stand():
     assert backlog.push(event(5)) == "queue_overflow"
 
 
-def test_the_frame_cap_rejects_what_is_over_it():
+def test_frame_cap_rejects_excess():
     backlog = Backlog(2, 10_000)
     assert [backlog.push(event(i)) for i in (1, 2, 3)] == [None, None, "queue_overflow"]
     assert counters(backlog) == (2, 2 * SIZE, 2)
@@ -102,7 +102,7 @@ def test_a_waiting_consumer_gets_one_event_uncounted_and_unserialized():
     assert backlog.push(event(3)) == "queue_overflow"
 
 
-def test_a_forced_frame_ends_the_wait_as_well():
+def test_forced_frame_clears_the_waiting_flag():
     backlog = Backlog(1, 1000)
     backlog.waiting = True
     backlog.force_push(event(1))
@@ -125,7 +125,7 @@ def test_a_closed_backlog_skips_everything_but_can_be_drained():
     assert backlog.pop() is None
 
 
-def test_an_aborted_backlog_drops_what_waits():
+def test_abort_drops_queued_frames():
     backlog = Backlog(9, 1000)
     backlog.push(event(1))
     backlog.force_push(event(2))
@@ -137,7 +137,7 @@ def test_an_aborted_backlog_drops_what_waits():
     assert backlog.pop() is None
 
 
-def test_the_first_id_passes_control_frames_over():
+def test_first_id_skips_control_frames():
     backlog = Backlog(9, 1000)
     assert backlog.first_id() is None
     backlog.force_push(control_frame("replay_complete", {}, 0))
@@ -219,7 +219,7 @@ def test_both_measures_must_be_low_to_rearm():
     assert backlog.warned
 
 
-def test_the_threshold_in_bytes_need_not_be_whole():
+def test_byte_threshold_can_be_fractional():
     backlog = Backlog(100, 101)
     backlog.push(sized(1, 75))
     assert backlog.due_warning() is None
@@ -228,7 +228,7 @@ def test_the_threshold_in_bytes_need_not_be_whole():
     assert backlog.due_warning() == "bytes"
 
 
-def test_what_is_put_back_waits_in_front_and_counts_as_it_did():
+def test_put_back_restores_order_and_counts():
     backlog = Backlog(4, 10_000)
     for number in (1, 2):
         backlog.force_push(event(number))
@@ -241,7 +241,7 @@ def test_what_is_put_back_waits_in_front_and_counts_as_it_did():
     assert counters(backlog) == (0, 0, 0)
 
 
-def test_what_is_put_back_on_a_closed_backlog_can_be_taken_again():
+def test_put_back_works_after_close():
     backlog = Backlog(4, 10_000)
     backlog.push(event(1))
     backlog.close()
@@ -249,7 +249,7 @@ def test_what_is_put_back_on_a_closed_backlog_can_be_taken_again():
     assert backlog.pop().id == 1
 
 
-def test_an_event_for_a_waiting_consumer_does_not_count_when_it_is_put_back_either():
+def test_uncounted_event_stays_uncounted_after_put_back():
     backlog = Backlog(4, 10)
     backlog.waiting = True
     backlog.push(event(1, "x" * 100))
@@ -259,7 +259,7 @@ def test_an_event_for_a_waiting_consumer_does_not_count_when_it_is_put_back_eith
     assert counters(backlog) == (1, SIZE, 2)
 
 
-def test_a_backlog_that_rests_keeps_what_came_meanwhile():
+def test_rest_keeps_queued_frames():
     backlog = Backlog(4, 10_000)
     backlog.push(event(1))
     backlog.rest()

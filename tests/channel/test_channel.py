@@ -89,7 +89,7 @@ def test_name_and_callback_are_checked():
         Channel(on_diagnostic=5)
 
 
-def test_each_channel_has_an_epoch_of_its_own_fit_for_an_id():
+def test_epochs_are_unique_and_nonempty():
     epochs = {Channel().epoch for _ in range(100)}
     assert len(epochs) == 100
     assert all(len(epoch) == 16 and int(epoch, 16) >= 0 for epoch in epochs)
@@ -101,7 +101,7 @@ def test_each_channel_has_an_epoch_of_its_own_fit_for_an_id():
         Channel(epoch="")
 
 
-def test_the_repr_tells_name_place_and_state():
+def test_repr_shows_name_position_and_state():
     channel = Channel("c")
     channel.publish("t")
     assert repr(channel) == "<Channel 'c' at 1, 0 subscribers>"
@@ -132,7 +132,7 @@ def test_publish_takes_meta_and_originator():
     assert json.loads(made.to_json())["originatorClientId"] == "me"
 
 
-def test_a_type_is_judged_the_same_at_each_publish():
+def test_type_validation_is_stable_across_publishes():
     channel = Channel()
     assert [channel.publish(t).wire_type for t in ("a", "a b", "a", "a b")] == [
         "a",
@@ -142,7 +142,7 @@ def test_a_type_is_judged_the_same_at_each_publish():
     ]
 
 
-def test_what_is_remembered_of_types_is_bounded():
+def test_type_cache_is_bounded():
     channel = Channel(ring_size=0)
     for i in range(2000):
         assert channel.publish(f"t{i}").wire_type == f"t{i}"
@@ -155,7 +155,7 @@ class NoHash(str):
 
 
 @pytest.mark.parametrize("bad", [None, 5, [], {}, object(), b"t", NoHash("a b")])
-def test_a_type_that_is_no_string_is_an_event_all_the_same(bad):
+def test_non_string_type_becomes_unserializable_event(bad):
     recorder = Recorder()
     channel = Channel(on_diagnostic=recorder)
     subscription = channel.subscribe()
@@ -172,7 +172,7 @@ class Kind(str, enum.Enum):  # noqa: UP042 - the older way, whose str() is not i
 
 
 @pytest.mark.parametrize("given", [NoHash("made"), Kind.MADE])
-def test_a_string_of_another_class_is_a_type_by_its_value(given):
+def test_str_subclass_type_is_normalized(given):
     event = Channel().publish(given)
     assert event.type.__class__ is str
     assert event.type == event.wire_type == "made"
@@ -225,7 +225,7 @@ def test_an_event_that_a_replay_finds_unserializable_is_reported():
     assert recorder.seen == [("event_unserializable", {"id": 1, "type": "t"})]
 
 
-def test_nobody_needs_the_bytes_so_nothing_is_serialized():
+def test_publish_serializes_lazily():
     assert Channel().publish("t").known_size == 0
 
 
@@ -242,7 +242,7 @@ def test_with_a_byte_cap_each_event_is_serialized_at_publish():
     assert recorder.kinds == ["event_unserializable"]
 
 
-def test_publish_on_a_closed_channel_is_none():
+def test_publish_after_close_returns_none():
     channel = Channel()
     channel.close()
     assert channel.publish("t") is None
@@ -272,7 +272,7 @@ def test_publish_never_raises_and_uses_no_id_when_it_fails(caplog):
     assert caplog.records[0].exc_info[0] is ZeroDivisionError
 
 
-def test_a_stack_that_is_full_only_at_the_diagnostics_costs_no_event(monkeypatch):
+def test_recursion_error_in_diagnostics_loses_no_event(monkeypatch):
     def full(_):
         raise RecursionError
 
@@ -313,7 +313,7 @@ def test_publish_on_a_full_stack_never_raises_and_leaves_no_silent_gap():
         logging.getLogger("tidegate.channel").disabled = False
 
 
-def test_a_subscriber_that_cannot_be_served_is_cut_and_the_others_are_not():
+def test_broken_subscriber_is_dropped_alone():
     channel = Channel()
     broken, fine = channel.subscribe(), channel.subscribe()
     channel.publish("t", 1)
@@ -334,7 +334,7 @@ def test_a_subscriber_that_cannot_be_served_is_cut_and_the_others_are_not():
     fine.abort()
 
 
-def test_a_subscriber_that_could_not_even_be_cut_is_cut_before_the_next_event(caplog):
+def test_failed_drop_is_retried_before_next_event(caplog):
     channel = Channel("c")
     broken = channel.subscribe()
     broken.arm()
@@ -422,7 +422,7 @@ def test_an_interrupt_in_the_middle_of_a_publish_leaves_no_silent_gap(ring_bytes
     late.abort()
 
 
-def test_a_publish_that_interrupts_another_comes_after_it():
+def test_reentrant_publish_is_deferred():
     channel = Channel(max_ring_bytes=10_000)
     results = []
 
@@ -438,7 +438,7 @@ def test_a_publish_that_interrupts_another_comes_after_it():
     subscription.abort()
 
 
-def test_a_publish_that_interrupts_a_replay_comes_after_it():
+def test_publish_during_replay_is_deferred():
     channel = Channel()
     channel.publish("outer", Model(lambda: channel.publish("inner") and None))
     subscription = channel.subscribe(last_event_id=0)
@@ -446,7 +446,7 @@ def test_a_publish_that_interrupts_a_replay_comes_after_it():
     subscription.abort()
 
 
-def test_a_close_in_the_middle_of_a_publish_comes_after_it():
+def test_close_during_publish_is_deferred():
     def act():
         channel.publish("inner")
         channel.close()
@@ -464,7 +464,7 @@ def test_a_close_in_the_middle_of_a_publish_comes_after_it():
     assert channel.statistics().subscribers == 0
 
 
-def test_what_was_deferred_is_dropped_by_a_channel_that_a_callback_closes():
+def test_close_from_callback_drops_deferred_publishes():
     def act():
         channel.publish("inner")
         return object()
@@ -474,7 +474,7 @@ def test_what_was_deferred_is_dropped_by_a_channel_that_a_callback_closes():
     assert channel.last_event_id == 1
 
 
-def test_subscribing_in_the_middle_of_another_call_is_refused():
+def test_reentrant_subscribe_is_rejected():
     refused = []
 
     def subscribe():
@@ -489,7 +489,7 @@ def test_subscribing_in_the_middle_of_another_call_is_refused():
 
 
 @pytest.mark.slow
-def test_finalizers_that_publish_and_abort_while_the_channel_works_break_nothing():
+def test_finalizers_can_publish_and_abort_safely():
     """The garbage collector runs them at any allocation inside of `publish`."""
     channel = Channel(max_queued=10**6, max_queued_bytes=10**9, max_subscribers=10**6)
 
@@ -553,7 +553,7 @@ async def test_a_signal_handler_may_publish_at_any_moment():
 # -- fan-out, warning, eviction ----------------------------------------------------------
 
 
-def test_two_subscribers_each_get_all():
+def test_every_subscriber_receives_every_event():
     channel = Channel()
     one, two = channel.subscribe(), channel.subscribe()
     for _ in range(3):
@@ -625,7 +625,7 @@ def test_a_byte_overflow_names_the_events_size():
     assert recorder.kinds == ["client_evicted"]
 
 
-def test_an_eviction_leaves_others_without_a_gap_and_frees_the_place():
+def test_eviction_frees_the_slot_and_spares_others():
     channel = Channel(max_queued=2, max_subscribers=2)
     slow, quick = channel.subscribe(), channel.subscribe()
     got = []
@@ -647,7 +647,7 @@ def test_every_eviction_is_counted():
     assert channel.statistics().evicted == len(subscriptions) == 3
 
 
-def test_a_warning_comes_again_after_the_backlog_has_shrunk():
+def test_warning_rearms_after_backlog_shrinks():
     channel = Channel(max_queued=8)
     subscription = channel.subscribe()
     kinds = []
@@ -692,7 +692,7 @@ def test_a_callback_may_publish_and_every_subscriber_sees_ids_in_order():
     quick.abort()
 
 
-def test_a_callback_that_always_causes_another_report_ends_all_the_same(caplog):
+def test_recursive_diagnostics_are_bounded(caplog):
     recorder = Recorder(lambda kind, data: channel.publish("bad type", object()))
     channel = Channel(on_diagnostic=recorder)
     assert channel.publish("bad type").id == 1
@@ -750,7 +750,7 @@ def test_a_subscriber_is_attached_on_return():
     subscription.abort()
 
 
-def test_without_a_cursor_there_is_no_control_frame_and_an_epoch_alone_is_ignored():
+def test_no_cursor_means_no_control_frames():
     channel = Channel()
     channel.publish("t")
     for epoch in (None, "x"):
@@ -777,14 +777,14 @@ def test_with_a_cursor_replay_comes_before_live():
     subscription.abort()
 
 
-def test_the_cursor_nought_counts_as_given():
+def test_zero_is_a_valid_cursor():
     channel = Channel()
     subscription = channel.subscribe(last_event_id=0)
     assert told(subscription.take()) == [("replay_complete", {"replayedCount": 0})]
     subscription.abort()
 
 
-def test_an_epoch_that_is_not_ours_resets():
+def test_foreign_epoch_triggers_resync():
     channel = Channel()
     channel.publish("t")
     subscription = channel.subscribe(last_event_id=1, epoch="other")
@@ -792,7 +792,7 @@ def test_an_epoch_that_is_not_ours_resets():
     subscription.abort()
 
 
-def test_a_replay_is_not_cut_by_the_caps_of_live_frames():
+def test_replay_ignores_live_caps():
     channel = Channel(max_queued=2, max_queued_bytes=100)
     for _ in range(10):
         channel.publish("t")
@@ -825,7 +825,7 @@ def test_the_subscriber_limit_is_an_error_with_its_limit():
     channel.subscribe().abort()
 
 
-async def test_a_closed_channel_gives_a_subscription_that_ends_at_once():
+async def test_subscribe_after_close_ends_immediately():
     channel = Channel(max_subscribers=1)
     channel.publish("t")
     channel.close()
@@ -973,7 +973,7 @@ def test_a_cursor_from_before_a_fork_requires_a_resync():
     assert (process.exitcode, channel.epoch) == (0, epoch)
 
 
-def test_publish_threadsafe_after_close_is_nothing():
+def test_publish_threadsafe_after_close_is_ignored():
     async def main():
         channel = Channel()
         channel.publish_threadsafe("t")
@@ -1001,7 +1001,7 @@ def test_a_channel_serves_three_event_loops_in_turn():
     assert channel.statistics().subscribers == 0
 
 
-def test_two_threads_at_once_use_channels_of_their_own():
+def test_threads_use_independent_channels():
     results = {}
 
     def run(who):

@@ -34,7 +34,7 @@ def test_without_a_callback_each_is_one_log_line(caplog):
     ]
 
 
-def test_what_a_callback_raises_is_logged_and_changes_nothing(caplog):
+def test_callback_exception_is_logged(caplog):
     seen = []
 
     def callback(kind, data):
@@ -53,7 +53,7 @@ def test_what_a_callback_raises_is_logged_and_changes_nothing(caplog):
     assert caplog.records[0].exc_info[0] is ZeroDivisionError
 
 
-def test_a_callback_that_causes_reports_for_ever_is_cut_off(caplog):
+def test_recursive_reports_are_bounded(caplog):
     given = []
 
     def callback(kind, data):
@@ -73,7 +73,7 @@ def test_a_callback_that_causes_reports_for_ever_is_cut_off(caplog):
         ]
 
 
-def test_what_a_callback_causes_is_reported_after_what_was_there_before():
+def test_nested_reports_keep_fifo_order():
     log = []
 
     def callback(kind, data):

@@ -52,7 +52,7 @@ def test_an_event_is_encoded_at_most_once():
     assert made.to_json() is first
 
 
-def test_what_json_cannot_say_becomes_null():
+def test_non_finite_floats_become_null():
     assert (
         json.loads(event([float("nan"), float("inf"), -float("inf")]).to_json())["data"]
         == [None] * 3
@@ -90,13 +90,13 @@ class Place(pydantic.BaseModel):
     folder: pathlib.PurePosixPath
 
 
-def test_a_pydantic_model_says_itself_how_it_is_written_as_json():
+def test_pydantic_model_uses_its_json_serialization():
     # A path means nothing to the encoder of the envelope.
     place = Place(folder=pathlib.PurePosixPath("/tmp"))
     assert json.loads(event(place).to_json())["data"] == {"folder": "/tmp"}
 
 
-def test_a_models_own_serializer_is_asked_for_json():
+def test_model_serializer_gets_json_mode():
     class Asked:
         def model_dump(self, *, mode):
             return mode
@@ -149,7 +149,7 @@ BAD = [
 
 
 @pytest.mark.parametrize("make", BAD)
-def test_what_cannot_be_encoded_is_replaced_under_the_same_id(make):
+def test_unencodable_event_is_replaced_under_same_id(make):
     made = event(make(), event_id=5, who="me", meta={"serverTimestamp": 9, "own": 1})
     assert json.loads(made.to_json()) == {
         "id": 5,
@@ -183,7 +183,7 @@ def test_bad_meta_and_a_bad_originator_are_unserializable_too():
     assert not event(who=object()).serializable
 
 
-def test_an_unserializable_event_is_reported_once_it_is_known_and_once_only():
+def test_unserializable_event_is_reported_once():
     made = event(object())
     assert not made.claim_report()
     made.to_json()
@@ -245,7 +245,7 @@ def test_a_publishers_value_is_written_as_compact_json():
     assert encode_json({"a": [1, float("nan")]}) == b'{"a":[1,null]}'
 
 
-def test_what_cannot_be_written_is_one_kind_of_error_with_a_reason():
+def test_encoding_errors_raise_value_error():
     cycle = []
     cycle.append(cycle)
     with pytest.raises(ValueError, match="nested too deeply or contains itself"):
@@ -256,7 +256,7 @@ def test_what_cannot_be_written_is_one_kind_of_error_with_a_reason():
 
 
 @pytest.mark.parametrize("raised", [KeyboardInterrupt, SystemExit])
-def test_an_interrupt_while_it_is_written_passes_through(raised):
+def test_interrupt_during_encoding_propagates(raised):
     class Model:
         def model_dump(self, mode):
             raise raised
@@ -265,7 +265,7 @@ def test_an_interrupt_while_it_is_written_passes_through(raised):
         encode_json(Model())
 
 
-def test_an_error_without_a_word_is_named():
+def test_error_without_message_shows_its_class():
     class Silent(BaseException):
         pass
 

@@ -96,7 +96,7 @@ def test_replay_complete_names_the_last_id_only_when_something_was_replayed():
     )
 
 
-def test_stream_error_says_what_and_of_which_kind():
+def test_stream_error_has_message_and_kind():
     assert fields(frames.stream_error(5, kind="draining", error="the node goes down")) == (
         "stream_error",
         {"error": "the node goes down", "errorKind": "draining"},

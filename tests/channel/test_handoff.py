@@ -68,7 +68,7 @@ class Loop:
 
 
 @pytest.mark.parametrize("count", [1, 63, 64, 65, 128])
-def test_after_any_number_of_calls_it_rests_and_can_be_woken_again(count):
+def test_handoff_idles_and_wakes_again(count):
     seen = []
     made = Handoff(seen.append)
     made.loop = loop = Loop()
@@ -85,7 +85,7 @@ def test_after_any_number_of_calls_it_rests_and_can_be_woken_again(count):
     assert seen == [(i,) for i in range(count)] * 2
 
 
-def test_a_call_in_the_moment_of_coming_to_rest_is_not_left_lying():
+def test_call_while_going_idle_is_not_lost():
     class Raced(deque):
         """Another thread appends between the look that found nothing and the flag."""
 
@@ -122,7 +122,7 @@ def test_a_call_between_two_slices_wakes_the_loop_no_second_time():
     assert loop.calls == []
 
 
-async def test_a_call_from_within_a_call_of_the_same_thread_waits_for_nothing():
+async def test_reentrant_put_does_not_block():
     """As a finalizer that the garbage collector runs inside of `put`."""
     seen = []
     made = Handoff(seen.append)

@@ -31,7 +31,7 @@ def test_types_of_the_allowed_alphabet_are_event_types(name):
         True,
     ],
 )
-def test_anything_else_is_no_event_type(name):
+def test_invalid_event_types(name):
     assert not is_event_type(name)
 
 
@@ -54,7 +54,7 @@ def test_the_reserved_names_are_the_documented_ones():
     assert names.CONTROL_TYPES | {"event_unserializable", "session_closed"} == names.RESERVED_TYPES
 
 
-def test_a_type_is_shown_escaped_and_cut():
+def test_escape_type_escapes_and_truncates():
     assert escape_type("a\nb\u2028\ud800") == "a\\nb\\u2028\\ud800"
     assert escape_type("x" * 500) == "x" * 128
     assert escape_type("\u2028" * 500) == ("\\u2028" * 22)[:128]
@@ -63,7 +63,7 @@ def test_a_type_is_shown_escaped_and_cut():
     assert escape_type(list(range(1000))) == repr(list(range(1000)))[:128]
 
 
-def test_an_object_whose_repr_raises_is_shown_all_the_same():
+def test_escape_type_survives_failing_repr():
     class Evil:
         def __repr__(self):
             raise RuntimeError
@@ -81,7 +81,7 @@ def test_a_string_subclass_is_shown_by_its_characters():
     assert escape_type(Loud("quiet")) == "quiet"
 
 
-def test_why_a_type_is_none_is_told_by_code_and_sentence():
+def test_event_type_problem_gives_code_and_message():
     assert event_type_problem("a.b") is None
     assert event_type_problem("stream_open") == (
         "reserved_event_type",

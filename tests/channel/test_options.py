@@ -10,7 +10,7 @@ class Number(enum.IntEnum):
 
 
 @pytest.mark.parametrize("value", [2, 3, 10**30, Number.THREE])
-def test_an_integer_from_the_lowest_on_is_taken(value):
+def test_integer_at_or_above_minimum_is_accepted(value):
     assert checked_integer("n", value, 2) == value
 
 
@@ -26,7 +26,7 @@ def test_a_number_below_the_lowest_is_a_value_error():
 
 
 @pytest.mark.parametrize("size", [0, 1, 1_000_000])
-def test_a_ring_size_up_to_the_maximum_is_taken(size):
+def test_ring_size_up_to_maximum_is_accepted(size):
     assert checked_ring_size(size, stacklevel=1) == size
 
 

@@ -79,7 +79,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize(("ring", "last", "theirs", "expected"), TABLE.values(), ids=TABLE)
-def test_the_table_of_resume(ring, last, theirs, expected):
+def test_resume_cases(ring, last, theirs, expected):
     replay = plan(ring, last, theirs)
     assert told(replay) == expected
     assert not replay.budget_exceeded
@@ -97,7 +97,7 @@ def test_replay_stops_before_the_event_that_passes_the_budget():
     assert told(plan(ring, 0, budget=5 * size - 1))[-2] == resync("replay_budget_exceeded", 4, 5)
 
 
-def test_the_first_event_always_goes_whatever_its_size():
+def test_first_event_ignores_the_budget():
     replay = plan(ring_of(2, data="x" * 500), 0, budget=1)
     assert told(replay) == [1, resync("replay_budget_exceeded", 1, 2), complete(1, 1)]
 
@@ -117,14 +117,14 @@ def test_unserializable_events_cost_no_budget():
     assert told(replay) == [1, 2, 3, complete(3, 3)]
 
 
-def test_an_event_that_costs_nothing_fits_a_budget_that_is_spent_exactly():
+def test_zero_size_event_fits_exhausted_budget():
     ring = ring_of(2)
     budget = sum(frame.size for frame in ring.after(0))
     ring.append(ChannelEvent(3, "t", object(), {"serverTimestamp": 0}))
     assert told(plan(ring, 0, budget=budget)) == [1, 2, 3, complete(3, 3)]
 
 
-def test_what_comes_after_a_first_event_over_the_budget_is_not_even_encoded():
+def test_events_beyond_budget_are_not_encoded():
     ring = ring_of(2, data="x" * 500)
     first, second = ring.after(0)
     plan(ring, 0, budget=1)

@@ -30,14 +30,14 @@ def test_over_its_capacity_the_oldest_is_dropped():
     assert ids(ring, 9) == []
 
 
-def test_a_ring_of_capacity_nought_keeps_nothing_but_counts():
+def test_zero_capacity_ring_only_counts():
     ring = Ring(0)
     ring.append(event(1))
     ring.append(event(2))
     assert (ring.first, ring.last, len(ring), ids(ring)) == (3, 2, 0, [])
 
 
-def test_dropped_events_are_let_go():
+def test_dropped_events_are_released():
     ring = Ring(4, 200)
     for i in range(1, 5):
         ring.append(event(i, "x" * 60))
@@ -56,7 +56,7 @@ def test_an_exact_fit_in_bytes_is_kept():
     assert ids(ring) == [2, 3]
 
 
-def test_the_newest_is_dropped_too_if_it_alone_is_too_big():
+def test_oversized_event_empties_the_ring():
     ring = Ring(10, 100)
     ring.append(event(1))
     ring.append(event(2, "x" * 200))
@@ -78,7 +78,7 @@ def test_without_a_byte_cap_nothing_is_serialized():
     lengths=st.lists(st.integers(0, 200), max_size=40),
     after=st.integers(0, 45),
 )
-def test_a_ring_behaves_like_a_list_that_is_cut_at_the_front(capacity, max_bytes, lengths, after):
+def test_ring_matches_a_list_model(capacity, max_bytes, lengths, after):
     ring, model = Ring(capacity, max_bytes), []
     for i, length in enumerate(lengths, 1):
         made = event(i, "x" * length)

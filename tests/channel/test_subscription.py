@@ -40,7 +40,7 @@ async def test_a_waiting_consumer_is_woken():
     subscription.abort()
 
 
-async def test_a_second_consumer_is_refused_also_when_the_first_was_just_handed_an_event():
+async def test_second_consumer_is_rejected():
     channel = Channel()
     subscription = channel.subscribe()
     task = await waiting(subscription)
@@ -69,7 +69,7 @@ async def test_a_consumer_that_is_cancelled_while_it_waits_loses_nothing():
     subscription.abort()
 
 
-async def test_an_event_between_a_cancellation_and_its_end_is_kept():
+async def test_event_during_cancellation_is_kept():
     channel = Channel()
     subscription = channel.subscribe()
     task = await waiting(subscription)
@@ -81,7 +81,7 @@ async def test_an_event_between_a_cancellation_and_its_end_is_kept():
     subscription.abort()
 
 
-async def test_an_event_at_the_very_moment_of_going_to_wait_is_not_slept_through(monkeypatch):
+async def test_event_just_before_waiting_wakes_consumer(monkeypatch):
     # As a signal handler or a finalizer may publish it.
     channel = Channel()
     subscription = channel.subscribe()
@@ -99,7 +99,7 @@ async def test_an_event_at_the_very_moment_of_going_to_wait_is_not_slept_through
     subscription.abort()
 
 
-async def test_a_consumer_that_is_cancelled_while_an_event_is_handed_over_loses_nothing():
+async def test_cancellation_during_handover_loses_nothing():
     channel = Channel()
     subscription = channel.subscribe()
     task = await waiting(subscription)
@@ -117,7 +117,7 @@ async def test_a_consumer_that_is_cancelled_while_an_event_is_handed_over_loses_
     subscription.abort()
 
 
-async def test_leaving_a_loop_does_not_end_it():
+async def test_break_does_not_end_the_subscription():
     channel = Channel()
     subscription = channel.subscribe()
     for i in range(3):
@@ -140,7 +140,7 @@ async def test_leaving_the_context_aborts():
         await anext(subscription)
 
 
-async def test_abort_drops_what_waits_ends_a_waiting_consumer_and_is_idempotent():
+async def test_abort_drops_backlog_and_ends_consumer():
     channel = Channel()
     subscription = channel.subscribe()
     task = await waiting(subscription)
@@ -157,7 +157,7 @@ async def test_abort_drops_what_waits_ends_a_waiting_consumer_and_is_idempotent(
         await anext(other)
 
 
-async def test_close_lets_the_consumer_drain_and_ends_one_that_waits():
+async def test_close_drains_backlog_and_wakes_consumer():
     channel = Channel()
     drained, idle = channel.subscribe(), channel.subscribe()
     channel.publish("t", 1)
@@ -229,7 +229,7 @@ async def test_a_consumer_whose_loop_is_gone_neither_breaks_publish_nor_close():
     step.close()
 
 
-def test_take_takes_what_waits_up_to_its_bounds():
+def test_take_is_bounded_in_frames_and_bytes():
     channel = Channel()
     subscription = channel.subscribe()
     assert subscription.take() == []
@@ -252,7 +252,7 @@ def test_by_default_a_take_is_64_frames_or_64_kib():
     }
 
 
-def test_an_armed_wire_is_called_once_and_its_event_is_not_counted():
+def test_armed_callback_fires_once():
     channel = Channel()
     subscription = channel.subscribe()
     calls = []
@@ -278,7 +278,7 @@ def test_an_armed_wire_is_called_once_and_its_event_is_not_counted():
     assert not subscription.arm()
 
 
-def test_a_wire_hears_of_its_eviction_though_it_does_not_wait():
+def test_eviction_notifies_an_unarmed_writer():
     channel = Channel(max_queued=1)
     subscription = channel.subscribe()
     calls = []
@@ -291,7 +291,7 @@ def test_a_wire_hears_of_its_eviction_though_it_does_not_wait():
     assert subscription.ended
 
 
-def test_a_wire_may_evict_for_its_own_reason():
+def test_writer_can_evict_with_its_own_reason():
     seen = []
     channel = Channel(on_diagnostic=lambda kind, data: seen.append((kind, data)))
     channel.publish("before")
@@ -318,7 +318,7 @@ def test_a_wire_may_evict_for_its_own_reason():
     assert idle.take()[-1].data["firstDroppedId"] == 4
 
 
-def test_what_a_wire_cannot_encode_is_reported_once():
+def test_unencodable_event_is_reported_once():
     seen = []
     channel = Channel(on_diagnostic=lambda kind, data: seen.append((kind, data)))
     one, two = channel.subscribe(), channel.subscribe()
@@ -333,7 +333,7 @@ def test_what_a_wire_cannot_encode_is_reported_once():
     two.abort()
 
 
-def test_the_budget_flag_tells_a_wire_to_end():
+def test_budget_exceeded_flag():
     channel = Channel(replay_budget_bytes=1)
     for _ in range(3):
         channel.publish("t")
@@ -349,7 +349,7 @@ def test_the_budget_flag_tells_a_wire_to_end():
 # -- for wires that many streams share --------------------------------------------------------
 
 
-def test_a_subscription_is_idle_when_it_has_had_all_there_is():
+def test_idle_means_no_pending_events():
     channel = Channel(max_queued=4)
     subscription = channel.subscribe()
     assert subscription.idle
@@ -367,7 +367,7 @@ def test_a_subscription_is_idle_when_it_has_had_all_there_is():
     assert not subscription.idle
 
 
-def test_caps_may_be_moved_while_events_wait():
+def test_caps_can_change_with_queued_events():
     channel = Channel(max_queued=2)
     subscription = channel.subscribe()
     assert subscription.caps == (2, 2 * 1024 * 1024)
@@ -400,7 +400,7 @@ def test_streams_that_share_a_subscription_count_as_subscribers_until_it_ends():
     assert channel.statistics().subscribers == 0
 
 
-def test_a_fork_goes_on_from_where_the_other_stands_whatever_the_limit():
+def test_fork_copies_position_and_ignores_limit():
     channel = Channel(max_subscribers=1)
     subscription = channel.subscribe()
     for number in range(5):
@@ -415,7 +415,7 @@ def test_a_fork_goes_on_from_where_the_other_stands_whatever_the_limit():
     subscription.abort()
 
 
-def test_a_fork_has_its_own_caps_and_is_cut_by_them():
+def test_fork_is_evicted_by_its_own_caps():
     channel = Channel(max_queued=100)
     subscription = channel.subscribe()
     for number in range(6):
@@ -428,7 +428,7 @@ def test_a_fork_has_its_own_caps_and_is_cut_by_them():
     subscription.abort()
 
 
-def test_a_fork_of_one_that_has_ended_has_what_waits_and_ends():
+def test_fork_of_ended_subscription_drains_and_ends():
     channel = Channel(max_queued=2)
     cut = channel.subscribe()
     for _ in range(3):
@@ -446,7 +446,7 @@ def test_a_fork_of_one_that_has_ended_has_what_waits_and_ends():
     assert not fork.evicted
 
 
-def test_what_a_wire_could_not_write_waits_again_also_behind_the_end():
+def test_put_back_works_after_close():
     channel = Channel()
     subscription = channel.subscribe()
     for i in range(3):
@@ -463,7 +463,7 @@ def test_what_a_wire_could_not_write_waits_again_also_behind_the_end():
     assert subscription.ended
 
 
-async def test_what_a_wire_cannot_encode_is_reported_when_the_wire_is_done():
+async def test_encoding_diagnostic_is_deferred():
     told = []
     channel = Channel("c", on_diagnostic=lambda kind, data: told.append(kind))
     async with channel.subscribe() as subscription:

@@ -40,7 +40,7 @@ def test_the_warning_is_due_at_three_quarters(count, held, threshold):
 @pytest.mark.parametrize(
     ("count", "held", "low"), [(3, 300, True), (4, 300, False), (3, 301, False), (0, 0, True)]
 )
-def test_low_is_where_a_warned_backlog_counts_as_recovered(count, held, low):
+def test_low_watermark(count, held, low):
     assert levels(count, held).low is low
 
 
