@@ -15,7 +15,7 @@ def slow(sessions, name):
     return session, subscription
 
 
-async def test_what_ended_sessions_have_counted_is_not_lost():
+async def test_counts_survive_ended_sessions():
     async with Sessions(max_queued=4) as sessions:
         _, first = slow(sessions, "a")
         _, second = slow(sessions, "b")
@@ -45,7 +45,7 @@ async def test_what_ended_sessions_have_counted_is_not_lost():
         ("threadsafe_dropped", logging.WARNING),
     ],
 )
-def test_only_what_is_no_clients_fault_is_a_warning(kind, level, caplog):
+def test_client_faults_log_at_debug_level(kind, level, caplog):
     caplog.set_level(logging.DEBUG, "tidegate.sessions")
     SessionCounts().report(None, "a", kind, {"reason": "r"})
     assert [(record.levelno, record.getMessage()) for record in caplog.records] == [

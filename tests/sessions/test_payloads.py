@@ -19,12 +19,12 @@ def code(parse, *args):
 
 
 @pytest.mark.parametrize("body", [b"", b"  \n", b"{}", b'{"sessionId":null}'])
-def test_a_create_may_ask_for_nothing(body):
+def test_create_body_is_optional(body):
     assert parse_create(body).session_id is None
 
 
 @pytest.mark.parametrize("body", [b'{"sessionId":1}', b'{"session_id":"a"}', b"[]", b'"a"'])
-def test_a_create_of_another_shape_is_refused(body):
+def test_invalid_create_body_is_rejected(body):
     assert code(parse_create, body) == "invalid_body"
 
 
@@ -52,7 +52,7 @@ def test_one_event_or_an_array_may_be_published():
         b'{"type":"a","data":1e999}',
     ],
 )
-def test_a_publish_of_another_shape_is_refused_whole(body):
+def test_invalid_publish_body_is_rejected(body):
     assert code(parse_publish, body) == "invalid_body"
 
 
@@ -67,22 +67,22 @@ def test_a_publish_of_another_shape_is_refused_whole(body):
         b'{"type":"a","data":' + b"[" * 100_000 + b"]" * 100_000 + b"}",
     ],
 )
-def test_what_is_no_json_is_refused(body):
+def test_invalid_json_is_rejected(body):
     assert code(parse_publish, body) == "invalid_json"
 
 
 @pytest.mark.parametrize("reserved", sorted(RESERVED_TYPES))
-def test_the_servers_own_names_are_refused(reserved):
+def test_reserved_event_types_are_rejected(reserved):
     body = b'[{"type":"a"},{"type":"%b"}]' % reserved.encode()
     assert code(parse_publish, body) == "reserved_event_type"
 
 
 @pytest.mark.parametrize("bad", ["", "open", "error", "a b", "a" * 129, "é", "a\\n"])
-def test_a_type_that_may_not_travel_is_refused(bad):
+def test_invalid_event_type_is_rejected(bad):
     assert code(parse_publish, f'{{"type":"{bad}"}}'.encode()) == "invalid_event_type"
 
 
-def test_a_snapshot_is_a_state_at_an_event():
+def test_snapshot_body_is_parsed():
     snapshot = parse_snapshot(b'{"state":null,"lastEventId":0}')
     assert (snapshot.state, snapshot.last_event_id) == (None, 0)
     assert parse_snapshot(b'{"state":[1],"lastEventId":%d}' % (2**53 - 1)).state == [1]
@@ -100,7 +100,7 @@ def test_a_snapshot_is_a_state_at_an_event():
         b'{"state":1,"lastEventId":1,"epoch":"e"}',
     ],
 )
-def test_a_snapshot_of_another_shape_is_refused(body):
+def test_invalid_snapshot_body_is_rejected(body):
     assert code(parse_snapshot, body) == "invalid_body"
 
 
@@ -114,7 +114,7 @@ def test_a_bad_client_id_is_refused(value):
     assert code(parse_client_id, value) == "invalid_client_id"
 
 
-def test_what_is_shown_of_bad_input_is_escaped_and_short():
+def test_echoed_input_is_escaped_and_truncated():
     with pytest.raises(BadInput) as caught:
         parse_client_id("\x1b[31m" * 1000)
     assert "\x1b" not in caught.value.error

@@ -5,13 +5,13 @@ from tidegate.sessions.payloads import PublishItem
 from tidegate.sessions.routes import publish_all
 
 
-async def test_a_closed_channel_takes_nothing():
+async def test_closed_channel_returns_none():
     channel = Channel()
     channel.close()
     assert await publish_all(channel, [PublishItem("a")], None) is None
 
 
-async def test_a_channel_that_closes_on_the_way_is_told():
+async def test_close_during_batch_returns_none():
     channel = Channel()
     asyncio.get_running_loop().call_soon(channel.close)
     assert await publish_all(channel, [PublishItem("a")] * 65, None) is None

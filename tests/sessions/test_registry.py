@@ -40,7 +40,7 @@ async def forever():
 # -- making and ending ---------------------------------------------------------------------
 
 
-async def test_a_session_is_made_once_and_found(sessions):
+async def test_create_is_idempotent(sessions):
     session = sessions.create("a")
     assert sessions.create("a") is session
     assert sessions.get("a") is session
@@ -48,13 +48,13 @@ async def test_a_session_is_made_once_and_found(sessions):
     assert sessions.list() == [session]
 
 
-async def test_a_session_without_an_id_gets_one(sessions):
+async def test_session_id_is_generated(sessions):
     one, two = sessions.create(), sessions.create()
     assert one.id != two.id
     assert sessions.get(one.id) is one
 
 
-async def test_ids_can_be_made_by_the_user():
+async def test_custom_id_factory():
     async with Sessions(new_id=lambda: "mine") as sessions:
         assert sessions.create().id == "mine"
 
@@ -75,7 +75,7 @@ async def test_an_unknown_id_is_not_found(sessions):
         sessions.delete("a")
 
 
-async def test_there_are_as_many_as_there_may_be():
+async def test_max_sessions_is_enforced():
     async with Sessions(max_sessions=2) as sessions:
         sessions.create("a")
         sessions.create("b")
@@ -104,7 +104,7 @@ async def test_the_channels_have_the_options_given():
         {"max_ring_bytes": 0},
     ],
 )
-def test_options_that_make_no_sense_are_refused_at_once(options):
+def test_invalid_options_are_rejected(options):
     with pytest.raises(ValueError, match="must be"):
         Sessions(**options)
 
@@ -114,7 +114,7 @@ def test_a_ring_that_is_too_large_is_clamped():
         assert Sessions(ring_size=2_000_000).ring_size == 1_000_000
 
 
-async def test_a_deleted_session_tells_its_readers_and_closes(sessions):
+async def test_delete_notifies_readers_and_closes(sessions):
     session = sessions.create("a")
     async with session.channel.subscribe() as events:
         sessions.delete("a")
@@ -164,20 +164,20 @@ async def test_leaving_ends_streams_runs_and_channels():
         sessions.create("b")
 
 
-async def test_a_drain_of_the_application_is_not_entered_or_left():
+async def test_external_drain_is_left_untouched():
     async with Drain() as drain:
         async with Sessions(drain=drain) as sessions:
             assert sessions.drain is drain
         assert not drain.draining
 
 
-async def test_they_cannot_be_entered_while_running(sessions):
+async def test_nested_enter_raises(sessions):
     with pytest.raises(RuntimeError, match="already running"):
         async with sessions:
             pass
 
 
-async def test_before_they_are_entered_they_take_sessions_but_no_runs():
+async def test_runs_require_the_context():
     sessions = Sessions()
     sessions.create("a")
     source = forever()
@@ -186,7 +186,7 @@ async def test_before_they_are_entered_they_take_sessions_but_no_runs():
     await source.aclose()
 
 
-def test_three_loops_in_turn_and_two_threads_at_once_have_sessions_of_their_own():
+def test_registries_are_independent_across_loops_and_threads():
     async def use_some():
         async def numbers():
             for number in range(3):
@@ -211,7 +211,7 @@ def test_three_loops_in_turn_and_two_threads_at_once_have_sessions_of_their_own(
 # -- idle sessions -------------------------------------------------------------------------
 
 
-async def test_an_idle_session_is_swept_away_and_one_in_use_is_not():
+async def test_sweep_removes_only_idle_sessions():
     clock = Clock()
     async with Sessions(idle_seconds=100, clock=clock) as sessions:
         for name in ("idle", "read", "run", "touched", "published"):
@@ -236,7 +236,7 @@ async def test_an_idle_session_is_swept_away_and_one_in_use_is_not():
         assert [s.id for s in sessions.list()] == ["read", "run"]
 
 
-async def test_readers_are_told_why_an_idle_session_ended():
+async def test_idle_sweep_publishes_the_reason():
     clock = Clock()
     async with Sessions(idle_seconds=100, clock=clock) as sessions:
         channel = sessions.create("a").channel
@@ -254,7 +254,7 @@ async def test_the_sweeper_runs_by_itself():
         await eventually(lambda: sessions.list() == [])
 
 
-async def test_sessions_may_live_for_ever():
+async def test_idle_expiry_can_be_disabled():
     async with Sessions(idle_seconds=None) as sessions:
         sessions.create("a")
         assert sessions.sweep() == 0
@@ -282,7 +282,7 @@ async def test_the_idle_time_begins_when_a_run_ends():
 # -- runs ----------------------------------------------------------------------------------
 
 
-async def test_a_run_makes_its_session_and_returns_at_its_end(sessions):
+async def test_run_creates_session_and_waits(sessions):
     async def words():
         yield "word", "a"
         yield "word", "b"
@@ -328,7 +328,7 @@ async def test_a_session_may_have_several_runs(sessions):
     assert sessions.get("a").channel.last_event_id == 3
 
 
-async def test_what_is_no_async_generator_cannot_run(sessions):
+async def test_run_requires_an_async_generator(sessions):
     with pytest.raises(TypeError, match="async generator, not list"):
         sessions.start("a", [1])
     assert sessions.list() == []
@@ -343,7 +343,7 @@ async def test_a_run_over_the_limit_is_refused():
         await source.aclose()
 
 
-async def test_two_thousand_tokens_reach_a_client_that_was_cut_fifty_times(sessions):
+async def test_tokens_survive_fifty_disconnects(sessions):
     async def tokens():
         for number in range(2000):
             yield "token", number
@@ -383,7 +383,7 @@ async def awaited(session_id):
 
 
 @pytest.mark.parametrize("provider", [plain, awaited])
-async def test_a_provider_goes_before_the_stored_snapshot(provider):
+async def test_provider_overrides_stored_snapshot(provider):
     async with Sessions(snapshot=provider) as sessions:
         session = sessions.create("a")
         session.publish("x")
@@ -391,7 +391,7 @@ async def test_a_provider_goes_before_the_stored_snapshot(provider):
         assert (await sessions.load(session)).state == {"of": "a"}
 
 
-async def test_a_provider_that_has_nothing_leaves_it_to_the_stored_snapshot():
+async def test_empty_provider_falls_back_to_stored_snapshot():
     async with Sessions(snapshot=lambda session_id: None) as sessions:
         session = sessions.create("a")
         session.put_snapshot("stored", 0)
@@ -418,7 +418,7 @@ async def test_the_ring_may_move_while_a_provider_computes():
 
 
 @pytest.mark.slow
-def test_without_its_packages_it_says_what_to_install():
+def test_missing_starlette_names_the_extra():
     code = """
 import sys
 sys.modules["starlette"] = None
@@ -432,7 +432,7 @@ else:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-async def test_leaving_tells_subscribers_that_their_session_is_over():
+async def test_exit_publishes_session_closed():
     async with Sessions() as sessions:
         subscription = sessions.create("a").channel.subscribe()
     frames = [frame async for frame in subscription]

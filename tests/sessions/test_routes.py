@@ -120,7 +120,7 @@ async def test_an_array_is_published_in_order(client, sessions):
         ("text", "invalid_body"),
     ],
 )
-async def test_if_one_is_bad_none_is_published(client, sessions, payload, code):
+async def test_one_invalid_event_rejects_the_batch(client, sessions, payload, code):
     channel = sessions.create("a").channel
     refused(await client.post("/session/a/events", json=payload), 400, code)
     assert channel.last_event_id == 0
@@ -133,7 +133,7 @@ async def test_a_bad_client_id_is_refused(client, sessions):
     refused(answer, 400, "invalid_client_id")
 
 
-async def test_publishing_is_use(client):
+async def test_publish_resets_the_idle_timer(client):
     now = [0.0]
     async with Sessions(idle_seconds=100, clock=lambda: now[0]) as sessions:
         sessions.create("a")
@@ -144,7 +144,7 @@ async def test_publishing_is_use(client):
         assert sessions.sweep() == 0
 
 
-async def test_a_session_that_ends_while_it_is_published_into_is_not_found(client, sessions):
+async def test_session_deleted_during_publish_gets_404(client, sessions):
     async with sessions.create("a").channel.subscribe() as events:
 
         def end_soon():
@@ -172,7 +172,7 @@ async def test_a_body_over_one_mebibyte_is_refused_also_in_chunks(client, sessio
     assert channel.last_event_id == 0
 
 
-async def test_a_body_that_does_not_come_is_refused(sessions, monkeypatch):
+async def test_body_timeout_gets_408(sessions, monkeypatch):
     monkeypatch.setattr("tidegate.stream.requests._SECONDS", 0.01)
     monkeypatch.setattr("tidegate.stream.requests.read_body.__defaults__", (0.01,))
     sessions.create("a")
@@ -182,7 +182,7 @@ async def test_a_body_that_does_not_come_is_refused(sessions, monkeypatch):
     assert exchange.status == 408
 
 
-async def test_a_client_that_goes_while_it_sends_leaves_no_trace(sessions, caplog):
+async def test_disconnect_during_upload_logs_nothing(sessions, caplog):
     sessions.create("a")
     exchange = Exchange(path="/session/a/events", method="POST")
     exchange._messages.get_nowait()
@@ -206,7 +206,7 @@ async def test_a_bad_max_queued_is_refused_before_an_unknown_session(
 
 
 @pytest.mark.parametrize(("query", "cap"), [(b"maxQueued=16", 16), (b"", 256)])
-async def test_max_queued_is_the_clients_or_the_servers(sessions, query, cap):
+async def test_max_queued_comes_from_client_or_server(sessions, query, cap):
     session = sessions.create("a")
     exchange = Exchange(path="/session/a/events", query=query)
     task = exchange.start(sessions)
@@ -218,7 +218,7 @@ async def test_max_queued_is_the_clients_or_the_servers(sessions, query, cap):
     assert json.loads(evicted.data)["data"]["maxQueued"] == cap
 
 
-async def test_head_is_answered_like_get_and_takes_no_place(client, sessions):
+async def test_head_matches_get_without_subscribing(client, sessions):
     session = sessions.create("a")
     answer = await client.head("/session/a/events")
     assert answer.status_code == 200
@@ -244,7 +244,7 @@ async def test_the_idle_time_begins_when_a_stream_ends():
 
 
 @pytest.mark.parametrize("seen", [False, True])
-def test_nor_does_it_begin_while_a_socket_that_was_handed_over_is_read(seen):
+def test_detached_stream_keeps_the_session_active(seen):
     now = [0.0]
     with serve_sessions(idle_seconds=100, clock=lambda: now[0]) as served:
         sweep = served.sessions.sweep
@@ -279,13 +279,13 @@ async def test_a_snapshot_is_stored_and_loaded(client, sessions):
     }
 
 
-async def test_a_snapshot_out_of_place_conflicts(client, sessions):
+async def test_snapshot_ahead_of_head_gets_409(client, sessions):
     sessions.create("a")
     answer = await client.put("/session/a/snapshot", json={"state": 1, "lastEventId": 1})
     refused(answer, 409, "snapshot_conflict")
 
 
-async def test_a_snapshot_of_another_shape_is_refused(client, sessions):
+async def test_invalid_snapshot_body_is_rejected(client, sessions):
     sessions.create("a")
     refused(await client.put("/session/a/snapshot", json={"state": 1}), 400, "invalid_body")
 
@@ -336,7 +336,7 @@ async def test_capabilities_name_features_and_limits_but_no_byte_caps(client):
     }
 
 
-async def test_capabilities_name_what_is_served_beside_sessions():
+async def test_capabilities_include_extra_features():
     async with Sessions(features=["channels"]) as sessions, connect(sessions) as client:
         features = (await client.get("/capabilities")).json()["features"]
     assert features[0] == "session_events"
@@ -366,12 +366,12 @@ async def test_an_unknown_session_is_not_found_whatever_its_name(
     assert len(answer.content) < 1000
 
 
-async def test_unknown_paths_are_told_in_json(client):
+async def test_unknown_path_gets_json_404(client):
     refused(await client.get("/nothing"), 404, "not_found")
     refused(await client.get("/session/"), 404, "not_found")
 
 
-async def test_a_failure_is_told_in_json_without_its_reason(sessions):
+async def test_internal_error_hides_its_cause(sessions):
     sessions.list = lambda: 1 / 0
     async with connect(sessions, raise_app_exceptions=False) as client:
         answer = await client.get("/session")
@@ -393,7 +393,7 @@ def mounted(path="/live", **options):
     return sessions, Starlette(routes=[Mount(path, app=sessions)], lifespan=lifespan)
 
 
-def test_mounted_in_an_application_it_serves_from_create_to_delete():
+def test_mounted_app_serves_the_session_lifecycle():
     sessions, app = mounted(heartbeat=0.2)
     with serve_app(app) as url, httpx.Client(base_url=url + "/live", trust_env=False) as client:
         assert client.post("/session", json={"sessionId": "a"}).status_code == 201
@@ -445,7 +445,7 @@ def test_a_stream_that_stays_open_is_seen_in_the_list():
         ("/session/a/load", {"POST"}),
     ],
 )
-async def test_a_wrong_method_is_told_all_the_right_ones(client, path, allowed):
+async def test_405_lists_allowed_methods(client, path, allowed):
     answer = await client.patch(path)
     refused(answer, 405, "method_not_allowed")
     assert {method.strip() for method in answer.headers["allow"].split(",")} == allowed
@@ -478,9 +478,7 @@ async def test_every_event_that_was_accepted_can_be_written(client, sessions):
     ],
 )
 @pytest.mark.parametrize("awaited", [True, False])
-async def test_a_provider_that_fails_in_any_way_is_an_answer(
-    provided, status, code, awaited, caplog
-):
+async def test_provider_failures_become_error_responses(provided, status, code, awaited, caplog):
     def provide(_):
         if isinstance(provided, BaseException):
             raise provided
@@ -498,7 +496,7 @@ async def test_a_provider_that_fails_in_any_way_is_an_answer(
     assert ("secret" in caplog.text) == isinstance(provided, ValueError)
 
 
-def test_a_live_stream_says_where_it_starts_so_that_a_cut_before_its_first_event_loses_nothing():
+def test_live_stream_reports_its_start_cursor():
     sessions, app = mounted("/")
     with serve_app(app) as url, httpx.Client(base_url=url, trust_env=False) as client:
         session = url.call(lambda: sessions.create("a"))
@@ -520,7 +518,7 @@ def test_a_live_stream_says_where_it_starts_so_that_a_cut_before_its_first_event
             assert events[0].id == f"{prefix}{missed.id}"
 
 
-def test_a_request_behind_a_stream_neither_hides_that_its_client_goes_nor_is_served():
+def test_pipelined_request_is_ignored_and_disconnect_detected():
     sessions, app = mounted("/")
     with serve_app(app) as url:
         channel = url.call(lambda: sessions.create("a")).channel
@@ -543,7 +541,7 @@ def test_a_request_behind_a_stream_neither_hides_that_its_client_goes_nor_is_ser
         wait_until(lambda: subscribers() == 0)
 
 
-def test_a_client_that_sends_without_end_behind_its_stream_is_cut():
+def test_flooding_client_is_disconnected():
     sessions, app = mounted("/")
     with serve_app(app) as url:
         channel = url.call(lambda: sessions.create("a")).channel

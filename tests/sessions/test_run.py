@@ -28,7 +28,7 @@ from tidegate.sessions.run import Run, Runs, event_of
         ({}, ("message", {}, None)),
     ],
 )
-def test_what_a_yielded_object_stands_for(item, event):
+def test_yielded_items_convert_to_events(item, event):
     assert event_of(item) == event
 
 
@@ -63,7 +63,7 @@ def channel():
     return Channel("s")
 
 
-async def test_what_is_yielded_is_published(runs, channel):
+async def test_yielded_items_are_published(runs, channel):
     async with channel.subscribe() as events:
         source = Source(3)
         run = runs.start("s", channel, source.numbers())
@@ -101,7 +101,7 @@ async def test_a_generator_that_never_suspends_lets_its_readers_read(runs):
     assert seen == list(range(1000))
 
 
-async def test_who_waits_may_be_cancelled_and_the_run_goes_on(runs, channel):
+async def test_run_survives_a_cancelled_waiter(runs, channel):
     source = Source(2)
     run = runs.start("s", channel, source.numbers())
     waiting = asyncio.ensure_future(run.wait())
@@ -115,9 +115,7 @@ async def test_who_waits_may_be_cancelled_and_the_run_goes_on(runs, channel):
     assert channel.last_event_id == 2
 
 
-async def test_a_failure_is_logged_published_and_raised_to_everyone_who_waits(
-    runs, channel, caplog
-):
+async def test_failure_is_logged_published_and_raised(runs, channel, caplog):
     async with channel.subscribe() as events:
         run = runs.start("s", channel, Source(0, KeyError("secret")).numbers())
         for _ in range(2):
@@ -141,7 +139,7 @@ async def test_an_unawaited_failure_is_logged_once_without_an_asyncio_warning(
     assert logged.exc_info[1] is run.error
 
 
-async def test_a_cancelled_run_closes_its_generator_and_says_so(runs, channel):
+async def test_cancel_closes_the_generator_and_raises(runs, channel):
     source = Source()
     run = runs.start("s", channel, source.numbers())
     await asyncio.sleep(0)
@@ -168,7 +166,7 @@ async def test_a_run_cancelled_before_it_starts_closes_its_source(runs, channel)
     assert channel.last_event_id == 0
 
 
-async def test_a_generator_under_which_something_was_cancelled_has_failed(runs, channel):
+async def test_cancelled_error_from_generator_fails_the_run(runs, channel):
     async def broken():
         yield 1
         raise asyncio.CancelledError
@@ -179,7 +177,7 @@ async def test_a_generator_under_which_something_was_cancelled_has_failed(runs, 
     assert channel.last_event_id == 2
 
 
-async def test_an_iterator_without_aclose_will_do(runs, channel):
+async def test_iterator_without_aclose_is_supported(runs, channel):
     class Iterator:
         def __init__(self):
             self.left = 2
@@ -212,7 +210,7 @@ async def test_a_generator_that_fails_while_it_is_closed_has_failed(runs, channe
         await runs.start("s", channel, Source()).wait()
 
 
-async def test_leaving_cancels_and_awaits_what_runs(channel):
+async def test_exit_cancels_and_awaits_runs(channel):
     source = Source()
     async with Runs() as runs:
         run = runs.start("s", channel, source.numbers())
@@ -221,7 +219,7 @@ async def test_leaving_cancels_and_awaits_what_runs(channel):
     assert source.closed
 
 
-async def test_a_run_that_does_not_stop_is_left_behind_with_a_warning(channel, caplog, monkeypatch):
+async def test_stuck_run_is_abandoned_with_a_warning(channel, caplog, monkeypatch):
     monkeypatch.setattr("tidegate.sessions.run._STOP_SECONDS", 0.02)
     release = asyncio.Event()
 
@@ -250,7 +248,7 @@ async def test_runs_start_only_within_the_context():
         runs.check_open()
 
 
-async def test_a_run_alone_is_a_task(channel):
+async def test_standalone_run_has_a_task(channel):
     run = Run("s", channel, Source(0).numbers())
     await run.wait()
     assert run.task.done()
@@ -263,7 +261,7 @@ class Panic(BaseException):
 @pytest.mark.parametrize(
     "error", [Panic(), BaseExceptionGroup("x", [asyncio.CancelledError()])], ids=["panic", "group"]
 )
-async def test_whatever_a_generator_raises_is_a_failure_that_is_told(error, caplog):
+async def test_base_exceptions_are_reported_as_failures(error, caplog):
     async def source():
         yield 1
         raise error

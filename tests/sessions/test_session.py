@@ -11,14 +11,14 @@ def session():
 
 
 @pytest.mark.parametrize("good", ["a", "AZaz09._~-", "x" * 128])
-def test_what_is_a_session_id(good):
+def test_valid_session_ids(good):
     assert is_session_id(good)
 
 
 @pytest.mark.parametrize(
     "bad", ["", ".", "..", "x" * 129, "a b", "a/b", "é", "a\n", "a:b", None, 3]
 )
-def test_what_is_none(bad):
+def test_invalid_session_ids(bad):
     assert not is_session_id(bad)
 
 
@@ -27,7 +27,7 @@ def test_publishing_goes_to_the_channel(session):
     assert (event.id, event.type, event.data, event.originator_client_id) == (1, "a", 1, "me")
 
 
-def test_a_snapshot_is_kept_if_it_fits(session):
+def test_conflicting_snapshot_keeps_the_previous_one(session):
     session.publish("a")
     session.put_snapshot({"n": 1}, 1)
     with pytest.raises(SnapshotConflict):

@@ -45,7 +45,7 @@ def test_a_snapshot_behind_the_stored_one_or_ahead_of_the_head_is_refused(low, o
         (Snapshot("s", 8), 10, 9, Loaded("s", 9, False)),
     ],
 )
-def test_a_client_goes_on_where_the_ring_can_follow(snapshot, first, head, loaded):
+def test_load_resumes_within_the_ring(snapshot, first, head, loaded):
     assert load(snapshot, first=first, head=head) == loaded
 
 
