@@ -28,7 +28,7 @@ def background(publish, **options):
     return Background(publish, gave_up, **options), gave_up
 
 
-async def test_a_full_queue_publishes_on_the_spot_and_behind_those_of_the_same_key():
+async def test_full_queue_publishes_inline_in_key_order():
     publish = Published()
     subject, gave_up = background(publish)
     for number in range(2):
@@ -46,7 +46,7 @@ async def test_a_full_queue_publishes_on_the_spot_and_behind_those_of_the_same_k
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_as_long_as_events_are_published_none_is_lost_and_each_key_is_in_order(seed):
+def test_no_loss_and_key_order_under_load(seed):
     random = Random(seed)
     published = []
 
@@ -77,7 +77,7 @@ def test_as_long_as_events_are_published_none_is_lost_and_each_key_is_in_order(s
         assert numbers == sorted(numbers)
 
 
-async def test_it_is_waited_for_without_an_end_and_takes_nothing_after_that():
+async def test_settle_waits_and_stop_rejects_new_events():
     publish = Published()
     subject, gave_up = background(publish)
     await subject.add(frame(0))
@@ -94,7 +94,7 @@ async def test_it_is_waited_for_without_an_end_and_takes_nothing_after_that():
     assert not gave_up
 
 
-async def test_what_is_published_on_the_spot_is_waited_for_too():
+async def test_settle_waits_for_inline_publishes():
     async def publish(frame):
         if frame.envelope.payload == 2:
             await gate.wait()
@@ -112,7 +112,7 @@ async def test_what_is_published_on_the_spot_is_waited_for_too():
     assert not gave_up
 
 
-async def test_who_waits_for_room_as_it_ends_is_reported():
+async def test_stop_reports_publishers_waiting_for_space():
     subject, gave_up = background(Published())
     for number in range(2):
         await subject.add(frame(number, key="a"))
@@ -125,7 +125,7 @@ async def test_who_waits_for_room_as_it_ends_is_reported():
     assert len(gave_up) == 3
 
 
-async def test_who_is_cancelled_as_it_waits_for_room_is_reported_once():
+async def test_cancelled_waiting_publisher_is_reported_once():
     publish = Published()
     subject, gave_up = background(publish)
     for number in range(2):
@@ -140,7 +140,7 @@ async def test_who_is_cancelled_as_it_waits_for_room_is_reported_once():
     assert publish == [0, 1, 3]
 
 
-async def test_who_waits_for_its_key_too_long_is_reported():
+async def test_key_wait_timeout_is_reported():
     subject, gave_up = background(Published(), timeout=0.01)
     for number in range(3):
         await subject.add(frame(number, key="a"))
@@ -150,7 +150,7 @@ async def test_who_waits_for_its_key_too_long_is_reported():
     assert len(gave_up) == 3
 
 
-async def test_a_publisher_that_is_cancelled_on_the_spot_loses_nothing_silently():
+async def test_cancelled_inline_publish_is_reported():
     subject, gave_up = background(Published())
     for number in range(2):
         await subject.add(frame(number))

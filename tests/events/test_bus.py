@@ -141,7 +141,7 @@ def database():
         yield connection
 
 
-async def test_an_event_comes_as_an_instance_of_its_class_with_its_envelope():
+async def test_handler_receives_instance_and_envelope():
     bus = EventBus.from_config({"events": {"source": "shop"}})
     seen = []
 
@@ -216,7 +216,7 @@ async def test_handlers_share_no_object():
 # Lifecycle
 
 
-async def test_a_stop_ends_at_its_deadline_and_the_handler_sees_its_cancellation():
+async def test_stop_deadline_cancels_handlers():
     sink, cancelled = Sink(), asyncio.Event()
     bus = EventBus(error_sink=sink)
 
@@ -238,7 +238,7 @@ async def test_a_stop_ends_at_its_deadline_and_the_handler_sees_its_cancellation
     assert sink[0][1].payload == UserCreated("7")
 
 
-async def test_an_event_that_nobody_can_read_takes_no_other_with_it():
+async def test_undecodable_event_does_not_hide_others():
     @event("odd.made")
     class Odd(msgspec.Struct):
         which: UserCreated | Envelope  # msgspec cannot tell them apart
@@ -262,7 +262,7 @@ async def test_an_event_that_nobody_can_read_takes_no_other_with_it():
     assert told == ["odd.made", "odd.made", "odd.one", "odd.three", "odd.two"]
 
 
-async def test_after_a_stop_nothing_is_taken_and_nothing_hangs():
+async def test_calls_after_stop_raise():
     bus = EventBus()
     async with bus:
         pass
@@ -297,7 +297,7 @@ async def test_many_idle_subscriptions_hold_up_no_stop():
         await bus.stop(3600)
 
 
-async def test_a_subscription_from_before_the_start_can_be_ended_after_it():
+async def test_early_subscription_can_unsubscribe_after_start():
     bus = EventBus()
     early, never = Recorded(bus), Recorded(bus)
     await never.subscription.unsubscribe()
@@ -326,7 +326,7 @@ async def test_a_handler_may_end_its_own_subscription():
     "raised",
     [ValueError("no"), SystemExit(1), asyncio.CancelledError(), BaseExceptionGroup("", [Fatal()])],
 )
-async def test_nothing_that_a_handler_raises_ends_a_worker(raised):
+async def test_worker_survives_any_handler_exception(raised):
     sink = Sink()
     bus, seen = EventBus(error_sink=sink), []
 
@@ -344,7 +344,7 @@ async def test_nothing_that_a_handler_raises_ends_a_worker(raised):
     assert sink[0][0].__cause__ is raised
 
 
-async def test_without_recover_a_worker_goes_on_too():
+async def test_worker_survives_without_recover_middleware():
     sink = Sink()
     config = {"events": {"middleware": {"recover": False}}}
     bus = EventBus.from_config(config, error_sink=sink)
@@ -371,7 +371,7 @@ class Broken(Retry, frozen=True):
 @pytest.mark.parametrize("recover", [True, False])
 @pytest.mark.parametrize("concurrency", [1, 2])
 @pytest.mark.parametrize("retry", [Broken(), Retry(2, base=0), Retry(base=3600)])
-async def test_whatever_goes_wrong_around_a_failure_no_event_is_lost(retry, concurrency, recover):
+async def test_failing_error_sink_loses_no_event(retry, concurrency, recover):
     def sink(error, envelope):
         told.append(envelope.payload.email)
         pytest.fail("the sink failed too")
@@ -401,7 +401,7 @@ async def test_a_bus_is_started_once():
             await bus.start()
 
 
-async def test_a_start_is_all_or_nothing_and_may_be_tried_again():
+async def test_failed_start_rolls_back_and_can_retry():
     class Moody(Stored):
         async def start(self):
             self.calls.append("start")
@@ -437,7 +437,7 @@ async def test_a_subscription_after_the_start_receives_the_next_event():
     assert (first, second) == ([UserCreated("1"), UserCreated("2")], [UserCreated("2")])
 
 
-async def test_a_handler_has_no_variables_of_the_request_that_subscribed_it():
+async def test_handler_does_not_inherit_subscriber_context():
     async def handler(name):
         seen.append((name, request.get()))
 
@@ -455,7 +455,7 @@ async def test_a_handler_has_no_variables_of_the_request_that_subscribed_it():
     assert sorted(seen) == [("early", "none"), ("late", "none")]
 
 
-async def test_what_goes_wrong_as_one_subscribes_late_is_said_by_ready(caplog):
+async def test_ready_raises_late_subscribe_errors(caplog):
     async with EventBus(transports=[Slow()], routes=[Route("*", ["stored"])]) as bus:
         subscription = bus.subscribe("refused", lambda: None)
         with pytest.raises(ConnectionError):
@@ -488,7 +488,7 @@ class Slow(Stored):
         return await super().subscribe(spec, deliver)
 
 
-async def test_who_waits_to_be_ready_learns_that_the_bus_was_stopped():
+async def test_ready_raises_when_bus_stops():
     slow = Slow("subscribe")
     async with EventBus(transports=[slow], routes=[Route("user.*", ["stored"])]) as bus:
         far = bus.subscribe(UserCreated, lambda: None)
@@ -499,7 +499,7 @@ async def test_who_waits_to_be_ready_learns_that_the_bus_was_stopped():
             await asyncio.wait_for(one.ready(), 10)
 
 
-async def test_nobody_is_ready_after_a_start_that_failed_and_all_are_after_the_next():
+async def test_ready_waits_through_a_failed_start():
     slow = Slow("start", "subscribe")
     bus = EventBus(transports=[slow], routes=[Route("*", ["stored"])])
     good = bus.subscribe("good", lambda: None)
@@ -529,7 +529,7 @@ async def test_nobody_is_ready_after_a_start_that_failed_and_all_are_after_the_n
 
 
 @pytest.mark.parametrize("step", ["start", "subscribe"])
-async def test_a_stop_during_the_start_undoes_it(step):
+async def test_stop_during_start_rolls_back(step):
     slow = Slow(step)
     bus = EventBus(transports=[slow], routes=[Route("*", ["stored"])])
     subscription = bus.subscribe(UserCreated, lambda: None)
@@ -543,7 +543,7 @@ async def test_a_stop_during_the_start_undoes_it(step):
             await asyncio.wait_for(call(), 10)
 
 
-async def test_a_stop_counts_also_if_the_start_ends_at_that_very_moment():
+async def test_stop_racing_start_completion_wins():
     for slept in range(10):
         slow = Slow("start")
         bus = EventBus(transports=[slow])
@@ -559,7 +559,7 @@ async def test_a_stop_counts_also_if_the_start_ends_at_that_very_moment():
             await bus.publish(UserCreated("7"))
 
 
-async def test_a_stop_counts_also_while_a_start_that_failed_is_undone():
+async def test_stop_during_start_rollback_wins():
     class Refuses(Slow):
         async def start(self):
             raise ConnectionError
@@ -577,7 +577,7 @@ async def test_a_stop_counts_also_while_a_start_that_failed_is_undone():
     assert isinstance(caught.value.__cause__, ConnectionError)
 
 
-async def test_a_start_that_is_cancelled_and_stopped_is_cancelled():
+async def test_cancelled_start_stays_cancelled_despite_stop():
     slow = Slow("start")
     bus = EventBus(transports=[slow])
     starting = asyncio.create_task(bus.start())
@@ -590,7 +590,7 @@ async def test_a_start_that_is_cancelled_and_stopped_is_cancelled():
         await bus.publish(UserCreated("7"))
 
 
-async def test_a_start_that_ignores_its_cancellation_holds_up_no_stop():
+async def test_stuck_start_does_not_block_stop():
     class Deaf(Slow):
         async def start(self):
             while not self.gate.is_set():
@@ -618,7 +618,7 @@ async def test_a_thread_may_subscribe():
 
 
 @pytest.mark.slow
-def test_the_end_of_the_process_does_not_wait_for_a_handler_in_a_thread():
+def test_handler_thread_does_not_block_process_exit():
     code = """
 import asyncio, time
 from tidegate.errors import ShutdownTimeout
@@ -650,7 +650,7 @@ async def test_a_stop_that_was_called_wrongly_can_be_repeated():
         await bus.stop()
 
 
-async def test_all_that_goes_wrong_in_a_stop_is_said():
+async def test_stop_reports_all_errors():
     class Hangs(Stored):
         async def stop(self, timeout):  # noqa: ASYNC109
             await asyncio.sleep(3600)
@@ -681,7 +681,7 @@ async def test_a_handler_that_blocks_the_event_loop_as_it_is_cancelled_is_named(
     assert [one.rpartition(".")[2] for one in caught.value.handlers] == ["blocking"]
 
 
-async def test_a_transport_whose_stop_ends_with_its_own_task_stops_no_other():
+async def test_cancelled_error_from_transport_stop_is_isolated():
     class Polling(Stored):
         async def start(self):
             self.task = asyncio.create_task(asyncio.sleep(3600))
@@ -706,7 +706,7 @@ async def test_a_transport_whose_stop_ends_with_its_own_task_stops_no_other():
     await bus.stop()
 
 
-async def test_a_stop_that_is_cancelled_ends_at_once_and_loses_nothing_silently():
+async def test_cancelled_stop_reports_unhandled_events():
     sink, cancelled = Sink(), []
     bus = EventBus(error_sink=sink)
 
@@ -727,7 +727,7 @@ async def test_a_stop_that_is_cancelled_ends_at_once_and_loses_nothing_silently(
     assert sorted(envelope.payload.user_id for _, envelope in sink) == ["1", "2", "3"]
 
 
-async def test_a_stop_that_is_cancelled_early_ends_what_would_have_come_later():
+async def test_early_cancelled_stop_reports_pending_events():
     sink = Sink()
     bus = EventBus(
         transports=[NeverPublishes()], routes=[Route("slow", ["stored"])], error_sink=sink
@@ -744,7 +744,7 @@ async def test_a_stop_that_is_cancelled_early_ends_what_would_have_come_later():
     assert sorted(envelope.type for _, envelope in sink) == ["quick", "slow"]
 
 
-async def test_a_handler_that_waits_for_the_stop_is_told_how_to_stop_the_bus():
+async def test_stop_from_a_handler_explains_the_deadlock():
     sink, begun, go = Sink(), asyncio.Event(), asyncio.Event()
     bus, stops = EventBus(error_sink=sink), []
 
@@ -774,7 +774,7 @@ async def test_a_handler_that_waits_for_the_stop_is_told_how_to_stop_the_bus():
 
 @pytest.mark.parametrize("background", [False, True])
 @pytest.mark.parametrize("late", [False, True])
-async def test_what_follows_from_an_event_is_handled_during_a_stop_too(background, late):
+async def test_follow_up_events_are_handled_during_stop(background, late):
     async def handler(evt, envelope: Envelope):
         seen.append(evt)
         await asyncio.sleep(0.001)
@@ -818,7 +818,7 @@ async def test_a_plain_function_may_publish_during_a_stop():
 
 
 @pytest.mark.parametrize("background", [False, True])
-async def test_events_that_follow_without_end_hold_up_no_stop_and_none_is_lost(background):
+async def test_endless_follow_ups_do_not_block_stop(background):
     async def handler(evt):
         try:
             await asyncio.sleep(0)
@@ -846,7 +846,7 @@ async def test_events_that_follow_without_end_hold_up_no_stop_and_none_is_lost(b
     assert not set(refused) & set(ends)
 
 
-async def test_what_went_wrong_within_comes_before_what_the_stop_says():
+async def test_body_exception_takes_precedence_over_stop_error():
     async def use(bus):
         async with bus:
             raise KeyError
@@ -890,7 +890,7 @@ async def test_a_dropped_event_leaves_its_neighbours_alone():
     assert [one.user_id for one in seen] == ["1", "3", "4"]
 
 
-async def test_all_transports_are_asked_in_order_and_say_what_they_did():
+async def test_publish_returns_each_transport_result_in_order():
     first = Stored("first", ConnectionError("away"))
     second = Stored("second", lambda frames: [QueueFull("second", 1)] * len(frames))
     third, short = Stored("third"), Stored("short", lambda _: [])
@@ -974,7 +974,7 @@ async def test_in_the_background_a_slow_subscriber_holds_up_only_its_keys(worker
     assert sorted(both) == sorted([*range(20)] * 2)
 
 
-def test_in_the_background_an_event_waits_for_room_no_longer_than_a_publish_may_take():
+def test_background_publish_waits_up_to_publish_timeout():
     async def main():
         sink = Sink()
         config = {"publish_timeout": 3, "transports": {"memory": {"queue_size": 1}}}
@@ -994,13 +994,13 @@ def test_in_the_background_an_event_waits_for_room_no_longer_than_a_publish_may_
     run_simulated(main())
 
 
-async def test_a_transport_of_the_user_s_in_memory_waits_as_long_as_the_bus_says():
+async def test_custom_memory_transport_inherits_publish_timeout():
     own, patient = MemoryTransport(name="own"), MemoryTransport(name="patient", publish_timeout=9)
     EventBus.from_config({"events": {"publish_timeout": "2s"}}, transports=[own, patient])
     assert (own.publish_timeout, patient.publish_timeout) == (2, 9)
 
 
-async def test_what_fails_in_the_background_is_reported_whole():
+async def test_background_failure_reports_the_full_envelope():
     sink, gate = Sink(), asyncio.Event()
 
     class Refuses(Stored):
@@ -1052,7 +1052,7 @@ async def test_a_publish_in_the_background_outlives_its_request_and_keeps_its_co
     assert seen == ["request-1"]
 
 
-async def test_a_transaction_that_is_none_is_refused():
+async def test_invalid_tx_is_rejected():
     async with EventBus() as bus:
         with pytest.raises(
             TxRequired, match="tx is None; leave it out to publish without one"
@@ -1065,7 +1065,7 @@ async def test_a_transaction_that_is_none_is_refused():
             await bus.publish(UserCreated("7"), tx=object(), background=True)
 
 
-async def test_in_a_transaction_only_transports_that_can_are_asked(database):
+async def test_transaction_uses_only_transactional_transports(database):
     stored = Stored(transactional=True)
     bus = EventBus(transports=[stored], routes=[Route("*", ["memory", "stored"])])
     async with bus:
@@ -1088,7 +1088,7 @@ async def test_in_a_transaction_only_transports_that_can_are_asked(database):
         lambda bus: bus.publish_batch([UserCreated("7")], background=True),
     ],
 )
-async def test_another_event_loop_than_the_bus_s_is_told_what_to_do(publish):
+async def test_publish_from_another_loop_suggests_publish_sync(publish):
     bus, seen = EventBus(transports=[Stored("memory", transactional=True)]), []
     bus.subscribe(UserCreated, seen.append)
     async with bus:
@@ -1098,18 +1098,18 @@ async def test_another_event_loop_than_the_bus_s_is_told_what_to_do(publish):
     assert seen == [UserCreated("8")]
 
 
-def test_a_loop_that_came_after_the_bus_s_is_another_one_too():
+def test_publish_from_a_later_loop_raises():
     bus = EventBus()
     asyncio.run(bus.start())
     with pytest.raises(BusNotStarted, match="another event loop"):
         asyncio.run(bus.publish(UserCreated("7")))
 
 
-async def test_no_events_are_always_fine():
+async def test_empty_batch_is_allowed():
     assert await EventBus().publish_batch([]) == []
 
 
-async def test_all_of_a_batch_is_checked_before_anything_is_sent():
+async def test_batch_is_validated_before_sending():
     stored = Stored()
     async with EventBus(transports=[stored], routes=[Route("*", ["stored"])]) as bus:
         for wrong in (RawEvent("a b"), RawEvent("a", "x" * 1024 * 1024), object()):
@@ -1119,7 +1119,7 @@ async def test_all_of_a_batch_is_checked_before_anything_is_sent():
         await bus.publish(RawEvent("a", "x" * (1024 * 1024 - 2)))
 
 
-async def test_what_cannot_be_delivered_later_is_not_delivered_now():
+async def test_unsupported_delay_is_rejected():
     stored = Stored()
     bus = EventBus(transports=[stored], routes=[Route("user.*", ["stored", "memory"])])
     later = datetime.now(UTC) + timedelta(hours=1)
@@ -1156,7 +1156,7 @@ async def test_each_argument_is_checked():
             await bus.publish(UserCreated("7"), deliver_at=now)
 
 
-async def test_a_payload_that_is_not_that_of_its_class_fails_once():
+async def test_invalid_payload_fails_without_retry():
     sink = Sink()
     bus = EventBus(error_sink=sink)
     calls = []
@@ -1168,7 +1168,7 @@ async def test_a_payload_that_is_not_that_of_its_class_fails_once():
     assert not calls
 
 
-async def test_a_handler_is_tried_again_as_it_asked_and_not_after_permanent():
+async def test_retry_policy_applies_except_to_permanent_errors():
     sink, calls = Sink(), []
     bus = EventBus(error_sink=sink)
 
@@ -1186,7 +1186,7 @@ async def test_a_handler_is_tried_again_as_it_asked_and_not_after_permanent():
 
 @pytest.mark.parametrize("on", [Exception, HandlerCrashed])
 @pytest.mark.parametrize("raised", [ValueError, asyncio.CancelledError, SystemExit])
-async def test_whatever_a_handler_raises_is_worth_another_try(on, raised):
+async def test_any_handler_exception_is_retried(on, raised):
     bus, calls = EventBus(error_sink=Sink()), []
 
     @bus.on(UserCreated, retry=Retry(attempts=3, base=0, on=on))
@@ -1199,7 +1199,7 @@ async def test_whatever_a_handler_raises_is_worth_another_try(on, raised):
     assert len(calls) == 3
 
 
-async def test_an_id_of_a_request_that_is_too_long_is_cut_and_follows_the_event():
+async def test_long_correlation_id_is_truncated_and_propagated():
     bus, seen = EventBus(), []
 
     @bus.on(UserCreated)
@@ -1232,7 +1232,7 @@ async def test_a_thread_may_publish_and_wait():
     assert [one.correlation_id for one in seen.envelopes] == ["r1"]
 
 
-def test_the_thread_of_the_event_loop_is_refused_at_once_also_while_that_does_not_run():
+def test_publish_sync_rejects_the_idle_loop_thread():
     with asyncio.Runner() as runner:
         bus = EventBus()
         runner.run(bus.start())
@@ -1241,7 +1241,7 @@ def test_the_thread_of_the_event_loop_is_refused_at_once_also_while_that_does_no
         runner.run(bus.stop())
 
 
-async def test_a_publish_from_a_thread_that_timed_out_is_not_made_up_for():
+async def test_timed_out_publish_sync_is_not_sent():
     bus = EventBus.from_config({"events": {"publish_timeout": 0.01}})
     seen = Recorded(bus)
 
@@ -1257,7 +1257,7 @@ async def test_a_publish_from_a_thread_that_timed_out_is_not_made_up_for():
     assert seen == [UserCreated("2")]
 
 
-def test_in_a_transaction_a_bus_that_never_runs_publishes_too(database):
+def test_transactional_publish_needs_no_running_bus(database):
     outbox = Outbox()
     bus = EventBus(transports=[outbox], routes=[Route("user.*", ["outbox"])])
     with database:
@@ -1271,7 +1271,7 @@ def test_in_a_transaction_a_bus_that_never_runs_publishes_too(database):
     ]
 
 
-async def test_a_transaction_stays_in_its_thread_also_beside_a_bus_that_runs():
+async def test_transactional_publish_sync_stays_in_its_thread():
     # An SQLite connection can be used in the thread that made it only.
     def request():
         with closing(connect()) as database:
@@ -1285,7 +1285,7 @@ async def test_a_transaction_stays_in_its_thread_also_beside_a_bus_that_runs():
             bus.publish_sync(UserCreated("7"), tx=database)
 
 
-def test_what_is_wrong_with_an_event_in_a_transaction_is_said_before_it_is_written(database):
+def test_transactional_publish_validates_before_writing(database):
     bus = EventBus(transports=[Outbox()], routes=[Route("user.*", ["outbox"])])
     now = datetime.now(UTC)
     for wrong, options, error in (
@@ -1313,7 +1313,7 @@ def test_what_is_wrong_with_an_event_in_a_transaction_is_said_before_it_is_writt
     assert database.execute("SELECT count(*) FROM outbox").fetchone() == (0,)
 
 
-def test_a_bus_that_was_stopped_takes_nothing_from_threads_either(database):
+def test_publish_sync_after_stop_raises(database):
     async def main():
         async with bus:
             pass
@@ -1374,14 +1374,14 @@ async def test_a_transport_that_delivers_at_least_once_needs_a_group():
         bus.subscribe(UserCreated, lambda: None)
 
 
-def test_what_only_publishes_cannot_be_subscribed_to():
+def test_publish_only_transport_cannot_be_subscribed():
     bus = EventBus(transports=[Stored(publish_only=True)], routes=[Route("user.*", ["stored"])])
     with pytest.raises(NoRouteMatched):
         bus.subscribe(UserCreated, lambda: None)
     assert not bus.inspector.has_subscribable_transport("user.created")
 
 
-async def test_who_asks_for_dead_letters_gets_the_event():
+async def test_dead_letter_subscriber_receives_the_event():
     bus, seen = EventBus(error_sink=Sink()), []
 
     @bus.on(UserCreated, group="mail")
@@ -1411,6 +1411,6 @@ async def test_who_asks_for_dead_letters_gets_the_event():
         ({"handler": lambda one, two: None}, TypeError),
     ],
 )
-def test_a_subscription_that_makes_no_sense_is_refused_at_once(arguments, error):
+def test_invalid_subscription_arguments_raise(arguments, error):
     with pytest.raises(error):
         EventBus().subscribe(**{"pattern_or_type": "a", "handler": lambda: None, **arguments})

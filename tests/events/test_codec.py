@@ -61,16 +61,16 @@ payloads = st.recursive(
 
 
 @given(envelopes, payloads)
-def test_an_envelope_comes_back_as_it_went(envelope, payload):
+def test_envelope_round_trips(envelope, payload):
     check_envelope(envelope)
     assert read(encode(envelope, json.dumps(payload).encode())) == (envelope, payload)
 
 
-def test_the_body_goes_in_as_it_is():
+def test_body_is_embedded_unchanged():
     assert b'"data":{"b" :1, "a":1}' in encode(PLAIN, b'{"b" :1, "a":1}')
 
 
-def test_a_payload_of_a_mebibyte_comes_back():
+def test_one_mebibyte_payload_round_trips():
     body = json.dumps("x" * (1024 * 1024 - 2)).encode()
     assert bytes(decode(encode(FULL, body)).payload) == body
 
@@ -110,14 +110,14 @@ class Moody(msgspec.Struct):
 
 @pytest.mark.parametrize("envelope", [PLAIN, FULL])
 @pytest.mark.parametrize("cls", [Tangled, Moody])
-def test_a_class_that_nothing_can_be_an_instance_of_is_told(cls, envelope):
+def test_undecodable_class_raises_unknown_payload(cls, envelope):
     with pytest.raises(UnknownPayload, match=f"it is not a valid {cls.__name__}"):
         decode(encode(envelope, b"{}"), Declaration("user.seen", cls, None, ()))
 
 
 @pytest.mark.parametrize("envelope", [PLAIN, FULL])
 @pytest.mark.parametrize("field", ["occurred_at", "published_at"])
-def test_times_of_any_zone_come_back_in_utc(envelope, field):
+def test_times_are_normalized_to_utc(envelope, field):
     local = datetime(2026, 1, 2, 5, tzinfo=timezone(timedelta(hours=2)))
     sent = replace(envelope, **{field: local})
     back = decode(encode(sent, b"1"))
@@ -141,7 +141,7 @@ def test_the_official_sdk_reads_our_frames():
     assert json.loads(event.get_extension("tidegateheaders")) == {"tenant.id": "ä\n"}
 
 
-def test_what_the_official_sdk_makes_of_our_frame_is_the_same_event():
+def test_frame_round_trips_through_official_sdk():
     event = JSONFormat().read(None, encode(FULL, b'{"user_id": "u1"}'))
     assert read(JSONFormat().write(event)) == (FULL, {"user_id": "u1"})
 
@@ -182,7 +182,7 @@ def test_binary_data_of_the_official_sdk_is_read_if_it_is_json():
 
 @pytest.mark.parametrize("envelope", [PLAIN, FULL, replace(FULL, headers={"region": "here"})])
 @pytest.mark.parametrize("declaration", [None, *map(declaration_of, (UserSeen, UserSeenModel))])
-def test_what_something_in_between_adds_to_our_frames_is_kept(envelope, declaration):
+def test_extension_attributes_become_headers(envelope, declaration):
     added = {"traceparent": TRACEPARENT[:-1] + "0", "tracestate": "c=d", "region": "eu", "hops": 2}
     sent = json.loads(encode(envelope, b'{"user_id":"u1"}')) | added
     for frame in (json.dumps(sent), json.dumps(sent, sort_keys=True)):
@@ -200,13 +200,13 @@ def _without_trace(headers):
 LEAST = {"specversion": "1.0", "id": "1", "type": "a", "source": "b"}
 
 
-def test_an_event_without_a_time_has_the_one_when_it_was_read():
+def test_missing_time_defaults_to_now():
     envelope, data = read(json.dumps(LEAST).encode(), now=lambda: NOW)
     assert (envelope.occurred_at, envelope.published_at, data) == (NOW, NOW, None)
     assert abs(decode(json.dumps(LEAST).encode()).occurred_at - datetime.now(UTC)).days == 0
 
 
-def test_an_attribute_that_is_null_is_as_good_as_none():
+def test_null_attributes_are_ignored():
     frame = json.dumps(LEAST | {"region": None, "partitionkey": "", "correlationid": None})
     envelope, _ = read(frame.encode())
     assert (envelope.headers, envelope.key, envelope.correlation_id) == ({}, None, "")
@@ -215,7 +215,7 @@ def test_an_attribute_that_is_null_is_as_good_as_none():
 @pytest.mark.parametrize(
     "sent", [LEAST, json.loads(encode(PLAIN, b"1")), json.loads(encode(FULL, b"1"))]
 )
-def test_a_time_without_its_zone_is_one_in_utc(sent, monkeypatch):
+def test_naive_time_is_utc(sent, monkeypatch):
     monkeypatch.setenv("TZ", "Asia/Tokyo")
     time.tzset()
     try:
@@ -227,7 +227,7 @@ def test_a_time_without_its_zone_is_one_in_utc(sent, monkeypatch):
 
 
 @pytest.mark.parametrize("sent", [PLAIN, FULL])
-def test_a_key_that_is_empty_is_none(sent):
+def test_empty_key_becomes_none(sent):
     frame = json.dumps(json.loads(encode(sent, b"1")) | {"partitionkey": ""}).encode()
     for one in (frame, encode(replace(sent, key=""), b"1")):
         assert decode(one).key is None
@@ -252,12 +252,12 @@ def test_a_key_that_is_empty_is_none(sent):
     ],
     ids=lambda frame: repr(frame[:40]),
 )
-def test_what_is_no_event_is_refused(frame):
+def test_invalid_frame_is_rejected(frame):
     with pytest.raises(UnknownPayload):
         decode(frame)
 
 
 @given(st.binary() | st.text().map(str.encode) | payloads.map(lambda one: json.dumps(one).encode()))
-def test_odd_frames_never_raise_anything_else(frame):
+def test_arbitrary_frames_raise_only_unknown_payload(frame):
     with pytest.raises(UnknownPayload):
         decode(frame)

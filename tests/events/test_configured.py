@@ -26,9 +26,7 @@ def names(middlewares):
     return [type(one).__name__ for one in middlewares]
 
 
-def test_settings_come_of_a_file_of_what_would_stand_in_one_or_of_the_environment(
-    tmp_path, monkeypatch
-):
+def test_config_comes_from_file_mapping_or_environment(tmp_path, monkeypatch):
     path = tmp_path / "tidegate.toml"
     path.write_text('[events]\nsource = "file"\n')
     monkeypatch.setenv("TIDEGATE__EVENTS__ASYNC_WORKERS", "7")
@@ -55,7 +53,7 @@ def test_settings_come_of_a_file_of_what_would_stand_in_one_or_of_the_environmen
         {"colour": 1},
     ],
 )
-def test_what_makes_no_sense_is_an_invalid_configuration(wrong):
+def test_invalid_settings_raise_invalid_config(wrong):
     with pytest.raises(InvalidConfig, match="events"):
         read_events_config({"events": wrong})
 
@@ -69,12 +67,12 @@ def test_what_makes_no_sense_is_an_invalid_configuration(wrong):
         {"transports": TransportsConfig(memory=MemoryTransportConfig(queue_size=-1))},
     ],
 )
-def test_settings_that_a_program_made_are_checked_too(wrong):
+def test_config_objects_are_validated(wrong):
     with pytest.raises(InvalidConfig, match=f"events.{next(iter(wrong))}"):
         EventBus(config=EventsConfig(**wrong))
 
 
-def test_settings_that_make_sense_stay_as_they_are(monkeypatch):
+def test_valid_config_is_unchanged(monkeypatch):
     monkeypatch.setenv("SHOP_DATABASE", "sqlite:///shop.db")
     made = EventsConfig(
         source="shop",
@@ -89,7 +87,7 @@ def test_settings_that_make_sense_stay_as_they_are(monkeypatch):
 
 
 @given(st.text() | st.sampled_from(["My\u00a0Shop", "x" * 128, "x" * 129, "é" * 128, "a\u200b"]))
-def test_a_source_is_allowed_if_events_may_have_it(source):
+def test_source_validation_matches_the_envelope(source):
     try:
         check_envelope(replace(frame().envelope, source=source))
     except ValueError:
@@ -99,17 +97,17 @@ def test_a_source_is_allowed_if_events_may_have_it(source):
         assert read_events_config({"events": {"source": source}}).source == source
 
 
-def test_a_file_that_is_not_there_is_one_too(tmp_path):
+def test_missing_file_raises_invalid_config(tmp_path):
     with pytest.raises(InvalidConfig, match="no such file"):
         read_events_config(tmp_path / "absent.toml")
 
 
-def test_recover_is_on_and_the_rest_is_off():
+def test_only_recover_is_enabled_by_default():
     assert names(build_middlewares(events(), [], None)) == ["Recover"]
     assert build_middlewares(events(middleware={"recover": False}), [], None) == []
 
 
-def test_they_are_in_their_documented_order_with_the_users_own_between():
+def test_middlewares_follow_the_documented_order():
     class Own(Middleware):
         order = -30
 
@@ -119,7 +117,7 @@ def test_they_are_in_their_documented_order_with_the_users_own_between():
     assert names(found) == ["Recover", "Tracing", "Own", "Logging", "Metrics"]
 
 
-def test_one_that_cannot_be_called_is_refused_before_it_is():
+def test_invalid_middleware_is_rejected_at_build():
     class Late(Middleware):
         async def prepare(self, envelope):
             return envelope
@@ -136,21 +134,21 @@ class Loud(Middleware):
     "options",
     [{"middlewares": [Loud]}, {"transports": [MemoryTransport]}, {"recorder": PrometheusRecorder}],
 )
-def test_a_class_in_place_of_an_object_is_refused(options):
+def test_class_instead_of_instance_is_rejected(options):
     with pytest.raises(TypeError, match=r"^(\w+) is a class; pass an instance: \1\(\)"):
         EventBus(**options)
 
 
 @pytest.mark.parametrize("bus", [EventBus, RecordingBus])
 @pytest.mark.parametrize("wrong", ["tidegate.toml", {"events": {}}, load_config(environ={})])
-def test_settings_that_are_still_to_be_read_are_refused_with_the_way_to_do_it(bus, wrong):
+def test_raw_config_error_suggests_from_config(bus, wrong):
     with pytest.raises(
         TypeError, match=r"^config must be an EventsConfig, .*EventBus\.from_config\("
     ):
         bus(config=wrong)
 
 
-def test_a_route_may_be_written_as_in_a_file():
+def test_route_accepts_a_mapping():
     bus = EventBus(routes=[{"pattern": "a", "transports": ["memory"]}, Route("b", ["memory"])])
     assert [way.rule for way in bus.inspector.routes] == ["a", "b", "default_transport"]
     with pytest.raises(InvalidConfig, match="transports"):
@@ -163,13 +161,13 @@ def test_a_route_of_another_kind_is_refused(wrong):
         EventBus(routes=[wrong])
 
 
-def test_memory_is_always_there_and_may_be_the_users_own():
+def test_memory_transport_is_default_and_replaceable():
     own = MemoryTransport(queue_size=3)
     assert list(build_transports(events(), [], [])) == ["memory"]
     assert build_transports(events(), [own], []) == {"memory": own}
 
 
-def test_two_of_one_name_or_one_that_there_is_not_are_refused():
+def test_duplicate_or_missing_transport_is_rejected():
     with pytest.raises(InvalidConfig, match="two transports called memory"):
         build_transports(events(), [MemoryTransport(), MemoryTransport()], [])
     enabled = events(transports={"outbox": {"enabled": True}})
@@ -201,7 +199,7 @@ class Bare:
         ({"stop": None}, "no method stop"),
     ],
 )
-def test_a_transport_without_what_it_promises_is_refused_as_the_bus_is_made(changed, said):
+def test_incomplete_transport_is_rejected(changed, said):
     EventBus(transports=[Bare()])
     incomplete = Bare()
     vars(incomplete).update(changed)

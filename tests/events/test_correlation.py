@@ -20,20 +20,20 @@ def client():
     return AsyncClient(transport=ASGITransport(app), base_url="http://test")
 
 
-async def test_a_request_brings_its_own():
+async def test_request_id_header_becomes_correlation_id():
     async with client() as one:
         assert (await one.get("/", headers={"x-request-id": "r1"})).text == "r1"
     assert correlation_id.get() == ""
 
 
-async def test_a_request_without_one_gets_a_new_one():
+async def test_missing_request_id_is_generated():
     async with client() as one:
         first, second = [(await one.get("/")).text for _ in range(2)]
     assert len(first) == len(second) == 36
     assert first != second
 
 
-async def test_what_is_no_request_is_passed_on():
+async def test_lifespan_scope_passes_through():
     scopes = []
 
     async def app(scope, receive, send):
@@ -43,12 +43,12 @@ async def test_what_is_no_request_is_passed_on():
     assert scopes == ["lifespan"]
 
 
-def test_what_came_from_outside_is_made_to_fit():
+def test_sanitize_id_truncates():
     assert sanitize_id("x" * 200) == "x" * 128
     assert sanitize_id("a\nb\x00") == "ab"
 
 
-async def test_it_may_be_set_to_a_uuid():
+async def test_correlation_id_accepts_a_uuid():
     async with RecordingBus() as bus:
         token = correlation_id.set(UUID(int=7))
         await bus.publish(RawEvent("a"))

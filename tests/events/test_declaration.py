@@ -57,7 +57,7 @@ EVENTS = [Struct("7"), Model(userId="7"), Data("7"), CheckedData("7")]
 
 
 @pytest.mark.parametrize("made", EVENTS, ids=lambda made: type(made).__name__)
-def test_an_event_of_each_kind_of_class_comes_back_as_another_object(made):
+def test_each_event_class_round_trips(made):
     declaration = declaration_of(type(made))
     assert declaration is declaration_of_type(declaration.type)
     assert declaration.cls is type(made)
@@ -72,7 +72,7 @@ def test_an_event_of_each_kind_of_class_comes_back_as_another_object(made):
 
 
 @pytest.mark.parametrize("made", EVENTS, ids=lambda made: type(made).__name__)
-def test_json_that_is_not_the_class_s_is_refused(made):
+def test_mismatched_json_is_rejected(made):
     declaration = declaration_of(type(made))
     for body in (b"{}", b"[]", b"", b"\xff", b'{"user_id": 1, "userId": 1}'):
         with pytest.raises(UnknownPayload, match=declaration.cls.__name__) as caught:
@@ -81,7 +81,7 @@ def test_json_that_is_not_the_class_s_is_refused(made):
 
 
 @pytest.mark.parametrize("made", EVENTS, ids=lambda made: type(made).__name__)
-def test_a_value_that_is_no_json_is_refused(made):
+def test_unserializable_value_is_rejected(made):
     made = type(made)(**{"userId" if isinstance(made, Model) else "user_id": "7"})
     made.at = object()
     with pytest.raises(UnknownPayload, match="cannot be written as JSON"):
@@ -89,7 +89,7 @@ def test_a_value_that_is_no_json_is_refused(made):
 
 
 @pytest.mark.parametrize("made", [Struct(7), Data(7), Struct("7", below=[Struct(7)])])
-def test_a_value_that_no_handler_could_read_is_refused_and_its_field_is_named(made):
+def test_wrongly_typed_field_is_named(made):
     with pytest.raises(UnknownPayload, match=r"could read it: Expected `str`, got `int`.*user_id"):
         declaration_of(type(made)).encode(made)
 
@@ -107,7 +107,7 @@ class EarlyModel(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("cls", [Tangled, Early, EarlyModel])
-def test_a_class_without_json_is_told_as_it_is_used(cls):
+def test_unsupported_class_fails_on_use(cls):
     declaration = Declaration("odd.made", cls, None, ())
     for _ in range(2):
         with pytest.raises(UnknownPayload, match=f"it is not a valid {cls.__name__}"):
@@ -143,7 +143,7 @@ class Child(Data):
 
 
 @pytest.mark.parametrize("cls", [Plain, Child, int, Enum, Struct("7"), lambda: None])
-def test_what_is_no_class_of_events(cls):
+def test_unsupported_event_class_is_rejected(cls):
     with pytest.raises(InvalidEventClass, match="it is no"):
         event("a")(cls)
 
@@ -178,17 +178,17 @@ def test_a_class_that_was_not_declared_has_no_declaration():
         (None, False),
     ],
 )
-def test_a_declared_class_is_known_by_itself_and_in_an_annotation(annotation, is_one):
+def test_declared_class_is_found_in_annotations(annotation, is_one):
     assert (declaration_of(Struct) in named_by(annotation)) is is_one
 
 
 @pytest.mark.parametrize("cls", [Struct, Model, Data, Plain])
-def test_who_publishes_a_class_is_told_to_publish_an_instance(cls):
+def test_publishing_a_class_asks_for_an_instance(cls):
     with pytest.raises(InvalidEventClass, match="publish an instance of the event class"):
         declaration_of(type(cls))
 
 
-def test_the_last_class_of_a_type_counts_for_it():
+def test_last_declared_class_wins():
     @event("view.made")
     class First(msgspec.Struct):
         a: int
@@ -234,7 +234,7 @@ def declared(**options):
         ("100%s", "100%s"),
     ],
 )
-def test_a_field_s_value_is_written_as_text(value, text):
+def test_key_formats_field_values(value, text):
     assert declared(key="a").key_of(Many(value)) == text
     assert declared(key="%d{b}:{a}%").key_of(Many(value)) == f"%db:{text}%"
 
@@ -254,7 +254,7 @@ def test_an_event_may_have_neither_key_nor_channel_or_several_channels():
     assert declared(channel=["all", "{a}:{b}"]).channels_of(Many()) == ["all", "a:b"]
 
 
-def test_a_declaration_shows_what_it_is_of():
+def test_repr_shows_type_and_class():
     assert repr(declared()) == "Declaration('many.made', Many)"
 
 

@@ -80,7 +80,7 @@ async def test_a_failed_frame_is_tried_again_and_holds_back_only_its_key(concurr
     assert not undone
 
 
-async def test_what_fails_for_good_is_given_up_once_and_its_key_goes_on():
+async def test_permanent_failure_is_reported_and_key_continues():
     handler = Handled()
     handler.errors = [OSError(), OSError(), OSError(), Permanent("no"), ValueError()]
     subject, undone = dispatcher(handler)
@@ -91,7 +91,7 @@ async def test_what_fails_for_good_is_given_up_once_and_its_key_goes_on():
     assert handler.data == [2, 3]
 
 
-async def test_a_handler_that_cancels_itself_or_raises_that_ends_no_worker():
+async def test_worker_survives_handler_cancellation():
     seen = []
 
     async def handler(frame, _):
@@ -124,7 +124,7 @@ class Array:
 @pytest.mark.parametrize("value", ["ACME", Array()])
 @pytest.mark.parametrize("before", ["none", Array()], ids=["text", "array"])
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_what_a_handler_sets_is_seen_by_no_other_call(value, before, concurrency):
+async def test_handler_context_is_isolated(value, before, concurrency):
     tenant = ContextVar("tenant")
     tenant.set(before)
     seen = []
@@ -146,7 +146,7 @@ async def test_what_a_handler_sets_is_seen_by_no_other_call(value, before, concu
     assert seen == [True] * 8
 
 
-def test_what_ends_the_process_ends_a_worker_and_the_next_one_goes_on():
+def test_system_exit_replaces_the_worker():
     seen = []
 
     async def handler(frame, _):
@@ -168,7 +168,7 @@ def test_what_ends_the_process_ends_a_worker_and_the_next_one_goes_on():
     assert undone == [("SystemExit", 0, 1)]
 
 
-async def test_at_the_deadline_handlers_are_cancelled_and_all_that_is_left_is_given_up():
+async def test_deadline_cancels_handlers_and_reports_the_rest():
     ends = []
 
     async def handler(frame, _):
@@ -191,7 +191,7 @@ async def test_at_the_deadline_handlers_are_cancelled_and_all_that_is_left_is_gi
     assert subject.size == 0
 
 
-async def test_a_handler_that_ignores_its_cancellation_holds_nothing_up():
+async def test_stubborn_handler_does_not_block_finish():
     release = asyncio.Event()
     ended = asyncio.Event()
 
@@ -216,7 +216,7 @@ async def test_a_handler_that_ignores_its_cancellation_holds_nothing_up():
 
 
 @pytest.mark.parametrize("fails_before", [True, False])
-async def test_an_end_does_not_wait_for_attempts_that_come_too_late(fails_before):
+async def test_finish_skips_retries_beyond_the_deadline(fails_before):
     handler = Handled()
     handler.errors = [OSError()]
     subject, undone = dispatcher(handler, retry=LATER)
@@ -229,7 +229,7 @@ async def test_an_end_does_not_wait_for_attempts_that_come_too_late(fails_before
     assert handler.data == [1]
 
 
-async def test_closed_it_begins_no_call_and_gives_up_what_waits():
+async def test_close_abandons_queued_frames():
     handler = Handled()
     handler.errors = [OSError(), OSError()]
     subject, undone = dispatcher(handler, retry=LATER)
@@ -253,7 +253,7 @@ async def test_closed_it_begins_no_call_and_gives_up_what_waits():
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_what_is_handled_elsewhere_holds_back_its_key_alone(concurrency):
+async def test_externally_held_frame_blocks_only_its_key(concurrency):
     handler = Handled()
     subject, _ = dispatcher(handler, concurrency=concurrency)
     elsewhere = [frame(key="a"), frame(key="b"), frame()]
@@ -268,7 +268,7 @@ async def test_what_is_handled_elsewhere_holds_back_its_key_alone(concurrency):
     assert handler.data == [1, 3, 0, 2]
 
 
-async def test_the_oldest_that_waits_can_be_dropped():
+async def test_drop_oldest_removes_queued_frames():
     handler = Handled()
     handler.errors = [OSError()]
     subject, _ = dispatcher(handler, retry=LATER)
@@ -289,7 +289,7 @@ async def test_the_oldest_that_waits_can_be_dropped():
     assert handler.data == [2]
 
 
-async def test_a_turn_that_has_come_can_be_dropped_too():
+async def test_drop_oldest_removes_a_due_retry():
     handler = Handled()
     handler.errors = [OSError()]
     subject, _ = dispatcher(handler, retry=Retry(base=0.05))
@@ -305,7 +305,7 @@ async def test_a_turn_that_has_come_can_be_dropped_too():
     await finish([subject], 5)
 
 
-async def test_who_waits_for_a_change_may_give_up():
+async def test_waiting_for_change_can_be_cancelled():
     handler = Handled()
     handler.gate.clear()
     subject, _ = dispatcher(handler)
@@ -319,7 +319,7 @@ async def test_who_waits_for_a_change_may_give_up():
     assert subject.size == 0
 
 
-async def test_other_tasks_have_their_turn_while_a_handler_never_waits():
+async def test_busy_dispatcher_yields_to_other_tasks():
     turns = 0
 
     async def others():
@@ -357,7 +357,7 @@ async def test_a_worker_that_others_cancel_is_replaced(concurrency, turns):
     assert sorted(handler.data + [data for _, data, _ in undone]) == list(range(101))
 
 
-async def test_a_worker_that_was_cancelled_without_any_work_leaves_its_place():
+async def test_worker_cancelled_while_idle_is_replaced():
     handler = Handled()
     subject, _ = dispatcher(handler)
     subject.put(frame(0))
@@ -372,7 +372,7 @@ async def test_a_worker_that_was_cancelled_without_any_work_leaves_its_place():
 
 
 @pytest.mark.slow
-def test_a_program_that_fails_without_a_stop_ends():
+def test_program_exits_cleanly_without_stop():
     code = """
 import asyncio
 from tidegate import EventBus
@@ -398,9 +398,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("concurrency", [1, 3])
 @pytest.mark.parametrize("seed", range(5))
-def test_while_a_call_only_waits_others_take_its_place_and_each_key_stays_in_order(
-    seed, concurrency
-):
+def test_waiting_call_frees_its_slot_in_order(seed, concurrency):
     random = Random(seed)
     begun, done = [], []
 
@@ -430,7 +428,7 @@ def test_while_a_call_only_waits_others_take_its_place_and_each_key_stays_in_ord
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="such tasks came with Python 3.12")
-async def test_a_loop_whose_tasks_begin_at_once_changes_nothing():
+async def test_works_with_eager_tasks():
     loop = asyncio.get_running_loop()
     handler = Handled()
     subject, _ = dispatcher(handler)

@@ -23,7 +23,7 @@ def given_up(event=EVENT, error=FAILURE, group="mail"):
     return dead_letter(event, error, attempts=5, group=group, now=datetime(2026, 1, 3, tzinfo=UTC))
 
 
-def test_a_dead_letter_says_what_happened_and_keeps_the_rest():
+def test_dead_letter_adds_failure_headers():
     dead = given_up()
     check_envelope(dead)
     assert dead.type == "tidegate-dlq." + EVENT.type
@@ -38,20 +38,20 @@ def test_a_dead_letter_says_what_happened_and_keeps_the_rest():
     }
 
 
-def test_the_error_is_the_one_that_the_handler_raised():
+def test_dead_letter_names_the_original_error():
     crash = HandlerCrashed("a", "handler", "failed")
     assert given_up(error=crash).headers["tidegate.error"].startswith("HandlerCrashed: ")
     crash.__cause__ = KeyError("a")
     assert given_up(error=crash).headers["tidegate.error"] == "KeyError: 'a'"
 
 
-def test_its_id_is_its_own_and_the_same_whenever_the_group_gives_it_up():
+def test_dead_letter_id_is_stable_per_group():
     ids = {given_up(group=group).id for group in ("mail", "mail", "search", None)}
     assert len(ids) == 3
     assert EVENT.id not in ids
 
 
-def test_a_dead_letter_is_never_given_up_again():
+def test_dead_letter_is_not_dead_lettered_again():
     dead = given_up()
     assert is_dead_letter(dead)
     assert not is_dead_letter(EVENT)

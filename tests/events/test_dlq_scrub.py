@@ -14,7 +14,7 @@ class Speechless(Exception):
     ("error", "text"),
     [(OSError("no"), "OSError: no"), (OSError(), "OSError"), (Speechless(), "Speechless")],
 )
-def test_an_error_has_its_name_and_its_text_if_it_can_say_it(error, text):
+def test_format_error_shows_class_and_message(error, text):
     assert format_error(error) == text
 
 
@@ -46,7 +46,7 @@ def test_secrets_and_addresses_are_hidden(text, shown):
     "text",
     ["at 12:30:45 std::vector", "version 1.2.3", "KeyError: 'user_id'", "the password is wrong"],
 )
-def test_what_is_no_secret_stays(text):
+def test_harmless_text_is_unchanged(text):
     assert scrub(text) == text
 
 
@@ -56,11 +56,11 @@ def test_the_text_is_one_short_line():
     assert scrub("x" + "é" * 1000) == "x" + "é" * ((MAX_ERROR_BYTES - 1) // 2)
 
 
-def test_a_secret_at_the_cut_is_hidden_too():
+def test_secret_at_truncation_point_is_hidden():
     text = "x" * 240 + " password=hunter2"
     assert scrub(text) == "x" * 240 + " password=***"
 
 
 @given(st.text())
-def test_any_text_ends_as_short_utf_8(text):
+def test_output_is_bounded_valid_utf8(text):
     assert len(scrub(text + "\ud800").encode()) <= MAX_ERROR_BYTES

@@ -23,7 +23,7 @@ PLAIN = Envelope("e1", "user.created", NOW, NOW, payload=None)
 
 
 @pytest.mark.parametrize("event_type", ["a", "user.created", "A-Z_0.9", "x" * 115])
-def test_types(event_type):
+def test_valid_event_types(event_type):
     check_type(event_type)
     check_type(DLQ_PREFIX + event_type)
     assert len(DLQ_PREFIX + event_type) <= 128
@@ -32,7 +32,7 @@ def test_types(event_type):
 @pytest.mark.parametrize(
     "event_type", ["", "x" * 116, "user created", "user.created\n", "é", "a/b", "*", None, 1, b"a"]
 )
-def test_what_is_no_type(event_type):
+def test_invalid_event_types(event_type):
     with pytest.raises(InvalidEventType) as caught:
         check_type(event_type)
     assert caught.value.event_type == event_type
@@ -64,7 +64,7 @@ def test_the_names_and_values_of_headers_are_counted_in_bytes():
 
 
 @pytest.mark.parametrize("headers", [{"": "v"}, {"n": 1}, {1: "v"}, {"n": None}, {"n": "\ud800"}])
-def test_headers_are_texts(headers):
+def test_headers_must_be_strings(headers):
     with pytest.raises(ValueError, match="header"):
         check_headers(headers)
 
@@ -72,7 +72,7 @@ def test_headers_are_texts(headers):
 @pytest.mark.parametrize(
     ("field", "limit"), [("source", 128), ("correlation_id", 128), ("key", 255), ("id", 128)]
 )
-def test_a_field_is_as_long_as_it_may_be(field, limit):
+def test_field_length_limits(field, limit):
     check_envelope(replace(PLAIN, **{field: "x" * limit}))
     with pytest.raises(ValueError, match=field):
         check_envelope(replace(PLAIN, **{field: "x" * (limit + 1)}))
@@ -99,7 +99,7 @@ def test_a_key_is_counted_in_bytes():
         ("published_at", datetime(2026, 1, 2)),  # noqa: DTZ001
     ],
 )
-def test_what_an_envelope_cannot_have(field, value):
+def test_invalid_envelope_fields(field, value):
     with pytest.raises(ValueError, match="an event's"):
         check_envelope(replace(PLAIN, **{field: value}))
 
@@ -113,7 +113,7 @@ def test_a_whole_envelope_is_checked():
         check_envelope(replace(PLAIN, headers={"n": "v" * 1025}))
 
 
-def test_the_name_of_a_group():
+def test_group_name_validation():
     check_group("g" * 128)
     for name in ("", "g" * 129, "a\0"):
         with pytest.raises(ValueError, match="group"):
@@ -147,6 +147,6 @@ def test_trace_and_span_are_those_of_the_traceparent():
         "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\n",
     ],
 )
-def test_what_is_no_traceparent_names_no_trace(traceparent):
+def test_invalid_traceparent_gives_no_trace(traceparent):
     envelope = replace(PLAIN, headers={"traceparent": traceparent})
     assert (envelope.trace_id, envelope.span_id) == ("", "")

@@ -131,7 +131,7 @@ BOTH = ("event", ENVELOPE)
         (lambda event: event_only([event]), None),
     ],
 )
-async def test_a_handler_gets_what_it_takes(handler, expected):
+async def test_handler_arguments_follow_its_signature(handler, expected):
     assert await build_caller(handler, DaemonThreads())(ENVELOPE) == expected
 
 
@@ -157,7 +157,7 @@ ALIAS = TypeAliasType("ALIAS", Envelope[UserCreated] | None)
         "'Envelope[Unknown]'",
     ],
 )
-async def test_an_envelope_is_known_however_it_is_written(hint, other):
+async def test_envelope_annotation_forms_are_recognized(hint, other):
     async def handler(event: other, envelope: hint = None):
         return event, envelope
 
@@ -167,7 +167,7 @@ async def test_an_envelope_is_known_however_it_is_written(hint, other):
 @pytest.mark.parametrize(
     "hint", ["list[Envelope]", "Annotated[Unknown, Envelope]", "Unknown & 1", "7", "no hint"]
 )
-async def test_what_only_mentions_an_envelope_is_the_event(hint):
+async def test_other_annotations_receive_the_event(hint):
     async def handler(event: hint):
         return event
 
@@ -185,7 +185,7 @@ async def test_a_plain_function_runs_in_a_thread():
     assert seen[0][2] is not threading.current_thread()
 
 
-def test_what_nobody_can_give_is_refused_at_once():
+def test_unsupported_parameter_is_rejected():
     async def two(event, other):
         pass
 
@@ -223,7 +223,7 @@ class Yields:
 
 
 @pytest.mark.parametrize("handler", [generator, async_generator, Yields(), partial(generator)])
-async def test_a_generator_of_which_nothing_would_run_is_refused(handler):
+async def test_generator_handler_is_rejected(handler):
     def decorated(event):
         return handler(event)
 
@@ -233,7 +233,7 @@ async def test_a_generator_of_which_nothing_would_run_is_refused(handler):
         await build_caller(decorated, DaemonThreads())(ENVELOPE)
 
 
-def test_handlers_have_names_for_people():
+def test_handler_names_are_readable():
     assert name_of(event_only).endswith("test_handlers.event_only")
     assert name_of(partial(event_only)).endswith("test_handlers.event_only")
     assert name_of(Service()).endswith("test_handlers.Service")

@@ -20,7 +20,7 @@ INSPECTOR = Inspector(
 )
 
 
-def test_a_program_can_ask_what_its_events_can():
+def test_inspector_reports_route_capabilities():
     assert INSPECTOR.has_transactional_route("user.created")
     assert INSPECTOR.has_subscribable_transport("user.created")
     assert not INSPECTOR.has_transactional_route("page.viewed")
@@ -29,7 +29,7 @@ def test_a_program_can_ask_what_its_events_can():
     assert INSPECTOR.has_subscribable_transport("order.paid")
 
 
-def test_it_may_be_asked_about_a_class():
+def test_inspector_accepts_event_classes():
     assert INSPECTOR.has_transactional_route(UserCreated)
     assert INSPECTOR.has_subscribable_transport(UserCreated)
     assert INSPECTOR.explain(UserCreated).startswith("user.created: ")
@@ -37,12 +37,12 @@ def test_it_may_be_asked_about_a_class():
         INSPECTOR.explain(dict)
 
 
-def test_it_says_where_the_events_of_a_type_go():
+def test_way_returns_the_route_of_a_type():
     assert INSPECTOR.way(UserCreated) is INSPECTOR.way("user.created")
     assert INSPECTOR.way("page.viewed").publish == ("live",)
 
 
-def test_it_lists_the_rules_in_their_order_and_the_default():
+def test_routes_lists_rules_then_default():
     assert [(way.rule, way.transports) for way in INSPECTOR.routes] == [
         ("user.*", ("outbox", "memory")),
         ("page.*", ("live",)),
@@ -50,7 +50,7 @@ def test_it_lists_the_rules_in_their_order_and_the_default():
     ]
 
 
-def test_what_is_no_type_is_refused():
+def test_invalid_type_is_rejected():
     for ask in (
         INSPECTOR.has_transactional_route,
         INSPECTOR.has_subscribable_transport,
@@ -93,5 +93,5 @@ def test_what_is_no_type_is_refused():
         ),
     ],
 )
-def test_it_explains_why_events_go_where_they_go(event_type, lines):
+def test_explain_describes_the_routing(event_type, lines):
     assert INSPECTOR.explain(event_type).splitlines() == lines

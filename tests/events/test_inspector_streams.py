@@ -24,18 +24,18 @@ class Streams(MemoryTransport):
         return self._answers
 
 
-async def test_without_a_transport_that_keeps_streams_there_are_none():
+async def test_disabled_without_a_stream_transport():
     inspector = EventBus().stream_inspector
     assert not inspector.enabled
     assert await inspector.streams() == []
 
 
-async def test_the_streams_of_a_transport_are_listed_each_with_what_went_wrong():
+async def test_streams_are_listed_with_errors():
     inspector = EventBus(transports=[Streams(INFO, BROKEN)]).stream_inspector
     assert inspector.enabled
     assert await inspector.streams() == [INFO, BROKEN]
 
 
-async def test_a_transport_that_cannot_be_asked_raises():
+async def test_transport_error_propagates():
     with pytest.raises(ConnectionError):
         await StreamInspector([Streams()]).streams()

@@ -68,7 +68,7 @@ class Around(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("cls", [Fine, FineByName, FineData, RawEvent, dict])
-def test_fields_that_come_back_are_fine(cls):
+def test_lossless_fields_are_accepted(cls):
     check_fields(cls)
 
 
@@ -133,14 +133,14 @@ def encode(made):
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("make", [Struct, Model, lambda **fields: RawEvent("a", fields)])
-def test_a_number_that_json_has_no_word_for_is_refused(make, number):
+def test_non_finite_float_is_rejected(make, number):
     for fields in ({"a": number}, {"b": number}, {"c": [None, {"x": ({number}, 1)}]}):
         with pytest.raises(UnknownPayload, match=f"JSON cannot represent {number}"):
             encode(make(**fields))
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf])
-def test_a_class_may_have_words_of_its_own_for_them(number):
+def test_custom_serializer_can_encode_non_finite_floats(number):
     assert json.loads(encode(Written(a=number)))["b"] is None
 
 
@@ -158,7 +158,7 @@ def test_a_class_may_have_words_of_its_own_for_them(number):
         Told(word="hunter2", below=[]),
     ],
 )
-def test_what_json_can_say_is_fine(made):
+def test_json_compatible_values_are_accepted(made):
     json.loads(encode(made))
 
 
@@ -184,23 +184,23 @@ class Boxed(msgspec.Struct):
     a: Box[int]
 
 
-def test_a_class_of_plain_fields_needs_no_look_at_its_events():
+def test_is_plain_detects_simple_classes():
     assert all(map(is_plain, (Plain, UserCreated)))
     assert not any(map(is_plain, (Nested, Boxed, Struct)))
 
 
-def test_a_secret_that_would_be_sent_as_stars_is_refused():
+def test_masked_secret_is_rejected():
     for made in (Secret(word="hunter2"), Secret(word="", below=[Secret(word="hunter2")])):
         with pytest.raises(UnknownPayload, match="a secret would be masked"):
             encode(made)
 
 
-def test_nothing_where_there_must_be_something_is_refused():
+def test_none_in_required_field_is_rejected():
     with pytest.raises(UnknownPayload, match="no handler could read it: Expected `float`"):
         encode(Struct(a=None))
 
 
 @pytest.mark.parametrize("text", [b"{", b"", b'"\xff"', b"1 2", b"[" * 100_000 + b"]" * 100_000])
-def test_json_that_was_given_as_it_is_and_is_none_is_refused(text):
+def test_invalid_raw_json_is_rejected(text):
     with pytest.raises(UnknownPayload):
         encode(RawEvent("a", msgspec.Raw(text)))

@@ -38,7 +38,7 @@ types = st.text("abc.", min_size=1, max_size=7)
 
 
 @given(globs, types)
-def test_a_pattern_matches_what_the_plain_way_says(glob, event_type):
+def test_pattern_agrees_with_reference_matcher(glob, event_type):
     assert Pattern(glob).matches(event_type) is matches(glob, event_type)
 
 
@@ -58,7 +58,7 @@ def test_a_pattern_matches_what_the_plain_way_says(glob, event_type):
         ("user.created", ["user.created"], ["user.created\n", "userxcreated"]),
     ],
 )
-def test_what_patterns_match(glob, yes, no):
+def test_pattern_examples(glob, yes, no):
     found = {one for one in [*yes, *no] if Pattern(glob).matches(one)}
     assert found == set(yes)
 
@@ -90,7 +90,7 @@ def test_a_pattern_that_is_longer_than_any_type_is_refused():
 
 
 @given(st.text("ab*?[]^-\\", max_size=12))
-def test_any_text_is_a_pattern_or_refused(text):
+def test_arbitrary_text_raises_only_invalid_config(text):
     try:
         pattern = Pattern(text)
     except InvalidConfig:
@@ -98,7 +98,7 @@ def test_any_text_is_a_pattern_or_refused(text):
     assert pattern.matches("ab") in (True, False)
 
 
-def test_what_has_none_of_their_signs_is_no_pattern():
+def test_is_pattern_detects_wildcards():
     assert not is_pattern(string.ascii_letters + "._-")
     assert all(is_pattern(f"user{one}") for one in "*?[\\")
 
@@ -106,14 +106,14 @@ def test_what_has_none_of_their_signs_is_no_pattern():
 # -- events that were given up -----------------------------------------------------------
 
 
-def test_only_patterns_that_say_so_match_events_that_were_given_up():
+def test_dead_letters_need_an_explicit_prefix():
     for glob in ("*", "t*", "?idegate-dlq.*", "*.user.created", "tidegate-dlq*"):
         assert not Pattern(glob).matches("tidegate-dlq.user.created"), glob
     assert Pattern("tidegate-dlq.user.*").matches("tidegate-dlq.user.created")
     assert Pattern("*").matches("tidegate-dlq")
 
 
-def test_what_a_pattern_of_them_is_for_their_own_types():
+def test_without_dlq_strips_the_prefix():
     plain = Pattern("tidegate-dlq.user.*").without_dlq()
     assert plain.matches("user.created")
     assert not plain.matches("order.paid")
@@ -125,7 +125,7 @@ def test_what_a_pattern_of_them_is_for_their_own_types():
 
 
 @given(globs, globs, types)
-def test_what_covers_a_pattern_matches_all_that_it_does(one, other, event_type):
+def test_covers_implies_matching(one, other, event_type):
     wide, narrow = Pattern(one), Pattern(other)
     assume(narrow.matches(event_type))
     assert wide.matches(event_type) or not wide.covers(narrow)
@@ -153,7 +153,7 @@ def test_patterns_that_match_the_same_type_overlap(one, other, event_type):
         ("tidegate-dlq.*", "tidegate-dlq.a"),
     ],
 )
-def test_what_covers_what(wide, narrow):
+def test_covering_patterns(wide, narrow):
     assert Pattern(wide).covers(Pattern(narrow))
     assert Pattern(wide).overlaps(Pattern(narrow))
 
@@ -162,7 +162,7 @@ def test_what_covers_what(wide, narrow):
     ("one", "other"),
     [("a*", "b*"), ("a", "aa"), ("?", "??"), ("[ab]", "c"), ("*", "tidegate-dlq.*")],
 )
-def test_what_has_nothing_in_common(one, other):
+def test_disjoint_patterns(one, other):
     for mine, theirs in ((one, other), (other, one)):
         assert not Pattern(mine).covers(Pattern(theirs))
         assert not Pattern(mine).overlaps(Pattern(theirs))
@@ -170,7 +170,7 @@ def test_what_has_nothing_in_common(one, other):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sign", ["?", "a", "[ab]", "[^x]"])
-def test_to_compare_the_longest_patterns_takes_few_steps(sign):
+def test_longest_patterns_compare_quickly(sign):
     longest = [Pattern("*" + "*".join(sign * size)) for size in range(100, 115)]
     for one in longest:
         for other in longest:

@@ -41,7 +41,7 @@ def test_a_key_that_is_too_long_is_refused():
             preparer.envelope(UserCreated(key))
 
 
-def test_what_a_middleware_makes_of_an_event_is_checked_too():
+def test_middleware_output_is_validated():
     many = {str(number): "" for number in range(33)}
     with pytest.raises(PayloadTooLarge):
         Preparer("s", [Change(headers=many)]).envelope(UserCreated("7"))
@@ -75,7 +75,7 @@ def test_a_middleware_that_forgets_to_return_the_envelope_is_named(wrong):
         Preparer("s", [Change(), wrong]).envelope(UserCreated("7"))
 
 
-def test_one_that_drops_an_event_is_in_the_log(caplog):
+def test_dropped_event_is_logged(caplog):
     class Drop(Middleware):
         def prepare(self, envelope):
             return None

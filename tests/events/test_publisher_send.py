@@ -54,7 +54,7 @@ async def test_a_batch_asks_each_transport_once_in_the_order_of_the_routes(route
 
 
 @pytest.mark.parametrize("answer", [None, [], [None, None], 1, (one for one in [None])])
-async def test_a_transport_that_does_not_answer_for_each_event_is_named(answer):
+async def test_wrong_result_count_names_the_transport(answer):
     class Wrong(Transport):
         async def publish(self, frames):
             return answer
@@ -69,17 +69,17 @@ async def test_a_transport_that_does_not_answer_for_each_event_is_named(answer):
             await wrong.send(frame(1), ["one"])
 
 
-async def test_an_answer_that_is_no_exception_is_no_refusal_but_a_mistake():
+async def test_non_exception_result_is_an_error():
     with pytest.raises(EventBusError, match=r"^transport one .* returned True; "):
         await senders(Transport("one", error=True)).send(frame(1), ["one"])
 
 
-async def test_an_error_that_takes_no_results_is_raised_all_the_same():
+async def test_exception_with_slots_is_raised():
     with pytest.raises(Slotted):
         await senders(Transport("one", Slotted())).send(frame(1), ["one"])
 
 
-def test_what_waits_cannot_be_asked_without_an_event_loop():
+def test_async_transport_needs_an_event_loop():
     class Waits(Transport):
         async def publish_tx(self, tx, frames):
             await asyncio.sleep(0)

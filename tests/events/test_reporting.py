@@ -12,7 +12,7 @@ from tidegate.events.reporting import Reporter, log_error
 from tidegate.events.transports import Frame
 
 
-def test_of_two_classes_of_a_type_the_sink_gets_the_publisher_s():
+def test_sink_receives_the_published_class():
     seen = []
     classes = [event("sink.told")(msgspec.defstruct(name, [])) for name in ("First", "Second")]
     for cls in classes:
@@ -22,14 +22,14 @@ def test_of_two_classes_of_a_type_the_sink_gets_the_publisher_s():
     assert seen == classes
 
 
-def test_what_the_sink_changes_is_its_own():
+def test_sink_gets_a_copy_of_headers():
     sent = frame({"user_id": "7"}, headers={"a": "b"})
     Reporter(lambda _, envelope: envelope.headers.clear())(OSError(), sent)
     assert sent.envelope.headers == {"a": "b"}
 
 
 @pytest.mark.parametrize("body", [b"{", b"\xff", b"[" * 100_000 + b"]" * 100_000])
-def test_the_sink_is_told_whatever_the_payload_is(body):
+def test_sink_receives_undecodable_payloads(body):
     seen = []
     for event_type in ("user.created", "nobody.knows"):
         envelope = frame(type=event_type).envelope
@@ -59,7 +59,7 @@ def test_a_sink_may_end_the_process():
     assert caught.value.code == 3
 
 
-def test_by_default_it_is_logged_with_its_cause(caplog):
+def test_default_sink_logs_the_cause(caplog):
     log_error(OSError("away"), frame(1).envelope)
     assert "was not handled: away" in caplog.text
 
@@ -73,6 +73,6 @@ class Sink:
 
 
 @pytest.mark.parametrize("sink", [Sink().tell, Sink(), partial(Sink().tell), AsyncMock()])
-def test_a_sink_that_nobody_would_wait_for_is_refused(sink):
+def test_async_sink_is_rejected(sink):
     with pytest.raises(TypeError, match="error_sink"):
         EventBus(error_sink=sink)

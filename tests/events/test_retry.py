@@ -29,7 +29,7 @@ def test_delays_double_until_the_cap():
     assert delays == [1, 2, 4, 8, 16, 20, 20, None]
 
 
-def test_the_jitter_makes_a_delay_longer_or_shorter_but_not_longer_than_the_cap():
+def test_jitter_stays_within_the_cap():
     retry = Retry(base=10.0, cap=21.0, jitter=0.2)
     assert [retry.delay(OSError(), 1, random) for random in (0, 0.5, 1)] == [8, 10, 12]
     assert [retry.delay(OSError(), 2, random) for random in (0, 0.5, 1)] == [16, 20, 21]
@@ -40,12 +40,12 @@ def test_the_first_call_counts_as_an_attempt():
     assert Retry(attempts=2).delay(OSError(), 1, 0.5) == 1
 
 
-def test_without_a_number_of_attempts_there_is_no_end():
+def test_unlimited_attempts():
     assert Retry(attempts=None).delay(OSError(), 10**9, 0.5) == 3600
     assert Retry(attempts=None).longest() == math.inf
 
 
-def test_only_what_is_worth_it_is_tried_again():
+def test_only_listed_errors_are_retried():
     retry = Retry(on=(OSError, KeyError))
     assert retry.delay(ConnectionError(), 1, 0.5) == 1
     assert retry.delay(ValueError(), 1, 0.5) is None
@@ -53,7 +53,7 @@ def test_only_what_is_worth_it_is_tried_again():
     assert Retry().delay(KeyboardInterrupt(), 1, 0.5) is None
 
 
-def test_what_counts_is_the_error_that_the_handler_raised():
+def test_retry_matches_the_original_error():
     retry = Retry(on=(OSError,))
     assert retry.delay(crashed(OSError()), 1, 0.5) == 1
     assert retry.delay(crashed(ValueError()), 1, 0.5) is None
@@ -62,7 +62,7 @@ def test_what_counts_is_the_error_that_the_handler_raised():
 
 @pytest.mark.parametrize("on", [Exception, HandlerCrashed, (KeyError, HandlerCrashed)])
 @pytest.mark.parametrize("raised", [ValueError, CancelledError, SystemExit, None])
-def test_the_crash_around_it_counts_too(on, raised):
+def test_retry_matches_handler_crashed(on, raised):
     crash = crashed(raised and raised())
     assert Retry(on=on).delay(crash, 1, 0.5) == 1
     assert Retry(on=KeyError).delay(crash, 1, 0.5) is None
@@ -81,12 +81,12 @@ def test_a_delay_is_never_negative_and_never_over_the_cap(retry, attempt, random
 
 
 @given(retries)
-def test_all_delays_together_are_never_longer_than_it_says(retry):
+def test_longest_is_the_sum_of_delays(retry):
     delays = [retry.delay(OSError(), attempt, 1.0) for attempt in range(1, retry.attempts)]
     assert sum(delays) == pytest.approx(retry.longest())
 
 
-def test_the_longest_time_is_known_at_once():
+def test_longest_handles_huge_attempt_counts():
     assert Retry(attempts=10**12, base=1e-300).longest() < 1
     assert Retry(attempts=10**12, base=0).longest() == 0
     assert Retry(attempts=10**9, cap=1, jitter=0).longest() == 10**9 - 1
@@ -104,6 +104,6 @@ def test_the_longest_time_is_known_at_once():
         {"on": (int,)},
     ],
 )
-def test_what_makes_no_sense_is_refused(options):
+def test_invalid_options_are_rejected(options):
     with pytest.raises(ValueError, match=next(iter(options))):
         Retry(**options)

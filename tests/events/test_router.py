@@ -21,7 +21,7 @@ def router(*rules, default="memory", sink="memory"):
 # -- the rules ---------------------------------------------------------------------------
 
 
-def test_the_first_rule_that_matches_counts_and_else_the_default():
+def test_first_matching_rule_wins():
     made = router(("user.created", ["redis_stream"]), ("user.*", ["live", "memory"]))
     assert made.for_publish("user.created") == ("redis_stream",)
     assert made.for_publish("user.deleted") == ("live", "memory")
@@ -30,12 +30,12 @@ def test_the_first_rule_that_matches_counts_and_else_the_default():
     assert made.way("order.paid").rule == "default_transport"
 
 
-def test_an_event_that_was_given_up_goes_the_way_of_its_own_type():
+def test_dead_letter_follows_its_original_route():
     made = router(("user.*", ["redis_stream"]))
     assert made.way("tidegate-dlq.user.created") is made.way("user.created")
 
 
-def test_types_that_are_made_up_without_end_are_not_all_remembered():
+def test_route_cache_is_bounded():
     made = router(("user.*", ["live"]))
     for number in range(10_000):
         assert made.for_publish(f"user.{number}") == ("live",)
@@ -45,7 +45,7 @@ def test_types_that_are_made_up_without_end_are_not_all_remembered():
 # -- an outbox sends once, and everywhere ------------------------------------------------
 
 
-def test_behind_an_outbox_everything_else_is_relayed_to():
+def test_outbox_relays_to_the_other_transports():
     made = router(("*", ["memory", "outbox", "live"]))
     way = made.way("user.created")
     assert made.for_publish("user.created") == ("outbox",)
@@ -84,14 +84,14 @@ def test_a_sink_that_delivers_nothing_is_refused(sink):
         ([], {"default": "outbox", "sink": "kafka"}, "the sink of outbox"),
     ],
 )
-def test_what_names_a_transport_that_there_is_not_is_told(rules, rest, where):
+def test_unknown_transport_is_reported(rules, rest, where):
     with pytest.raises(TransportNotFound, match="there is no transport 'kafka'") as caught:
         router(*rules, **rest)
     assert caught.value.where == where
     assert caught.value.known == ("database", "live", "memory", "outbox", "redis_stream")
 
 
-def test_two_that_relay_are_refused():
+def test_multiple_relays_are_rejected():
     relays = {"outbox": "memory", "database": "memory"}
     with pytest.raises(InvalidConfig, match="more than one relay: outbox, database"):
         Router([Route("*", ["outbox", "database"])], "memory", TRANSPORTS, relays)
@@ -106,14 +106,14 @@ def test_of_several_transports_the_most_durable_delivers():
     assert made.for_subscribe("b") == ("memory",)
 
 
-def test_what_is_only_published_cannot_be_subscribed_to():
+def test_publish_only_route_cannot_be_subscribed():
     made = router(("user.*", ["live"]))
     for wanted in ("user.created", "user.*", "user.c*", "tidegate-dlq.user.created"):
         with pytest.raises(NoRouteMatched, match=r"\(live\) are publish-only"):
             made.for_subscribe(wanted)
 
 
-def test_a_pattern_is_attached_to_all_transports_that_deliver_some_of_it():
+def test_pattern_subscribes_to_every_matching_transport():
     made = router(
         ("user.created", ["redis_stream"]), ("user.*", ["live"]), ("order.*", ["database"])
     )
@@ -153,7 +153,7 @@ def test_a_rule_that_is_never_used_is_warned_about():
     assert "follows the route of its original type" in warning
 
 
-def test_a_sink_that_forgets_is_warned_about_where_it_is_used():
+def test_non_durable_sink_warns_when_used():
     assert router(("*", ["outbox", "memory"])).warnings == []
     assert router(("*", ["outbox"]), sink="redis_stream").warnings == []
     for made in (router(("a", ["outbox"]), ("b", ["outbox"])), router(default="outbox")):

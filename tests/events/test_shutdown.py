@@ -23,7 +23,7 @@ class One:
             raise self.error
 
 
-async def test_all_are_ended_whatever_the_others_do():
+async def test_stop_all_continues_after_failures():
     error = ConnectionError()
     some = [One("a"), One("b", error), One("c", "hang"), One("d")]
     late, other = sorted(await stop_all(some, -1), key=lambda one: type(one) is not ShutdownTimeout)
@@ -36,12 +36,12 @@ async def test_all_are_ended_whatever_the_others_do():
 @pytest.mark.parametrize(
     "error", [asyncio.CancelledError(), SystemError(), ExceptionGroup("", [OSError()])]
 )
-async def test_whatever_one_raises_is_a_problem_of_its_own(error):
+async def test_any_stop_exception_is_collected(error):
     (problem,) = await stop_all([One("a", error), One("b")], 1)
     assert problem is error or "the stop of a raised CancelledError" in str(problem)
 
 
-async def test_those_that_relay_end_before_the_others():
+async def test_relays_stop_first():
     class Transport(One):
         def __init__(self, name, **promises):
             super().__init__(name)
@@ -59,7 +59,7 @@ async def test_those_that_relay_end_before_the_others():
     assert ends == ["relay", "a"]
 
 
-def test_what_went_wrong_is_raised_as_one():
+def test_errors_are_combined():
     late = [ShutdownTimeout(1, ["a", "b"]), ShutdownTimeout(1, ["b", "c"])]
     assert combine_errors([], 5) is None
     joined = combine_errors(late, 5)

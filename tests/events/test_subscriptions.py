@@ -29,7 +29,7 @@ def subscription(
     )
 
 
-async def test_one_that_ended_on_its_way_to_its_transport_is_detached_there():
+async def test_unsubscribe_before_attach_detaches():
     forgotten, attached = [], Attached()
     subject = subscription(forget=forgotten.append)
     await subject.unsubscribe()
@@ -45,7 +45,7 @@ def read(event_type, body):
     return decode_event(Frame(frame(type=event_type).envelope, body))
 
 
-def test_a_dead_letter_is_of_the_class_too_if_that_is_not_why_it_died():
+def test_dead_letter_decodes_to_class_if_possible():
     assert read("tidegate-dlq.user.created", b'{"user_id":"7"}') == UserCreated("7")
     assert read("tidegate-dlq.user.created", b"1") == 1
 
@@ -94,9 +94,7 @@ class Unhinted:
     ],
 )
 @pytest.mark.parametrize("prefix", ["", "tidegate-dlq."])
-def test_of_two_classes_of_a_type_the_handler_s_comes_first_and_then_the_publisher_s(
-    name, published, cls, prefix
-):
+def test_handler_class_overrides_publisher_class(name, published, cls, prefix):
     handler = getattr(Unhinted(), name)
     subject = subscription("order.*", handler=handler)
     sent = frame(published, type=f"{prefix}order.paid.twice")
@@ -121,7 +119,7 @@ async def handler(event):
     pass
 
 
-def test_a_decorator_without_what_is_subscribed_to_says_so():
+def test_decorator_without_event_type_is_rejected():
     for wrong in (handler, None, UserCreated("7"), Attached):
         with pytest.raises(InvalidEventClass):
             EventBus().on(wrong)

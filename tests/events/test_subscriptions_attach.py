@@ -48,7 +48,7 @@ def subscribed(subject, handler, **options):
     return subscription
 
 
-async def test_what_is_delivered_before_the_bus_runs_waits_for_that():
+async def test_delivery_waits_for_bus_start():
     transport, seen = Transport(), []
 
     async def handler(evt):
@@ -66,7 +66,7 @@ async def test_what_is_delivered_before_the_bus_runs_waits_for_that():
     assert (spec.pattern, spec.group, spec.concurrency) == ("user.created", "g", 2)
 
 
-async def test_if_one_fails_the_others_are_detached():
+async def test_failed_attach_detaches_the_others():
     transport = Transport()
     subject = attachments(transport)
 

@@ -36,7 +36,7 @@ async def test_middlewares_and_handler_see_the_same_delivery_and_its_correlation
     assert envelope.headers is not came.envelope.headers
 
 
-async def test_without_a_number_it_is_the_first_attempt():
+async def test_attempt_defaults_to_one():
     class Notes(Middleware):
         async def around_handle(self, delivery, handle):
             seen.append(delivery.attempt)

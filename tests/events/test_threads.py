@@ -25,14 +25,14 @@ async def test_a_function_runs_in_another_thread_with_the_callers_context():
     assert found[1].daemon
 
 
-async def test_what_it_raises_comes_back():
+async def test_exception_propagates():
     with pytest.raises(SystemExit):
         await DaemonThreads().run(sys.exit)
     with pytest.raises(RuntimeError, match="StopIteration"):
         await DaemonThreads().run(lambda: next(iter(())))
 
 
-async def test_a_thread_is_used_again_and_ends_when_it_is_not(monkeypatch):
+async def test_thread_is_reused_then_expires(monkeypatch):
     monkeypatch.setattr(threads, "_IDLE_SECONDS", 0.05)
     subject = DaemonThreads()
     first = await subject.run(threading.current_thread)
@@ -64,7 +64,7 @@ async def test_a_cancelled_call_runs_on_and_a_coroutine_it_returns_is_closed(ret
     await eventually(lambda: inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED)
 
 
-async def test_so_is_one_that_comes_at_the_moment_of_the_cancellation(monkeypatch):
+async def test_coroutine_racing_cancellation_is_closed(monkeypatch):
     def soon(callback, *arguments):
         schedule(lambda: (callback(*arguments), task.cancel()))
 
@@ -77,7 +77,7 @@ async def test_so_is_one_that_comes_at_the_moment_of_the_cancellation(monkeypatc
     assert inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED
 
 
-async def test_so_is_one_that_comes_after_the_end_of_the_event_loop():
+async def test_coroutine_after_loop_end_is_closed():
     async def main():
         task = asyncio.create_task(DaemonThreads().run(call))
         await asyncio.sleep(0)
@@ -96,7 +96,7 @@ async def test_so_is_one_that_comes_after_the_end_of_the_event_loop():
 # -- from a thread into the event loop ---------------------------------------------------
 
 
-async def test_a_thread_gets_what_a_call_in_the_event_loop_returns_or_raises():
+async def test_call_in_loop_returns_or_raises():
     loop = asyncio.get_running_loop()
 
     async def call():
@@ -110,7 +110,7 @@ async def test_a_thread_gets_what_a_call_in_the_event_loop_returns_or_raises():
     assert await ask() == "mine"
 
 
-async def test_a_call_that_has_begun_is_cancelled_when_its_time_is_over():
+async def test_call_in_loop_cancels_on_timeout():
     ended = asyncio.Event()
 
     async def call():

@@ -72,7 +72,7 @@ async def test_unrelated_members_of_a_transport_are_left_alone(base, member):
 
 
 @pytest.mark.parametrize("bind", [annotated, named])
-def test_a_transport_that_asks_for_the_context_gets_it(bind):
+def test_bind_receives_the_context(bind):
     transport = type("Custom", (Exchange,), {"bind": bind})()
     EventBus(transports=[transport])
     assert transport.context.transports["exchange"] is transport

@@ -160,7 +160,7 @@ async def test_other_keys_pass_the_backlog_of_a_key_that_waits_for_a_retry(backe
         assert await until(lambda: seen) == [-1]
 
 
-async def test_a_deleted_group_resumes_where_it_was(backend):
+async def test_deleted_group_resumes_at_its_position(backend):
     bus = make_bus(backend)
     seen = record(bus)
     async with bus:

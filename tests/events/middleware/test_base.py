@@ -32,7 +32,7 @@ class Noted(Middleware):
         await handle(delivery)
 
 
-def test_a_lower_order_is_further_out_and_equal_ones_stay_as_given():
+def test_middlewares_sort_stably_by_order():
     given = [Noted(name, [], order) for name, order in (("c", 5), ("a", -1), ("d", 5), ("b", 0))]
     assert [one.name for one in in_order(given)] == ["a", "b", "c", "d"]
 
@@ -61,7 +61,7 @@ async def test_the_outermost_sees_a_delivery_first():
     assert notes == ["a", "b", "h"]
 
 
-async def test_one_that_overrides_nothing_is_left_out_and_would_change_nothing():
+async def test_default_hooks_are_skipped_and_transparent():
     async def send(frames):
         return frames
 
@@ -79,7 +79,7 @@ async def test_one_that_overrides_nothing_is_left_out_and_would_change_nothing()
     assert seen == [DELIVERY]
 
 
-async def test_it_need_not_be_a_subclass():
+async def test_duck_typed_middleware_works():
     class Alone:
         order = 1
 
@@ -94,7 +94,7 @@ async def test_it_need_not_be_a_subclass():
         await handle_through([Alone()], handle)(DELIVERY)
 
 
-def test_what_has_no_hook_is_no_middleware():
+def test_object_without_hooks_is_rejected():
     with pytest.raises(TypeError, match="is not a middleware: it has none of prepare, around_send"):
         check_hooks(print)
 
@@ -127,7 +127,7 @@ async def waits_and_yields(self, *_):
         ("around_handle", waits_and_yields),
     ],
 )
-def test_a_hook_that_cannot_be_called_as_such_is_refused(hook, function):
+def test_wrong_kind_of_hook_is_rejected(hook, function):
     with pytest.raises(TypeError, match=rf"^Wrong\.{hook} "):
         check_hooks(a_middleware(hook, function))
 
@@ -142,7 +142,7 @@ def test_a_hook_that_cannot_be_called_as_such_is_refused(hook, function):
         (lambda self, transport, frames, send: only(frames, send), "1"),
     ],
 )
-async def test_one_that_does_not_answer_for_each_frame_is_named(function, returned):
+async def test_wrong_send_result_names_the_middleware(function, returned):
     async def publish(frames):
         return [None] * len(frames)
 
@@ -156,7 +156,7 @@ async def only(frames, send):
     return len(await send())
 
 
-async def test_one_that_forgets_to_return_the_answers_has_given_them_all_the_same():
+async def test_send_results_survive_a_missing_return():
     async def publish(frames):
         return answers
 
@@ -168,7 +168,7 @@ async def test_one_that_forgets_to_return_the_answers_has_given_them_all_the_sam
     assert await send_through(chain, "memory", publish)([frame(1), frame(2)]) is answers
 
 
-async def test_an_order_may_be_left_out_and_a_hook_be_that_of_one_object():
+async def test_order_is_optional_and_instance_hooks_work():
     class Alone:
         pass
 
@@ -189,7 +189,7 @@ async def test_an_order_may_be_left_out_and_a_hook_be_that_of_one_object():
         check_hooks(plain)
 
 
-async def test_one_around_a_handler_may_be_a_plain_function_if_it_returns_what_waits():
+async def test_plain_around_handle_must_return_awaitable():
     async def handle(delivery):
         seen.append(delivery)
 

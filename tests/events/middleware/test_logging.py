@@ -16,7 +16,7 @@ def lines(caplog):
     return lambda: [(one.levelname, one.getMessage()) for one in caplog.records]
 
 
-async def test_each_publish_is_a_line(lines):
+async def test_each_publish_is_logged(lines):
     async def send(frames):
         return [None, QueueFull("memory", 1)]
 
@@ -29,7 +29,7 @@ async def test_each_publish_is_a_line(lines):
     ]
 
 
-async def test_a_transport_that_could_not_be_asked_is_a_line(lines):
+async def test_transport_failure_is_logged(lines):
     async def send(frames):
         raise ConnectionError("away")
 
@@ -38,7 +38,7 @@ async def test_a_transport_that_could_not_be_asked_is_a_line(lines):
     assert lines() == [("WARNING", "memory did not accept 1 events: ConnectionError('away')")]
 
 
-async def test_each_call_of_a_handler_is_a_line(lines):
+async def test_each_handler_call_is_logged(lines):
     async def well(_):
         pass
 

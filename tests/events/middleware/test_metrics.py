@@ -23,7 +23,7 @@ class Recorded(list):
         self.append((event_type, handler, outcome))
 
 
-async def test_w10_a_refused_publish_counts_as_an_error_of_its_transport():
+async def test_refused_publish_counts_as_transport_error():
     recorded = Recorded()
 
     async def refuse(frames):
@@ -42,7 +42,7 @@ async def test_w10_a_refused_publish_counts_as_an_error_of_its_transport():
     ]
 
 
-async def test_each_call_of_a_handler_counts():
+async def test_handler_calls_are_counted():
     recorded = Recorded()
 
     async def well(_):

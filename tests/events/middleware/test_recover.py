@@ -17,7 +17,7 @@ from tidegate.events.middleware import Recover
         (asyncio.CancelledError(), "CancelledError"),
     ],
 )
-async def test_it_becomes_a_crash_with_its_cause(raised, problem):
+async def test_exception_becomes_handler_crashed(raised, problem):
     async def handle(_):
         raise raised
 
@@ -27,7 +27,7 @@ async def test_it_becomes_a_crash_with_its_cause(raised, problem):
     assert str(caught.value) == f"handler h failed on user.created: {problem}"
 
 
-async def test_a_crash_stays_what_it_is():
+async def test_handler_crashed_is_not_rewrapped():
     crash = HandlerCrashed("a", "b", "c")
 
     async def handle(_):

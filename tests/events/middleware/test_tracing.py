@@ -57,7 +57,7 @@ async def chain(bus, publish):
 
 
 @pytest.mark.usefixtures("library")
-async def test_what_a_handler_publishes_stays_in_the_trace_with_a_span_of_its_own():
+async def test_handler_publish_continues_the_trace():
     bus = EventBus(middlewares=[Tracing()])
     first, second = await chain(bus, lambda bus: bus.publish(UserCreated("1")))
     assert len(first.trace_id) == 32
@@ -99,7 +99,7 @@ async def test_a_trace_that_the_publisher_gives_is_kept():
 
 
 @pytest.mark.usefixtures("library")
-async def test_a_strict_one_takes_the_trace_away_and_keeps_it_aside():
+async def test_strict_mode_moves_incoming_trace_aside():
     bus = EventBus.from_config({"events": {"middleware": {"tracing_strict": True}}})
     seen = []
 
@@ -115,7 +115,7 @@ async def test_a_strict_one_takes_the_trace_away_and_keeps_it_aside():
     assert FORGED.trace_id not in (untrusted.trace_id, current.trace_id)
 
 
-async def test_without_an_sdk_what_a_handler_sends_by_other_means_is_in_the_trace_too():
+async def test_handler_context_propagates_without_sdk():
     bus, seen = EventBus(middlewares=[Tracing()]), []
 
     @bus.on(UserCreated)
@@ -129,7 +129,7 @@ async def test_without_an_sdk_what_a_handler_sends_by_other_means_is_in_the_trac
     assert seen == [FORGED.headers()]
 
 
-async def test_an_sdk_that_comes_after_the_bus_gets_its_spans(monkeypatch, sdk):
+async def test_late_sdk_receives_spans(monkeypatch, sdk):
     bus = EventBus(middlewares=[Tracing()])
     # As trace.set_tracer_provider does it, which can be done once in a process.
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", sdk)
@@ -170,7 +170,7 @@ async def test_with_an_sdk_a_handlers_span_is_linked_to_the_publishers(spans):
         f"00-{'A' * 32}-{'b' * 16}-01",
     ],
 )
-def test_what_is_no_traceparent_is_none(header):
+def test_invalid_traceparent_is_ignored(header):
     assert TraceContext.of({"traceparent": header}) is None
 
 
@@ -191,7 +191,7 @@ def test_a_later_version_of_the_header_is_understood():
     ],
 )
 @pytest.mark.usefixtures("library")
-async def test_no_state_that_a_client_sent_keeps_an_event_from_being_published(state, kept):
+async def test_oversized_tracestate_is_truncated(state, kept):
     seen = []
     bus = EventBus(middlewares=[Tracing()])
 
@@ -211,7 +211,7 @@ async def test_no_state_that_a_client_sent_keeps_an_event_from_being_published(s
 
 
 @pytest.mark.usefixtures("spans")
-async def test_nor_does_one_that_opentelemetry_read():
+async def test_oversized_opentelemetry_tracestate_does_not_fail_publish():
     sent = {**FORGED.headers(), "tracestate": LONG_STATE}
     token = context.attach(propagate.extract(sent))
     try:

@@ -84,7 +84,7 @@ async def test_handlers_have_their_turn_long_before_the_queue_is_full():
     await transport.stop(5)
 
 
-async def test_who_waits_for_room_waits_in_line():
+async def test_blocked_publishers_keep_their_order():
     transport = MemoryTransport(queue_size=1, full_policy="block")
     handled, waiting = [], []
 
@@ -104,7 +104,7 @@ async def test_who_waits_for_room_waits_in_line():
     assert handled == list(range(300))
 
 
-async def test_events_for_several_come_to_each_in_the_order_of_their_publishes():
+async def test_each_subscriber_receives_publish_order():
     transport = MemoryTransport(queue_size=1, full_policy="block")
     handlers = [
         (await subscribed(transport, pattern))[0] for pattern in ("user.[ab]", "user.[bc]", "*")
@@ -119,7 +119,7 @@ async def test_events_for_several_come_to_each_in_the_order_of_their_publishes()
     assert handlers[2].data == everything
 
 
-async def test_who_leaves_the_line_holds_up_nobody():
+async def test_cancelled_publisher_blocks_no_others():
     transport = MemoryTransport(queue_size=1, full_policy="block")
     handler, _, _ = await subscribed(transport)
     ended, _, subscription = await subscribed(transport)
@@ -166,7 +166,7 @@ def test_all_events_of_a_call_wait_for_room_until_one_deadline():
     run_simulated(main())
 
 
-async def test_who_waits_for_room_is_told_of_the_stop():
+async def test_stop_fails_blocked_publishers():
     transport = MemoryTransport(queue_size=1, full_policy="block")
     handler, _, _ = await subscribed(transport)
     handler.gate.clear()
@@ -179,7 +179,7 @@ async def test_who_waits_for_room_is_told_of_the_stop():
     assert isinstance(refused, BusStopped)
 
 
-async def test_drop_oldest_makes_room_and_says_what_it_dropped():
+async def test_drop_oldest_reports_dropped_events():
     transport = MemoryTransport(queue_size=2, full_policy="drop_oldest")
     handler, undone, _ = await subscribed(transport)
     handler.gate.clear()
@@ -212,7 +212,7 @@ async def test_drop_oldest_drops_in_the_order_of_the_publishes(concurrency):
     await transport.stop(5)
 
 
-async def test_what_failed_goes_to_those_who_want_such():
+async def test_failed_event_reaches_dead_letter_subscribers():
     transport = MemoryTransport()
     handler, undone, _ = await subscribed(transport, "user.created", group="mail")
     everything, _, _ = await subscribed(transport, "*")
@@ -250,7 +250,7 @@ async def test_a_dead_letter_that_finds_no_room_is_reported():
     assert reader.data == [1, 2]
 
 
-async def test_who_unsubscribed_gets_nothing_more_and_what_waited_is_reported():
+async def test_unsubscribe_reports_queued_events():
     transport = MemoryTransport()
     handler, undone, subscription = await subscribed(transport)
     handler.gate.clear()
@@ -280,7 +280,7 @@ async def test_a_stop_refuses_new_events_and_delivers_the_accepted_ones():
     assert handler.data == list(range(50))
 
 
-async def test_types_without_end_take_no_memory_without_end():
+async def test_match_cache_is_bounded():
     transport = MemoryTransport()
     handler, _, _ = await subscribed(transport, "user.*")
     for number in range(5000):
@@ -293,6 +293,6 @@ async def test_types_without_end_take_no_memory_without_end():
 @pytest.mark.parametrize(
     "options", [{"queue_size": 0}, {"full_policy": "drop"}, {"publish_timeout": 0}]
 )
-def test_arguments_that_make_no_sense_are_refused(options):
+def test_invalid_arguments_are_rejected(options):
     with pytest.raises(ValueError, match=next(iter(options))):
         MemoryTransport(**options)
