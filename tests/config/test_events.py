@@ -66,11 +66,11 @@ def test_rules_keep_their_order(tmp_path):
         [{"pattern": "*", "transports": ["me mory"]}],
     ],
 )
-def test_what_are_no_rules(routing):
+def test_invalid_routing_is_rejected(routing):
     assert refusal(routing=routing).startswith("events.routing must be a list of tables, each with")
 
 
-def test_what_is_refused():
+def test_invalid_events_settings_are_rejected():
     assert refusal(colour=1).startswith("events: there is no key colour; the keys are source, ")
     assert refusal(inbx={}).endswith("did you mean inbox?")
     assert refusal(inbox=1) == "events.inbox must be a table"
@@ -93,7 +93,7 @@ def test_what_is_refused():
         ("EVENTS__INBOX", "there is no key inbox"),
     ],
 )
-def test_what_is_refused_in_the_environment(variable, problem):
+def test_invalid_events_variables_are_rejected(variable, problem):
     with pytest.raises(ConfigError, match=problem):
         load_config(environ={f"TIDEGATE__{variable}": "1"})
 

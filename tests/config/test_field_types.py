@@ -34,7 +34,7 @@ anything = st.recursive(
 
 
 @given(anything)
-def test_checks_never_raise_and_what_they_return_passes_again(value):
+def test_checks_are_idempotent_and_never_raise(value):
     for kind in KINDS:
         checked = kind.check(value)
         if checked is not None:
@@ -42,7 +42,7 @@ def test_checks_never_raise_and_what_they_return_passes_again(value):
 
 
 @given(st.text())
-def test_texts_never_raise(text):
+def test_text_parsing_never_raises(text):
     for kind in KINDS:
         kind.check(kind.from_text(text))
 
@@ -110,23 +110,23 @@ def test_durations(given, seconds):
         {"s": 15},
     ],
 )
-def test_what_is_no_duration(given):
+def test_invalid_durations(given):
     assert duration().check(given) is None
 
 
-def test_zero_where_it_is_allowed():
+def test_zero_duration_is_optional():
     assert duration(zero=True).check(0) == 0
     assert duration(zero=True).check("0s") == 0
     assert duration(zero=True).check(-0.001) is None
 
 
 @pytest.mark.parametrize(("given", "number"), [(1, 1), (10, 10), (0, None), (11, None)])
-def test_bounds_of_whole_numbers_belong_to_them(given, number):
+def test_integer_bounds_are_inclusive(given, number):
     assert integer(1, 10).check(given) == number
 
 
 @pytest.mark.parametrize("given", [True, False, 1.0, "1", None, [1], 2**53])
-def test_what_is_no_whole_number(given):
+def test_invalid_integers(given):
     assert integer(0).check(given) is None
 
 
@@ -142,7 +142,7 @@ def test_what_is_no_whole_number(given):
         ("\u0661", None),
     ],
 )
-def test_whole_numbers_as_text(text, number):
+def test_integer_from_text(text, number):
     assert integer(0).from_text(text) == number
 
 
@@ -160,17 +160,17 @@ def test_whole_numbers_as_text(text, number):
         ("2", None),
     ],
 )
-def test_truths_as_text(text, truth):
+def test_boolean_from_text(text, truth):
     assert boolean().check(boolean().from_text(text)) is truth
 
 
-def test_a_truth_is_no_number_and_a_number_no_truth():
+def test_booleans_and_numbers_are_distinct():
     assert boolean().check(1) is None
     assert boolean().check(False) is False
     assert choice("1").check(1) is None
 
 
-def test_a_choice_is_one_of_its_words():
+def test_choice_accepts_only_listed_values():
     kind = choice("all", "latest")
     assert kind.check("all") == "all"
     assert kind.check("All") is None
@@ -203,12 +203,12 @@ def test_a_list_keeps_its_order_and_each_part_is_checked():
         ("a,", None),
     ],
 )
-def test_a_list_as_text_has_commas(text, parts):
+def test_list_from_comma_separated_text(text, parts):
     kind = strings("letters", "[a-z]+")
     assert kind.check(kind.from_text(text)) == parts
 
 
-def test_networks_are_written_in_one_form():
+def test_networks_are_normalized():
     kind = networks()
     assert kind.check(["10.0.0.1/8", "::1"]) == ("10.0.0.0/8", "::1/128")
     assert kind.check(kind.from_text("10.0.0.0/8, 192.0.2.1")) == ("10.0.0.0/8", "192.0.2.1/32")
@@ -216,5 +216,5 @@ def test_networks_are_written_in_one_form():
 
 
 @pytest.mark.parametrize("given", [["10.0.0.0/99"], ["localhost"], [1], [""], "10.0.0.0/8", None])
-def test_what_is_no_network_is_refused(given):
+def test_invalid_networks(given):
     assert networks().check(given) is None

@@ -25,7 +25,7 @@ def refusal(folder, text, **more):
     return str(caught.value)
 
 
-def test_without_anything_there_are_the_defaults():
+def test_no_sources_give_defaults():
     assert load_config(environ={}) == Config()
     assert load_config(environ={}).namespaces == ()
 
@@ -39,12 +39,12 @@ def test_no_signature_shows_the_environment():
         assert "environ(" not in str(inspect.signature(function))
 
 
-def test_a_file_that_is_named_must_be_there(tmp_path):
+def test_missing_file_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match=r"none\.toml: there is no such file"):
         load_config(str(tmp_path / "none.toml"), environ={})
 
 
-def test_the_process_s_environment_is_read_by_default(monkeypatch):
+def test_process_environment_is_read_by_default(monkeypatch):
     monkeypatch.setenv("TIDEGATE__SERVER__PORT", "4711")
     assert load_config().server.port == 4711
 
@@ -52,7 +52,7 @@ def test_the_process_s_environment_is_read_by_default(monkeypatch):
 # -- what goes before what ---------------------------------------------------------------
 
 
-def test_flags_go_before_the_environment_that_before_the_file_that_before_defaults(tmp_path):
+def test_source_precedence(tmp_path):
     config = load(
         tmp_path,
         """
@@ -82,7 +82,7 @@ def test_flags_go_before_the_environment_that_before_the_file_that_before_defaul
     )
 
 
-def test_a_wrong_value_is_refused_also_where_another_goes_before_it(tmp_path):
+def test_overridden_invalid_value_is_still_rejected(tmp_path):
     told = refusal(tmp_path, "[server]\nport = -1", overrides={"server": {"port": 1}})
     assert "tidegate.toml: server.port must be" in told
 
@@ -98,7 +98,7 @@ def test_a_wrong_value_is_refused_also_where_another_goes_before_it(tmp_path):
         ({"broker": "nats://n"}, {}, {"data": None}, "nats://n"),
     ],
 )
-def test_broker_and_data_take_each_other_s_place(tmp_path, file, environ, overrides, url):
+def test_broker_and_data_override_each_other(tmp_path, file, environ, overrides, url):
     text = "[gateway]\n" + "".join(f'{key} = "{value}"\n' for key, value in file.items())
     config = load(
         tmp_path,
@@ -114,7 +114,7 @@ def test_broker_and_data_of_one_source_are_refused(tmp_path):
     assert told.endswith("tidegate.toml: gateway.data: give broker or data, not both")
 
 
-def test_a_data_folder_in_a_file_is_meant_from_there(tmp_path, monkeypatch):
+def test_data_folder_is_relative_to_the_file(tmp_path, monkeypatch):
     monkeypatch.chdir("/")
     assert load(tmp_path, '[gateway]\ndata = "d"').gateway.data == str(tmp_path / "d")
     assert load(tmp_path, '[gateway]\ndata = "/d"').gateway.data == "/d"
@@ -143,7 +143,7 @@ def test_a_token_that_starts_like_a_reference_is_not_followed_twice(tmp_path):
     assert config.server.token == "env:B"
 
 
-def test_a_variable_is_asked_for_only_if_its_token_counts(tmp_path):
+def test_overridden_env_reference_is_not_resolved(tmp_path):
     config = load(
         tmp_path, '[server]\ntoken = "env:GONE"', overrides={"server": {"token": "t0ken"}}
     )
@@ -158,14 +158,14 @@ def test_a_variable_is_asked_for_only_if_its_token_counts(tmp_path):
         ({"APP_TOKEN": "s3 cret"}, "the environment variable APP_TOKEN is not visible ASCII"),
     ],
 )
-def test_a_token_that_its_variable_does_not_give(tmp_path, environ, problem):
+def test_invalid_token_variable_is_reported(tmp_path, environ, problem):
     told = refusal(tmp_path, '[server]\ntoken = "env:APP_TOKEN"', environ=environ)
     assert f"tidegate.toml: server.token: {problem}" in told
     assert "cret" not in told
 
 
 @pytest.mark.parametrize("token", ["env:", "env:s3cret/x", "env:1s3cret"])
-def test_what_is_no_variable_is_not_shown(tmp_path, token):
+def test_invalid_env_reference_is_not_shown(tmp_path, token):
     told = refusal(tmp_path, f'[server]\ntoken = "{token}"')
     assert told.endswith("server.token: env: must be followed by a variable name")
 
@@ -180,7 +180,7 @@ def test_a_traceback_shows_no_secret_of_a_broken_file(tmp_path):
 # -- namespaces --------------------------------------------------------------------------
 
 
-def test_namespaces_have_their_options_and_else_the_defaults(tmp_path):
+def test_namespace_options_fall_back_to_defaults(tmp_path):
     config = load(
         tmp_path,
         """
@@ -207,7 +207,7 @@ def test_namespaces_have_their_options_and_else_the_defaults(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["", "a:b", "ä", "a b", "x" * 201])
-def test_a_namespace_that_no_channel_can_be_in_is_refused(tmp_path, name):
+def test_invalid_namespace_name_is_rejected(tmp_path, name):
     told = refusal(tmp_path, f'[namespaces."{name}"]')
     assert "a namespace's name must be 1 to 200 of A-Z a-z 0-9 . _ ~ @" in told
     assert "tidegate.toml: namespaces." in told
@@ -217,7 +217,7 @@ def test_a_namespace_that_no_channel_can_be_in_is_refused(tmp_path, name):
 # -- secrets of access ---------------------------------------------------------------------
 
 
-def test_each_secret_of_access_may_stand_in_the_environment(tmp_path):
+def test_access_secrets_can_reference_the_environment(tmp_path):
     text = """
         [access]
         jwt_key = "env:KEY"
@@ -245,7 +245,7 @@ def test_each_secret_of_access_may_stand_in_the_environment(tmp_path):
         'api_keys = ["env:SHORT"]',
     ],
 )
-def test_what_is_wrong_with_a_secret_of_access_is_told_without_it(tmp_path, text):
+def test_access_errors_hide_the_secret(tmp_path, text):
     told = refusal(tmp_path, f"[access]\n{text}", environ={"SHORT": "s3cret"})
     assert "tidegate.toml: access." in told
     assert "32" in told or "http" in told

@@ -13,7 +13,7 @@ class Outer(Section, frozen=True, kw_only=True):
     inner: Inner = Inner()
 
 
-def test_the_keys_of_a_section_are_those_that_have_a_kind():
+def test_field_types_list_the_section_keys():
     assert list(get_field_types(Outer)) == ["size"]
     assert get_field_types(Outer)["size"].check(-1) is None
     assert get_field_types(Outer) is get_field_types(Outer)

@@ -22,7 +22,7 @@ SECTIONS = [
 
 
 @pytest.mark.parametrize("section", SECTIONS)
-def test_every_default_is_allowed_and_stays_as_it_is(section):
+def test_defaults_pass_validation_unchanged(section):
     made = section()
     for name, kind in get_field_types(section).items():
         value = getattr(made, name)
@@ -47,7 +47,7 @@ def test_namespace_options_have_the_names_and_defaults_of_a_namespace():
     assert msgspec.structs.asdict(NamespaceOptions()) == defaults
 
 
-def test_the_server_s_defaults_are_those_of_its_settings_and_of_sessions():
+def test_server_defaults_match_settings_and_sessions():
     given = msgspec.structs.asdict(ServerConfig())
     refusal = given.pop("refusal")
     settings = ServerSettings(**given)

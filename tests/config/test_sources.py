@@ -46,7 +46,7 @@ def test_a_file_is_read(tmp_path):
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_what_is_no_file_of_settings(tmp_path, content, problem):
+def test_invalid_file_is_rejected(tmp_path, content, problem):
     path = tmp_path / "tidegate.toml"
     path.write_bytes(content)
     message = refusal(read_file, path)
@@ -67,7 +67,7 @@ def test_a_file_that_cannot_be_read(tmp_path):
 
 
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() == 0, reason="root may read all")
-def test_a_file_without_the_right_to_read_it(tmp_path):
+def test_unreadable_file_reports_permission_denied(tmp_path):
     path = tmp_path / "tidegate.toml"
     path.touch(mode=0o000)
     assert "Permission denied" in refusal(read_file, path)
@@ -76,7 +76,7 @@ def test_a_file_without_the_right_to_read_it(tmp_path):
 # -- tables ------------------------------------------------------------------------------
 
 
-def test_settings_of_tables():
+def test_from_mapping_yields_settings():
     values = {
         "server": {"port": 1, "token": None},
         "gateway": None,
@@ -169,7 +169,7 @@ def test_settings_of_tables():
         ),
     ],
 )
-def test_what_is_refused_in_tables(values, message):
+def test_invalid_mapping_is_rejected(values, message):
     told = refusal(from_mapping, values, "a.toml")
     assert told.startswith("a.toml: ")
     assert message in told
@@ -200,7 +200,7 @@ def test_secrets_are_not_shown(values):
 # -- the environment ---------------------------------------------------------------------
 
 
-def test_settings_of_the_environment():
+def test_from_environ_yields_settings():
     environ = {
         "PATH": "/bin",
         "TIDEGATE_TOKEN": "x",
@@ -245,7 +245,7 @@ def test_a_known_namespace_keeps_its_case():
         ("TIDEGATE__NAMESPACES__ROOM__SLOW", "x", 'must be "evict" or'),
     ],
 )
-def test_what_is_refused_in_the_environment(variable, value, message):
+def test_invalid_variables_are_rejected(variable, value, message):
     told = refusal(from_environ, {variable: value})
     assert told.startswith(variable)
     assert message in told
@@ -267,7 +267,7 @@ def test_two_variables_for_one_setting_are_refused():
 
 
 @given(st.dictionaries(st.text().map(PREFIX.__add__), st.text(), max_size=3))
-def test_odd_variables_never_raise_anything_else(environ):
+def test_arbitrary_variables_raise_only_config_error(environ):
     try:
         settings = list(from_environ(environ))
     except ConfigError as error:
