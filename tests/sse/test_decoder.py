@@ -94,13 +94,13 @@ def test_retry_takes_ascii_digits_only(case):
     assert whatwg.parse(line + b"\n").reconnection_time == case["expect_ms"]
 
 
-def test_there_are_as_many_cases_as_there_were():
+def test_conformance_case_count():
     assert (len(STREAMS), len(RETRIES)) == (24, 9)
 
 
 @settings(max_examples=40 * settings().max_examples, deadline=None)
 @given(CHUNKS)
-def test_cutting_the_bytes_otherwise_changes_nothing(chunks):
+def test_result_is_independent_of_chunking(chunks):
     stream = b"".join(chunks)
     whole = decode([stream])
     assert decode(chunks) == whole
@@ -109,7 +109,7 @@ def test_cutting_the_bytes_otherwise_changes_nothing(chunks):
 
 @settings(max_examples=8 * settings().max_examples, deadline=None)
 @given(CHUNKS)
-def test_it_agrees_with_the_standard_read_step_by_step(chunks):
+def test_matches_reference_parser_on_streams(chunks):
     source = whatwg.parse(b"".join(chunks))
     events, last, retry, failure = decode(chunks)
     assert events == source.events
@@ -120,7 +120,7 @@ def test_it_agrees_with_the_standard_read_step_by_step(chunks):
 
 @settings(deadline=None)
 @given(st.binary(max_size=200))
-def test_it_agrees_with_the_standard_on_any_bytes(stream):
+def test_matches_reference_parser_on_any_bytes(stream):
     source = whatwg.parse(stream)
     events, last, retry, _ = decode(bytewise(stream))
     assert (events, last, retry) == (source.events, source.last_event_id, source.reconnection_time)
@@ -154,7 +154,7 @@ def bounded(stream, max_line_bytes, max_event_bytes):
 @settings(max_examples=4 * settings().max_examples, deadline=None)
 @given(CHUNKS, st.integers(1, 12), st.integers(1, 12))
 @example([b"data: x\n\n", b"data: 123456\n", b"data: 1234567890123456789"], 16, 5)
-def test_a_bound_is_passed_at_the_same_byte_however_they_are_cut(cut_as_drawn, line, event):
+def test_limits_are_independent_of_chunking(cut_as_drawn, line, event):
     stream = b"".join(cut_as_drawn)
     readable, failure = bounded(stream, line, event)
     source = whatwg.parse(readable)
@@ -165,7 +165,7 @@ def test_a_bound_is_passed_at_the_same_byte_however_they_are_cut(cut_as_drawn, l
         assert last == source.last_event_id
 
 
-def test_an_event_comes_with_its_last_byte_also_if_that_is_a_cr():
+def test_event_dispatches_on_final_cr():
     decoder = Decoder()
     assert decoder.feed(b"data: a\r") == []
     assert decoder.feed(b"\r") == [("message", "a", "")]
@@ -192,7 +192,7 @@ def test_an_event_names_its_fields():
     assert ServerSentEvent() == ("message", "", "")
 
 
-def test_any_bytes_like_chunk_will_do():
+def test_bytes_like_chunks_are_accepted():
     frame = b"id: 1\ndata: x\n\n"
     for chunk in (frame, bytearray(frame), memoryview(frame)):
         assert Decoder().feed(chunk) == [("message", "x", "1")]
@@ -204,7 +204,7 @@ def test_a_chunk_that_is_not_bytes_is_a_type_error(chunk):
         Decoder().feed(chunk)
 
 
-def test_the_id_to_resume_from_is_in_force_until_the_stream_names_another():
+def test_initial_last_event_id_applies_until_replaced():
     decoder = Decoder(last_event_id="41")
     assert decoder.last_event_id == "41"
     assert decoder.feed(b"event: hello\ndata: x\n\n") == [("hello", "x", "41")]
@@ -245,7 +245,7 @@ def test_feeding_a_closed_decoder_is_an_error(chunk):
         assert isinstance(error.value, RuntimeError)
 
 
-def test_retry_counts_from_its_line_on_and_a_bad_one_changes_nothing():
+def test_retry_applies_immediately_and_ignores_invalid_values():
     decoder = Decoder()
     decoder.feed(b"retry: 5\n")
     assert decoder.retry == 5
@@ -255,7 +255,7 @@ def test_retry_counts_from_its_line_on_and_a_bad_one_changes_nothing():
     assert decoder.retry == 0
 
 
-def test_a_number_no_one_could_wait_for_is_ignored():
+def test_huge_retry_is_ignored():
     decoder = Decoder()
     decoder.feed(b"retry: " + b"0" * 5000 + b"7\n")
     assert decoder.retry == 7
@@ -287,7 +287,7 @@ def test_data_of_the_bound_passes_and_one_byte_more_does_not():
     assert (error.value.what, error.value.limit) == ("event", 6)
 
 
-def test_the_bound_of_an_event_starts_anew_with_each_event():
+def test_event_limit_resets_per_event():
     assert len(decode([b"data: 12345\n\n" * 1000], max_event_bytes=5)[0]) == 1000
 
 
@@ -297,7 +297,7 @@ def test_comments_and_unknown_fields_do_not_count_as_data():
 
 
 @pytest.mark.parametrize("over", [b"data: 1234567890123", b"data: 1234567\ndata: 1\n"])
-def test_over_a_bound_it_raises_and_again_at_each_later_feed(over):
+def test_limit_error_repeats_on_later_feeds(over):
     decoder = Decoder(max_line_bytes=16, max_event_bytes=8)
     for chunk in (over, b"\n\ndata: x\n\n", b""):
         with pytest.raises(SseLimitExceeded):
@@ -319,7 +319,7 @@ def test_events_complete_before_the_bound_are_returned_before_it_raises(over):
 
 
 @pytest.mark.slow
-def test_the_bounds_are_16_mib_and_none_is_no_bound():
+def test_limits_default_to_16_mib():
     line = b"data: " + b"x" * DEFAULT_MAX_BYTES
     with pytest.raises(SseLimitExceeded) as error:
         Decoder().feed(line)

@@ -32,16 +32,16 @@ class Delay(int, Enum):
     LONG = 5000
 
 
-def test_nothing_given_is_nothing_written():
+def test_no_fields_encode_to_nothing():
     assert encode() == b""
 
 
-def test_id_event_and_data_stand_in_that_order():
+def test_id_event_data_field_order():
     frame = encode(data="x", event="token", id="7")
     assert frame == b"id: 7\nevent: token\ndata: x\n\n"
 
 
-def test_retry_and_comment_stand_before_them():
+def test_retry_and_comment_come_first():
     frame = encode(comment="hello", retry=3000, data="x", event="token", id="7")
     assert frame == b"retry: 3000\n: hello\nid: 7\nevent: token\ndata: x\n\n"
 
@@ -108,7 +108,7 @@ def test_enum_members_are_written_by_their_value():
         pytest.param("retry", 10**5000, "must not have more than 300 digits", id="very long"),
     ],
 )
-def test_what_would_corrupt_the_stream_is_refused(field, value, problem):
+def test_stream_corrupting_values_are_rejected(field, value, problem):
     with pytest.raises(SseEncodeError) as refused:
         encode(**{"data": "x", field: value})
     assert refused.value.field == field
@@ -128,7 +128,7 @@ def test_a_lone_surrogate_is_refused_and_its_field_is_named(field, code):
     assert refused.value.problem == f"U+{code} is a lone surrogate and cannot be encoded as UTF-8"
 
 
-def test_two_halves_of_a_pair_are_lone_surrogates_too():
+def test_split_surrogate_pair_is_rejected():
     with pytest.raises(SseEncodeError, match=r"^SSE field 'data': U\+D83D is a lone surrogate"):
         encode(data="first\nevent: x\n\ud83d\ude00")
 
@@ -142,7 +142,7 @@ def test_a_value_that_is_no_str_is_a_type_error(field, value):
 
 @given(st.fixed_dictionaries(FIELDS))
 @example({"event": None, "data": "\ufeff", "id": None, "retry": None, "comment": None})
-def test_a_decoder_gets_back_what_was_encoded(fields):
+def test_encode_decode_round_trip(fields):
     decoder = Decoder(last_event_id="before")
     events = decoder.feed(encode(**fields))
     last_event_id = "before" if fields["id"] is None else fields["id"]
@@ -156,7 +156,7 @@ def test_a_decoder_gets_back_what_was_encoded(fields):
 
 
 @given(st.lists(st.fixed_dictionaries(FIELDS), max_size=4))
-def test_a_frame_never_reaches_into_the_next(frames):
+def test_frames_are_self_contained(frames):
     together, alone = Decoder(), Decoder()
     events = together.feed(b"".join(encode(**fields) for fields in frames))
     assert events == [event for fields in frames for event in alone.feed(encode(**fields))]
