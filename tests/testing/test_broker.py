@@ -20,7 +20,7 @@ FAULTS = {
 }
 
 
-def test_every_check_has_a_name_of_its_own_and_says_its_rule():
+def test_checks_have_unique_names_and_docstrings():
     names = [check.__name__ for check in BROKER_CHECKS]
     assert len(set(names)) == len(names)
     assert all((check.__doc__ or "").partition("\n")[0].endswith(".") for check in BROKER_CHECKS)
@@ -38,7 +38,7 @@ async def test_the_memory_broker_passes():
     assert not report.failures
 
 
-async def test_without_a_clock_it_waits_where_it_can():
+async def test_without_clock_long_waits_are_skipped():
     report = await check_broker(
         lambda: MemoryBroker(),  # noqa: PLW0108 - it takes no clock
         only=["history_is_dropped_after_its_ttl", "a_key_is_remembered_for_its_time"],
@@ -56,7 +56,7 @@ async def test_the_sqlite_broker_passes(tmp_path):
     }
 
 
-async def test_all_that_is_wrong_is_said_at_once():
+async def test_all_failures_are_reported_together():
     class Wrong(MemoryBroker):
         async def publish(self, batch):
             raise RuntimeError("out of order")
@@ -69,7 +69,7 @@ async def test_all_that_is_wrong_is_said_at_once():
     assert str(caught.value).count("RuntimeError: out of order") > 25
 
 
-async def test_a_broker_that_hangs_fails_in_time():
+async def test_hanging_broker_times_out():
     class Hangs(MemoryBroker):
         async def heads(self, channels):
             await asyncio.get_running_loop().create_future()
@@ -79,13 +79,13 @@ async def test_a_broker_that_hangs_fails_in_time():
         await check_broker(Hangs, only=only, check_timeout=0.2)
 
 
-async def test_a_check_that_there_is_not_is_refused():
+async def test_unknown_check_is_rejected():
     with pytest.raises(ValueError, match="unknown checks: another, some"):
         await check_broker(MemoryBroker, only=["some", "another"])
 
 
 @pytest.mark.slow
-def test_without_assertions_it_refuses_to_run():
+def test_optimized_mode_is_rejected():
     code = (
         "import asyncio\n"
         "from tidegate.gateway.brokers.memory import MemoryBroker\n"

@@ -27,7 +27,7 @@ def event(position, prev, epoch="e"):
     return Publication(position=position, prev=prev, epoch=epoch, type="t", payload=b"{}")
 
 
-def test_a_clock_is_given_to_those_who_take_one():
+def test_takes_clock_inspects_the_factory():
     assert takes_clock(MemoryBroker)
     assert takes_clock(lambda clock: MemoryBroker(clock=clock))
     assert takes_clock(lambda **options: MemoryBroker(random_bytes=bytes, **options))
@@ -35,7 +35,7 @@ def test_a_clock_is_given_to_those_who_take_one():
     assert not takes_clock(lambda clock, /: MemoryBroker(clock=clock))
 
 
-async def test_brokers_go_by_the_clock_that_is_moved():
+async def test_brokers_use_the_manual_clock():
     clock = ManualClock(1000.0)
     one = bench(clock=clock)
     assert one.need_clock() is clock
@@ -47,13 +47,13 @@ async def test_brokers_go_by_the_clock_that_is_moved():
         bench().need_clock()
 
 
-def test_no_name_comes_twice():
+def test_channel_names_are_unique():
     one, other = bench(), bench()
     names = [*one.channels(20), *other.channels(20), one.channel()]
     assert len(set(names)) == 41
 
 
-async def test_what_does_not_apply_is_skipped():
+async def test_inapplicable_checks_are_skipped():
     with pytest.raises(CheckSkipped):
         bench().need_durable()
     with pytest.raises(CheckSkipped):
@@ -62,7 +62,7 @@ async def test_what_does_not_apply_is_skipped():
         _ = bench().faults
 
 
-async def test_a_broker_is_stopped_whatever_happens():
+async def test_broker_is_stopped_after_an_error():
     made = []
 
     def make():
@@ -75,7 +75,7 @@ async def test_a_broker_is_stopped_whatever_happens():
     assert made[0]._stopped
 
 
-async def test_waiting_has_an_end():
+async def test_eventually_times_out():
     answers = iter([False, False, True])
 
     async def third_time():
@@ -91,7 +91,7 @@ async def test_waiting_has_an_end():
         await bench().eventually(never, "it is so")
 
 
-async def test_results_are_of_stored_events():
+async def test_helpers_validate_and_page_stored_events():
     async with bench().broker() as (broker, _):
         results = await broker.publish(requests_for("a", range(3)))
         assert stored(results, 3) == results
@@ -120,7 +120,7 @@ def test_links_are_checked():
         assert_linked(chain, epoch="f")
 
 
-def test_what_was_delivered_is_put_in_order():
+def test_linked_from_orders_delivered_events():
     chain = [event("1", ""), event("2", "1"), event("3", "2")]
     shuffled = [chain[2], chain[0], chain[1], chain[0], event("9", "8"), event("2", "1", "f")]
     assert linked_from(shuffled, "e", "", "3") == chain

@@ -3,7 +3,7 @@
 from tidegate.testing import ManualClock
 
 
-def test_it_shows_what_it_was_told():
+def test_manual_clock_advances_and_rewinds():
     clock = ManualClock(100.0)
     assert clock() == 100.0
     clock.advance(2.5)

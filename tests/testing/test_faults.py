@@ -13,7 +13,7 @@ class Some(BrokerFaults):
         """Restart."""
 
 
-def test_it_can_do_what_it_defines():
+def test_can_reports_defined_faults():
     assert Some().can("kill")
     assert Some().can("kill", "restart")
     assert not Some().can("kill", "freeze")
@@ -22,12 +22,12 @@ def test_it_can_do_what_it_defines():
 
 
 @pytest.mark.parametrize("name", ["kill", "restart", "freeze", "thaw", "checkpoint", "lose_tail"])
-async def test_what_is_not_defined_is_not_done(name):
+async def test_undefined_fault_raises(name):
     with pytest.raises(NotImplementedError):
         await getattr(BrokerFaults(), name)()
 
 
-async def test_channels_are_not_touched_either():
+async def test_undefined_channel_faults_raise():
     with pytest.raises(NotImplementedError):
         await BrokerFaults().trim("a", 1)
     with pytest.raises(NotImplementedError):

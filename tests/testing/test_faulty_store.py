@@ -29,7 +29,7 @@ async def publish(broker, channel="a", many=1, **options):
 
 
 @pytest.mark.slow
-async def test_on_a_good_day_it_keeps_the_contract():
+async def test_contract_holds_without_faults():
     store = FaultyStore()
     report = await check_broker(store.broker)
     assert len(report.passed) >= 35
@@ -37,7 +37,7 @@ async def test_on_a_good_day_it_keeps_the_contract():
 
 
 @pytest.mark.slow
-async def test_latency_changes_nothing_of_the_contract():
+async def test_contract_holds_with_latency():
     report = await check_broker(
         FaultyStore(faults=StoreFaults(latency=0.001)).broker,
         only=[
@@ -50,7 +50,7 @@ async def test_latency_changes_nothing_of_the_contract():
     assert len(report.passed) == 4
 
 
-async def test_it_knows_what_truly_happened():
+async def test_store_records_appended_events():
     store = FaultyStore()
     broker, _ = await started(store)
     await publish(broker, "a", 2)
@@ -126,7 +126,7 @@ async def test_the_clock_goes_back():
     await broker.stop()
 
 
-async def test_calls_are_refused_or_their_answers_lost():
+async def test_refused_calls_and_lost_responses():
     store = FaultyStore(faults=StoreFaults(refuse=1.0))
     broker, _ = await started(store)
     for call in (
@@ -159,7 +159,7 @@ async def test_calls_are_refused_or_their_answers_lost():
     await broker.stop()
 
 
-async def test_a_node_that_is_cut_off_is_told_and_misses_what_happens():
+async def test_partitioned_node_is_notified_and_misses_events():
     store = FaultyStore()
     broker, sink = await started(store)
     other, _ = await started(store, "other")
@@ -240,7 +240,7 @@ def a_bad_day(seed):
     return run_simulated(main())
 
 
-def test_a_seed_is_the_same_day_again():
+def test_same_seed_reproduces_the_run():
     told, counts, messages, appended = a_bad_day(5)
     assert a_bad_day(5) == (told, counts, messages, appended)
     assert a_bad_day(6)[3] != appended

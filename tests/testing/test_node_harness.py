@@ -13,7 +13,7 @@ def bench(make_broker=MemoryBroker, patience=10.0):
     return BrokerHarness(make_broker, faults=None, seed=0, patience=patience)
 
 
-async def test_clients_read_what_is_published():
+async def test_clients_receive_published_events():
     async with NodeHarness(bench()) as site:
         watch = StreamWatch()
         site.open(watch, ["check:a", "check:b"])
@@ -29,7 +29,7 @@ async def test_clients_read_what_is_published():
         assert watch.problems == []
 
 
-async def test_waiting_has_an_end():
+async def test_until_times_out():
     async with NodeHarness(bench(patience=0.05)) as site:
         watch = StreamWatch()
         site.open(watch, ["check:a"])

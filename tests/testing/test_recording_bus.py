@@ -41,13 +41,13 @@ async def hang():
     await asyncio.sleep(3600)
 
 
-async def test_what_a_handler_raises_fails_the_test():
+async def test_handler_exception_fails_the_test():
     with pytest.raises(KeyError):
         await handled_by(fail)
 
 
 @pytest.mark.parametrize("attempts", [5, None])
-async def test_what_a_handler_raises_fails_the_test_also_if_it_is_tried_again(attempts):
+async def test_retried_handler_exception_fails_the_test(attempts):
     async def publish():
         async with RecordingBus(timeout=0.2 if attempts is None else 10) as bus:
             bus.subscribe(UserCreated, fail, retry=Retry(attempts, base=3600))
@@ -74,7 +74,7 @@ async def test_the_tests_own_error_comes_first(handler):
         await handled_by(handler, AssertionError())
 
 
-async def test_transactions_and_the_background_are_there_too():
+async def test_transactional_and_background_publishes_are_recorded():
     async with RecordingBus() as bus:
         await bus.publish(UserCreated("1"), tx=object())
         await bus.publish(RawEvent("order.paid", 2), background=True)
@@ -101,7 +101,7 @@ def test_a_bus_that_never_runs_records_what_is_published_in_a_transaction():
     assert bus.events(UserCreated) == [UserCreated("1")]
 
 
-async def test_the_routes_of_a_configuration_do_not_count():
+async def test_configured_routes_do_not_affect_recording():
     events = {
         "source": "shop",
         "routing": [{"pattern": "*", "transports": ["outbox"]}],

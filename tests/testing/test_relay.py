@@ -10,7 +10,7 @@ from tidegate.testing.broker_harness import requests_for
 
 
 @pytest.mark.slow
-async def test_without_faults_it_keeps_the_contract():
+async def test_contract_holds_without_faults():
     def make():
         return BadRelay(MemoryBroker(), MessageFaults(), random.Random(0))
 

@@ -45,5 +45,5 @@ def test_a_failure_travels_between_processes():
     assert str(again) == str(failed)
 
 
-def test_a_skip_says_why():
+def test_skip_has_a_reason():
     assert CheckSkipped("no faults were given").reason == "no faults were given"

@@ -21,7 +21,7 @@ def test_sleeping_for_a_year_takes_no_time():
     assert time.process_time() - started < 5.0
 
 
-def test_timers_go_off_in_their_order():
+def test_timers_fire_in_order():
     async def main():
         seen = []
 
@@ -44,7 +44,7 @@ def test_time_outs_are_simulated_too():
         run_simulated(main())
 
 
-def test_a_program_that_would_hang_is_told_so(monkeypatch):
+def test_deadlock_raises(monkeypatch):
     monkeypatch.setattr(simulation, "_STALLED_SECONDS", 0.05)
 
     async def main():
@@ -54,7 +54,7 @@ def test_a_program_that_would_hang_is_told_so(monkeypatch):
         run_simulated(main())
 
 
-def test_a_thread_may_still_wake_it():
+def test_thread_can_wake_the_loop():
     async def main():
         loop = asyncio.get_running_loop()
         done = loop.create_future()
@@ -70,7 +70,7 @@ def test_a_thread_may_still_wake_it():
     assert run_simulated(main()) == "from a thread"
 
 
-def test_the_clock_goes_on_with_the_loop():
+def test_clock_follows_the_loop():
     async def main():
         clock = SimulatedClock(1000.0)
         shown = [clock()]
@@ -83,7 +83,7 @@ def test_the_clock_goes_on_with_the_loop():
     assert run_simulated(main()) == pytest.approx([1000.0, 1060.0, -2540.0])
 
 
-def test_what_main_raises_is_raised():
+def test_main_exception_propagates():
     async def main():
         raise ValueError("on purpose")
 
@@ -91,7 +91,7 @@ def test_what_main_raises_is_raised():
         run_simulated(main())
 
 
-def test_the_loop_can_be_made_by_hand():
+def test_loop_can_be_created_directly():
     loop = SimulatedLoop()
     try:
         assert loop.time() == pytest.approx(0.0)

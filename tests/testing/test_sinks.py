@@ -35,19 +35,19 @@ def deliver(faults, many=400, seed=0, seconds=10.0):
     return run_simulated(main())
 
 
-def test_without_faults_everything_comes_in_order():
+def test_delivery_is_ordered_without_faults():
     came, counts = deliver(MessageFaults())
     assert came == list(range(1, 401))
     assert counts == {"messages": 400, "lost": 0, "delayed": 0, "doubled": 0, "swapped": 0}
 
 
-def test_lost_messages_never_come():
+def test_lost_messages_are_not_delivered():
     came, counts = deliver(MessageFaults(lose=0.2))
     assert counts["lost"] == 400 - len(came) > 20
     assert came == sorted(came)
 
 
-def test_late_messages_come_behind_later_ones():
+def test_delayed_messages_arrive_out_of_order():
     came, counts = deliver(MessageFaults(delay=0.3, max_delay=0.5))
     assert sorted(came) == list(range(1, 401))
     assert came != sorted(came)
@@ -60,7 +60,7 @@ def test_doubled_messages_come_twice():
     assert set(came) == set(range(1, 401))
 
 
-def test_swapped_messages_come_behind_their_successor():
+def test_swapped_messages_follow_their_successor():
     came, counts = deliver(MessageFaults(swap=0.3))
     assert came != sorted(came)
     # The last one may have no successor.
@@ -68,7 +68,7 @@ def test_swapped_messages_come_behind_their_successor():
     assert counts["swapped"] > 50
 
 
-def test_a_seed_does_the_same_again():
+def test_same_seed_reproduces_the_faults():
     faults = MessageFaults(lose=0.1, delay=0.2, double=0.1, swap=0.1)
     assert deliver(faults, seed=3) == deliver(faults, seed=3)
     assert deliver(faults, seed=3) != deliver(faults, seed=4)
@@ -81,7 +81,7 @@ def test_faults_can_be_stopped():
     assert came == list(range(1, 401))
 
 
-async def test_resets_travel_badly_and_the_connection_is_always_told():
+async def test_faults_affect_resets_but_not_connection_state():
     recording = RecordingSink()
     sink = FaultySink(recording, MessageFaults(lose=1.0), random.Random(0))
     sink.on_reset("a", Head("e", ""))
@@ -95,7 +95,7 @@ async def test_resets_travel_badly_and_the_connection_is_always_told():
     assert recording.resets == {"a": [Head("e", "")]}
 
 
-async def test_a_closed_sink_tells_nothing_more():
+async def test_closed_sink_delivers_nothing():
     recording = RecordingSink()
     sink = FaultySink(recording, MessageFaults(delay=1.0, max_delay=0.001), random.Random(0))
     sink.on_publication("a", event(1))
@@ -106,7 +106,7 @@ async def test_a_closed_sink_tells_nothing_more():
     assert recording.of("a") == []
 
 
-async def test_waiting_ends_with_the_condition_or_with_the_time():
+async def test_until_times_out():
     recording = RecordingSink()
     asyncio.get_running_loop().call_later(0.01, recording.on_publication, "a", event(1))
     await recording.until(lambda: recording.of("a"), 10.0, "an event comes")

@@ -75,7 +75,7 @@ async def test_a_cursor_resumes(client):
     assert await client.collect("/numbers", 1, cursor="41") == [SseEvent("n", 42, "42")]
 
 
-async def test_a_stream_ends_and_has_its_head(client):
+async def test_stream_exposes_status_headers_and_cursor(client):
     async with client.stream("/numbers") as stream:
         assert stream.status == 200
         assert stream.headers["content-type"].startswith("text/event-stream")
@@ -99,7 +99,7 @@ async def test_events_can_be_iterated(client):
     assert [event.type async for event in events] == ["n", "message"]
 
 
-async def test_leaving_a_stream_lets_the_server_know(client):
+async def test_leaving_a_stream_disconnects(client):
     gone.clear()
     async with client.stream("/numbers?stay=1") as stream:
         await stream.take(4)
@@ -125,7 +125,7 @@ async def test_another_content_type_is_an_error(client):
         await client.collect("/text", 1)
 
 
-async def test_what_an_app_raises_is_raised():
+async def test_app_exception_propagates():
     with pytest.raises(ZeroDivisionError):
         await SseClient(APP).collect("/broken", 1)
 

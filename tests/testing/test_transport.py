@@ -10,7 +10,7 @@ from tidegate.testing import CheckFailed, check_transport
 from tidegate.testing.checks.transports import TRANSPORT_CHECKS
 
 
-def test_every_check_says_its_rule():
+def test_checks_have_docstrings():
     assert all((check.__doc__ or "").partition("\n")[0].endswith(".") for check in TRANSPORT_CHECKS)
 
 
@@ -27,7 +27,7 @@ async def test_the_memory_transport_passes():
 
 
 @pytest.mark.parametrize("policy", ["block", "drop_oldest"])
-async def test_so_it_does_with_its_other_policies(policy):
+async def test_memory_transport_passes_with_other_policies(policy):
     def make():
         return MemoryTransport(full_policy=policy, publish_timeout=0.05)
 
@@ -35,7 +35,7 @@ async def test_so_it_does_with_its_other_policies(policy):
     assert (await check_transport(make, only=only)).skipped.keys() == NOT_PROMISED
 
 
-async def test_all_that_is_wrong_is_said_at_once():
+async def test_failure_summary_names_the_checks():
     only = ["it_promises_what_was_said", "after_a_stop_nothing_is_accepted"]
     with pytest.raises(CheckFailed, match="1 of 2 checks failed") as caught:
         await check_transport(MemoryTransport, Capabilities(durable=True), only=only)
@@ -48,7 +48,7 @@ async def test_an_unknown_check_is_refused():
 
 
 @pytest.mark.slow
-def test_without_assertions_nothing_would_be_checked():
+def test_optimized_mode_is_rejected():
     code = """
 import asyncio
 from tidegate.testing import check_transport

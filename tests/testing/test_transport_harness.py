@@ -22,7 +22,7 @@ async def test_a_reader_notes_each_event_once_and_each_attempt():
         await reader.until(lambda: len(reader.attempts) == 4, "4 calls")
 
 
-async def test_what_does_not_come_is_told_with_what_came():
+async def test_timeout_shows_received_events():
     subject = bench()
     async with subject.started() as transport:
         reader = await subject.subscribe(transport, "a")
@@ -31,11 +31,11 @@ async def test_what_does_not_come_is_told_with_what_came():
             await reader.got(2)
 
 
-async def test_what_only_publishes_is_not_subscribed_to():
+async def test_publish_only_transport_skips_subscribe():
     with pytest.raises(CheckSkipped):
         await bench(publish_only=True).subscribe(MemoryTransport(), "a")
 
 
-def test_types_are_new():
+def test_event_types_are_unique():
     subject = bench()
     assert subject.new_type() != subject.new_type()

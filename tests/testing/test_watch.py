@@ -38,7 +38,7 @@ def watched(*chunks):
     return watch
 
 
-def test_a_chain_is_no_problem():
+def test_linked_events_are_valid():
     watch = watched(opened(a=("e", "1")), event("2", "1"), event("3", "2"))
     assert watch.problems == []
     assert watch.events == {"a": 2}
@@ -54,14 +54,14 @@ def test_a_gap_a_repetition_and_another_epoch_are_problems():
         assert "has prev" in watch.problems[0]
 
 
-def test_what_follows_a_resync_links_to_its_place():
+def test_events_link_to_the_resync_position():
     watch = watched(opened(a=("e", "1")), resync("7"), event("8", "7"))
     assert watch.problems == []
     assert watch.resyncs == [Resync("a", "ring_evicted", At("e", "7"))]
     assert watched(opened(a=("e", "1")), resync("7"), event("9", "8")).problems
 
 
-def test_a_snapshot_sets_the_place():
+def test_snapshot_sets_the_position():
     snapshot = frame(
         "channel_snapshot", {"channel": "a", "state": 1, "epoch": "e", "position": "9"}, "c9"
     )
@@ -69,7 +69,7 @@ def test_a_snapshot_sets_the_place():
     assert watch.problems == []
 
 
-def test_its_place_lasts_from_stream_to_stream():
+def test_position_persists_across_streams():
     watch = watched(opened(a=("e", "1")), event("2", "1"))
     assert watch.reopen() == "c2"
     watch.feed(opened(a=("e", "2"), recovered=True) + event("3", "2"))
@@ -79,7 +79,7 @@ def test_its_place_lasts_from_stream_to_stream():
     assert "recovered at" in watch.problems[0]
 
 
-def test_a_stream_that_did_not_recover_has_to_say_what_is_lost():
+def test_unrecovered_stream_requires_a_resync():
     watch = watched(opened(a=("e", "1")))
     watch.reopen()
     watch.feed(opened(a=("e", "5")) + event("6", "5"))
@@ -90,7 +90,7 @@ def test_a_stream_that_did_not_recover_has_to_say_what_is_lost():
     assert told.problems == []
 
 
-def test_a_frame_that_was_cut_is_not_read():
+def test_truncated_frame_is_ignored():
     watch = watched(opened(a=("e", "1")), event("2", "1")[:-1])
     assert watch.held == {"a": At("e", "1")}
     assert watch.reopen() == "c0"
@@ -98,7 +98,7 @@ def test_a_frame_that_was_cut_is_not_read():
     assert watch.problems == []
 
 
-def test_a_channel_that_was_left_begins_anew():
+def test_dropped_channel_starts_fresh():
     watch = watched(opened(a=("e", "1"), b=("e", "1")))
     watch.reopen()
     watch.feed(opened(a=("e", "1"), recovered=True))
@@ -108,7 +108,7 @@ def test_a_channel_that_was_left_begins_anew():
     assert watch.problems == []
 
 
-def test_channels_that_skip_on_purpose_are_not_checked():
+def test_unlinked_channels_are_not_checked():
     watch = watched(opened(a=("e", "1"), linked=False), event("7", "6"))
     assert watch.problems == []
     watch.reopen()
@@ -116,7 +116,7 @@ def test_channels_that_skip_on_purpose_are_not_checked():
     assert watch.problems == []
 
 
-def test_what_comes_before_stream_open_is_a_problem():
+def test_frame_before_stream_open_is_a_problem():
     assert watched(event("2", "1")).problems[0] == "an event came before stream_open"
     assert "before stream_open" in watched(resync("1")).problems[0]
     assert watched(opened(a=("e", "1")), opened(a=("e", "1"))).problems == [

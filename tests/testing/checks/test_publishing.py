@@ -144,5 +144,5 @@ async def test_a_wrong_broker_is_caught(broker, check):
 
 
 @pytest.mark.parametrize("check", [check.__name__ for check in publishing.CHECKS])
-async def test_a_right_broker_passes(check):
+async def test_correct_broker_passes(check):
     assert await failures(MemoryBroker, check, patience=10.0) == set()

@@ -96,5 +96,5 @@ async def test_a_page_without_a_bound_of_bytes_is_caught(monkeypatch):
 
 
 @pytest.mark.parametrize("check", [check.__name__ for check in reading.CHECKS])
-async def test_a_right_broker_passes(check):
+async def test_correct_broker_passes(check):
     assert await failures(MemoryBroker, check, patience=10.0) == set()

@@ -125,11 +125,11 @@ async def test_numbers_that_follow_the_clock_alone_are_caught(monkeypatch):
 
 
 @pytest.mark.parametrize("check", [check.__name__ for check in retention.CHECKS])
-async def test_a_right_broker_passes(check):
+async def test_correct_broker_passes(check):
     assert await failures(MemoryBroker, check, patience=10.0) == set()
 
 
-async def test_a_durable_broker_that_keeps_all_passes(tmp_path):
+async def test_durable_broker_passes_restart_check(tmp_path):
     check = "a_restart_keeps_what_was_acknowledged"
     file = tmp_path / "history.db"
     assert await failures(lambda: SqliteBroker(file), check, patience=10.0) == set()

@@ -87,7 +87,7 @@ async def test_a_restored_backup_is_noticed(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_store_that_hands_out_lost_positions_again_is_caught():
+async def test_reused_positions_are_caught():
     rng = random.Random(0)
     store = FaultyStore(
         clock=lambda: 1_700_000_000.0,
@@ -97,7 +97,7 @@ async def test_a_store_that_hands_out_lost_positions_again_is_caught():
     assert await failures(store.broker, check, faults=StoreHarm(store), patience=2.0) == {check}
 
 
-async def test_a_store_that_loses_what_it_acknowledged_is_caught():
+async def test_lost_acknowledged_events_are_caught():
     store = FaultyStore()
     store.checkpoint()
     check = "a_killed_store_keeps_what_it_acknowledged"

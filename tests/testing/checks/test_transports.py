@@ -174,7 +174,7 @@ async def test_a_planted_fault_is_found(transport, check):
     assert caught.value.names == {check}
 
 
-async def test_who_promises_to_keep_events_is_held_to_it():
+async def test_durable_capability_is_checked():
     only, kept = ["a_durable_transport_keeps_what_nobody_handled"], []
     for more in ({}, {"at_least_once": True}):
         kept.clear()
@@ -184,7 +184,7 @@ async def test_who_promises_to_keep_events_is_held_to_it():
         await check_transport(partial(Promising, durable=True), only=only, patience=0.1)
 
 
-async def test_who_promises_transactions_is_held_to_it():
+async def test_transactional_capability_is_checked():
     only = ["a_transactional_transport_answers_for_each_event"]
     report = await check_transport(partial(Answers, 3, transactional=True), only=only)
     assert report.passed == only
@@ -195,7 +195,7 @@ async def test_who_promises_transactions_is_held_to_it():
             await check_transport(partial(wrong, transactional=True), only=only)
 
 
-async def test_what_was_not_promised_is_not_checked():
+async def test_undeclared_capabilities_are_skipped():
     only = [
         "the_events_of_a_key_come_in_order_and_one_by_one",
         "a_failed_event_holds_back_only_its_key",
