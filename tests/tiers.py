@@ -63,7 +63,7 @@ QUICK = {
     "integration/test_django.py",
     "integration/test_engine_channels.py",
     "integration/test_event_errors.py",
-    "integration/test_main_job.py::test_a_client_that_returns_gets_what_it_missed_and_then_what_is_live",
+    "integration/test_main_job.py::test_reconnect_replays_missed_events_then_goes_live",
     "integration/test_stream_limits.py",
     "integration/test_workers.py::test_workers_share_events_tickets_metrics_and_the_drain",
     "live/test_examples.py::test_readme",

@@ -44,7 +44,7 @@ def server():
     [httpx_sse, npm_eventsource, fetch_event_source, fetch_event_source_by_post, curl],
     ids=lambda make: make.__name__,
 )
-async def test_cut_streams_of_three_channels_are_resumed_exactly(server, make):
+async def test_interrupted_multi_channel_streams_resume_exactly(server, make):
     rng = random.Random(7)
     with proxy_to(server.address) as proxy:
         # Bytes, not frames: in the head, within a character, between two frames.
@@ -92,7 +92,7 @@ async def test_cut_streams_of_three_channels_are_resumed_exactly(server, make):
 
 
 @pytest.mark.parametrize("make", [npm_eventsource, fetch_event_source], ids=lambda m: m.__name__)
-async def test_an_end_in_good_order_is_come_back_from(make, tmp_path):
+async def test_clients_reconnect_after_graceful_close(make, tmp_path):
     """A server that stops says so; its successor is asked for what follows."""
     serve = partial(serve_in_thread, data=str(tmp_path), retry_ms=500)
 

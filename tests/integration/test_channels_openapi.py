@@ -27,7 +27,7 @@ NOT_OURS = "positive_data_acceptance,use_after_free"
     [("coverage", 400), pytest.param("coverage,fuzzing,stateful", 400, marks=pytest.mark.long)],
 )
 @pytest.mark.timeout(450)
-def test_no_input_that_it_thinks_of_is_a_failure_of_the_server(tmp_path, phases, min_cases):
+def test_generated_requests_cause_no_server_error(tmp_path, phases, min_cases):
     program = Path(sys.executable).with_name("schemathesis")
     with serve_process("--dev", "--data", str(tmp_path / "data")) as server:
         run = subprocess.run(

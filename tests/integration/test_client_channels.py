@@ -84,7 +84,7 @@ async def events_of(stream, count):
     return got
 
 
-async def test_channels_are_followed_with_their_places():
+async def test_channel_events_carry_their_positions():
     with serve_gateway() as served:
         first = served.publish("a", 1, 2)
         async with (
@@ -113,7 +113,7 @@ async def test_channels_are_followed_with_their_places():
         ({"from_beginning": True}, [1, 2, 3, 4, 5]),
     ],
 )
-async def test_a_new_stream_begins_where_it_is_asked_to(options, expected):
+async def test_new_stream_honours_start_options(options, expected):
     with serve_gateway() as served:
         served.publish("a", 1, 2, 3, 4, 5)
         async with (
@@ -126,7 +126,7 @@ async def test_a_new_stream_begins_where_it_is_asked_to(options, expected):
         assert [event.data for event in got] == [*expected, "live"]
 
 
-async def test_tags_let_through_what_has_them_and_skips_move_the_cursor():
+async def test_tags_filter_events_and_advance_cursor():
     with serve_gateway() as served:
 
         async def publish():
@@ -145,7 +145,7 @@ async def test_tags_let_through_what_has_them_and_skips_move_the_cursor():
             assert got[0].tags == {"kind": "x"}
 
 
-async def test_many_channels_go_into_a_body():
+async def test_many_channels_use_a_post_body():
     names = [f"room:{n:0>180}" for n in range(60)]
     with serve_gateway() as served:
         async with asyncio.timeout(30), follow(served.url, channels=names) as stream:
@@ -156,7 +156,7 @@ async def test_many_channels_go_into_a_body():
             assert event.channel == names[59]
 
 
-async def test_a_route_of_ones_own_that_streams_channels_is_followed_too():
+async def test_custom_stream_route_can_be_followed():
     with serve_gateway() as served:
         served.publish("a", 0)
         url = served.url.replace("/live", "/own")
@@ -204,7 +204,7 @@ async def test_a_restart_with_a_durable_broker_loses_nothing_and_repeats_nothing
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 3))]
 )
-async def test_cut_anywhere_each_event_comes_exactly_once_in_order(seed):
+async def test_arbitrary_disconnects_deliver_once_in_order(seed):
     drawn = random.Random(seed)
     sizes = [drawn.randrange(200, 6000) for _ in range(40)]
     with serve_gateway() as served, proxy_to(served.address) as proxy:
@@ -221,7 +221,7 @@ async def test_cut_anywhere_each_event_comes_exactly_once_in_order(seed):
             assert [event.data for event in got if event.channel == name] == list(range(100))
 
 
-async def test_a_new_stream_that_is_cut_before_its_first_event_misses_nothing():
+async def test_disconnect_before_first_event_loses_nothing():
     with serve_gateway() as served, proxy_to(served.address) as proxy:
         served.publish("a", "old")
         async with asyncio.timeout(30), follow(f"{proxy.url}/live", channels=["a"]) as stream:
@@ -239,7 +239,7 @@ async def cut_now_and_then(proxy, sizes):
     await asyncio.Event().wait()
 
 
-async def test_a_new_epoch_is_told_by_a_resync_and_the_chain_goes_on():
+async def test_new_epoch_resyncs_and_continues():
     with serve_gateway() as served:
         async with asyncio.timeout(30), follow(served.url, channels=["a"]) as stream:
             await anext(stream)
@@ -254,7 +254,7 @@ async def test_a_new_epoch_is_told_by_a_resync_and_the_chain_goes_on():
             assert [event.data for event in await events_of(stream, 2)] == [2, 3]
 
 
-async def test_a_memory_brokers_restart_is_told_by_a_resync():
+async def test_memory_broker_restart_resyncs():
     with serve_gateway() as first, serve_gateway() as second:
         first.publish("a", 1)
         second.publish("a", "x", "y")
@@ -272,7 +272,7 @@ async def test_a_memory_brokers_restart_is_told_by_a_resync():
                 assert [event.data for event in await events_of(stream, 2)] == ["x", "y"]
 
 
-async def test_a_view_loads_follows_and_comes_back_from_a_trimmed_history():
+async def test_view_recovers_from_trimmed_history():
     namespaces = [Namespace(history_size=5)]
     with serve_gateway(namespaces=namespaces) as served, proxy_to(served.address) as proxy:
         (result,) = served.publish("a", 1)
@@ -297,7 +297,7 @@ async def test_a_view_loads_follows_and_comes_back_from_a_trimmed_history():
         assert view.last_resync.data["reason"] == "ring_evicted"
 
 
-async def test_a_snapshot_comes_in_the_stream_where_the_namespace_has_them():
+async def test_view_uses_the_streamed_snapshot():
     namespaces = [Namespace(history_size=5, snapshot="stored")]
     with serve_gateway(namespaces=namespaces) as served, proxy_to(served.address) as proxy:
         base = f"{proxy.url}/live"
@@ -342,7 +342,7 @@ async def test_a_view_of_several_channels():
         assert view.complete
 
 
-def test_the_same_without_a_loop():
+def test_sync_view_and_stream():
     with serve_gateway() as served:
         served.publish("a", 1, 2)
         view = ChannelView(partial(load_channel_sync, served.url), collect, initial=[])
@@ -355,7 +355,7 @@ def test_the_same_without_a_loop():
             assert next(event for event in stream if event.position is not None).data == 3
 
 
-async def test_what_a_publisher_publishes_a_view_sees_once_whatever_the_network_does():
+async def test_view_sees_events_once_despite_disconnects():
     with serve_gateway() as served, proxy_to(served.address) as proxy:
         base = f"{proxy.url}/live"
         view = ChannelView(partial(load_channel, base), collect, initial=[])

@@ -34,7 +34,7 @@ def last_words(stream):
     return json.loads(stream.events[-1].data)["data"]
 
 
-def test_who_is_revoked_is_cut_and_his_event_source_stops_for_good(served):
+def test_revocation_closes_stream_and_stops_event_source(served):
     url, client = served
     text = token(sub="eve", jti="eve-1", tidegate=rights("room:*"))
     made = client.post("/v1/tickets", json={"channels": ["room:1"]}, headers=bearer(text)).json()
@@ -52,7 +52,7 @@ def test_who_is_revoked_is_cut_and_his_event_source_stops_for_good(served):
     assert client.get(path).json()["code"] == "revoked"
 
 
-def test_a_stream_ends_with_its_token_and_goes_on_with_the_next(served):
+def test_stream_resumes_with_a_new_token(served):
     url, client = served
     old = token(exp=time.time() + 1.5, tidegate=rights("room:*"))
     header = f"Authorization: Bearer {old}"
@@ -78,7 +78,7 @@ def test_a_stream_ends_with_its_token_and_goes_on_with_the_next(served):
         ("PUT", "/session/late/snapshot", b'{"state": 1, "lastEventId": 0}'),
     ],
 )
-def test_who_is_revoked_while_he_sends_changes_nothing(served, method, path, body):
+def test_revocation_during_upload_rejects_the_write(served, method, path, body):
     url, client = served
     client.post("/session", json={"sessionId": "late"}, headers=bearer(KEY)).raise_for_status()
     name = f"mallory-{path}"

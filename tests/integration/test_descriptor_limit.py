@@ -33,7 +33,7 @@ def stream(address, accept="*/*"):
 
 
 @pytest.mark.server
-def test_streams_are_refused_in_good_form_and_all_else_is_served(served):
+def test_descriptor_limit_rejects_only_new_streams(served):
     address = served.address
     streams = []
     while len(streams) < LIMIT:

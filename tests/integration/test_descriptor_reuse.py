@@ -43,9 +43,7 @@ class Follower(Client):
 
 @pytest.mark.parametrize("write_each", **BOTH_WRITES)
 @pytest.mark.parametrize("joins", [2_000, pytest.param(10_000, marks=pytest.mark.long)])
-async def test_a_descriptor_that_is_used_again_never_gets_a_strangers_event(
-    monkeypatch, write_each, joins
-):
+async def test_reused_descriptor_gets_no_foreign_events(monkeypatch, write_each, joins):
     """Every leave and every join is in the middle of a sweep."""
     monkeypatch.setattr(connection, "write_each", write_each)
     monkeypatch.setattr(group, "_REST", 0.0)

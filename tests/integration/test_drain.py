@@ -74,7 +74,7 @@ def open_streams(url, paths=BOTH):
 
 @pytest.mark.parametrize("seconds", [pytest.param("0", marks=pytest.mark.backends), "1"])
 @pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
-def test_streams_get_their_farewell_and_the_process_ends(arguments, seconds):
+def test_sigterm_sends_closing_frames_and_exits(arguments, seconds):
     with serve(arguments, DRAIN_SECONDS=seconds) as url, open_streams(url) as streams:
         url.process.terminate()
         for stream in streams:
@@ -109,7 +109,7 @@ def is_over(stream):
 
 
 @pytest.mark.parametrize("arguments", parametrize_servers(SERVERS))
-def test_during_a_long_drain_new_streams_are_refused_and_open_ones_go_on(arguments):
+def test_long_drain_rejects_only_new_streams(arguments):
     with serve(arguments, DRAIN_SECONDS="1000") as url, open_streams(url) as streams:
         if "--workers" not in arguments:  # otherwise another worker could answer /healthz
             # Clients that leave an idle stream are released.
@@ -148,7 +148,7 @@ def test_a_second_signal_ends_a_long_drain_at_once(arguments):
 
 
 @pytest.mark.parametrize("app", [APP, WRAPPED])
-def test_a_client_that_does_not_read_holds_nothing_up(app):
+def test_stalled_client_does_not_delay_shutdown(app):
     with (
         serve(["uvicorn", app, "--port", "{port}", *DETACH]) as url,
         open_streams(url, BOTH[1:]) as streams,
@@ -171,7 +171,7 @@ def test_a_client_that_does_not_read_holds_nothing_up(app):
 
 
 @pytest.mark.backends
-def test_hypercorns_workers_which_no_signal_reaches_end_in_their_own_time():
+def test_hypercorn_workers_exit_without_a_signal():
     arguments = ["hypercorn", APP, "-b", "127.0.0.1:{port}"]
     with serve(arguments) as url, open_streams(url) as streams:
         url.process.terminate()

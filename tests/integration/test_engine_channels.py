@@ -52,7 +52,7 @@ async def grouped(engine, count):
     await eventually(lambda: engine.statistics().grouped == count)
 
 
-async def test_streams_of_the_same_channels_are_one_subscription_and_count_as_many(engine, add):
+async def test_identical_streams_share_one_subscription(engine, add):
     async with hub() as h:
         clients = [await joined(h, add, "a", "b", "c") for _ in range(10)]
         await grouped(engine, 10)
@@ -73,7 +73,7 @@ async def test_streams_of_the_same_channels_are_one_subscription_and_count_as_ma
         assert h.node.statistics().subscriptions == 0
 
 
-async def test_a_limit_of_subscribers_counts_all_of_a_group(engine, add):
+async def test_subscriber_limit_counts_group_members(engine, add):
     async with hub(Namespace(name="default", max_subscribers=3)) as h:
         for _ in range(3):
             await joined(h, add, "a")
@@ -83,7 +83,7 @@ async def test_a_limit_of_subscribers_counts_all_of_a_group(engine, add):
         full.abort()
 
 
-async def test_the_order_of_channels_and_tags_make_groups(engine, add):
+async def test_channel_order_and_tags_separate_groups(engine, add):
     async with hub() as h:
         for channels in (("a", "b"), ("b", "a")):
             for tags in (None, {"k": "v"}):
@@ -94,7 +94,7 @@ async def test_the_order_of_channels_and_tags_make_groups(engine, add):
 
 
 @pytest.mark.parametrize("slow", ["evict", "conflate", "drop_oldest"])
-async def test_one_whose_socket_is_full_goes_its_own_way_and_comes_back(engine, add, slow):
+async def test_blocked_member_leaves_and_rejoins_group(engine, add, slow):
     async with hub(Namespace(name="default", slow=slow)) as h:
         others = [await joined(h, add, "a", "b") for _ in range(3)]
         stalled = await joined(h, add, "a", "b", buffer=4096, max_queued=64)
@@ -203,7 +203,7 @@ async def test_a_gap_that_heals_heals_for_all_of_a_group(engine, add):
         await grouped(engine, 5)
 
 
-async def test_a_new_epoch_is_a_resync_for_all_of_a_group(engine, add):
+async def test_new_epoch_resyncs_the_whole_group(engine, add):
     async with hub() as h:
         clients = [await joined(h, add, "a", "b") for _ in range(4)]
         await grouped(engine, 4)
@@ -224,9 +224,7 @@ async def test_a_new_epoch_is_a_resync_for_all_of_a_group(engine, add):
 @pytest.mark.parametrize(
     ("seed", "steps"), [(0, 150), *(pytest.param(n, 400, marks=pytest.mark.long) for n in range(3))]
 )
-async def test_whoever_comes_goes_and_stalls_gets_each_event_once_in_order(
-    engine, add, seed, steps
-):
+async def test_random_churn_delivers_once_in_order(engine, add, seed, steps):
     rng = random.Random(seed)
     names = ("a", "b", "c")
     async with hub() as h:
@@ -259,7 +257,7 @@ async def test_whoever_comes_goes_and_stalls_gets_each_event_once_in_order(
             assert "state_resync_required" not in client.types
 
 
-async def test_what_is_written_is_counted_once_for_each_stream_that_got_it(engine, add):
+async def test_deliveries_are_counted_per_stream(engine, add):
     async with hub() as h:
         clients = [await joined(h, add, "a") for _ in range(40)]
         stalled = await joined(h, add, "a", buffer=4096)

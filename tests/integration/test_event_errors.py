@@ -148,7 +148,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-async def test_an_error_can_be_provoked_and_has_its_facts(name):
+async def test_each_error_is_raised_with_its_attributes(name):
     provoke, facts = CASES[name]
     with pytest.raises(errors.EventBusError) as caught:
         await provoke()
@@ -156,6 +156,6 @@ async def test_an_error_can_be_provoked_and_has_its_facts(name):
     assert {fact: getattr(caught.value, fact) for fact in facts} == facts
 
 
-def test_none_is_left_out():
+def test_every_bus_error_has_a_case():
     names = {kind.__name__ for kind in errors.EventBusError.__subclasses__()}
     assert names == CASES.keys() | DURABLE | {Permanent.__name__}

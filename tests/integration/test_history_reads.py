@@ -153,7 +153,7 @@ async def test_clients_that_reconnect_together_share_history_reads(clients, tmp_
         assert not statistics.evictions
 
 
-async def test_not_all_who_wait_for_a_page_are_woken_in_one_turn_of_the_loop(tmp_path):
+async def test_page_waiters_wake_in_bounded_batches(tmp_path):
     async with a_broker("memory", tmp_path) as broker, a_node(broker, unsubscribe_delay=0) as node:
         held = await cursors(node, broker, 1, 2)
         await eventually(lambda: not node.channels())
@@ -183,7 +183,7 @@ async def test_not_all_who_wait_for_a_page_are_woken_in_one_turn_of_the_loop(tmp
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite"])
 @pytest.mark.parametrize("clients", [20, pytest.param(100, marks=pytest.mark.long)])
-async def test_clients_far_behind_at_many_places_are_served_page_by_page(clients, kind, tmp_path):
+async def test_lagging_clients_share_history_pages(clients, kind, tmp_path):
     newest = 3500
     async with a_broker(kind, tmp_path) as broker, a_node(broker) as node:
         held = await cursors(node, broker, 1, 10)
@@ -220,7 +220,7 @@ async def test_a_node_whose_ring_reaches_back_reads_nothing(tmp_path):
         assert broker.reads == []
 
 
-async def test_a_client_that_takes_its_time_costs_a_page_and_no_more(tmp_path):
+async def test_slow_replay_is_paged_without_eviction(tmp_path):
     """It holds no live event while it is behind, however many are published meanwhile."""
     async with a_broker("sqlite", tmp_path) as broker, a_node(broker) as node:
         held = await cursors(node, broker, 1, 1)

@@ -13,7 +13,7 @@ APP = "tests.integration.drained_app:app"
 
 
 @pytest.mark.backends
-def test_over_http_2_streams_go_through_asgi():
+def test_http2_streams_use_asgi():
     port = free_port()
     command = [sys.executable, "-m", "hypercorn", APP, "-w", "0", "-b", f"127.0.0.1:{port}"]
     with serve_command(*command, port=port) as server, httpx.Client(base_url=str(server)) as client:

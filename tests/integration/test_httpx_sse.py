@@ -78,7 +78,7 @@ class Reader:
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
 @pytest.mark.parametrize("ids", ["", "?ids=epoch"])
-async def test_a_cut_stream_is_resumed_exactly(ids, seed):
+async def test_interrupted_stream_resumes_exactly(ids, seed):
     rng = random.Random(seed)
     with serve_sessions() as service, proxy_to(service.address) as proxy:
         epoch = service.create("cut")

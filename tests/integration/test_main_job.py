@@ -51,7 +51,7 @@ async def collect(stream, last):
 # -- publish and follow --------------------------------------------------------------------
 
 
-async def test_what_is_published_over_http_reaches_all_clients_in_order(server):
+async def test_http_publishes_reach_all_clients_in_order(server):
     async with SessionPublisher(server, client_id="me:1") as publisher:
         await publisher.create("order")
         streams = [connect(f"{server}/session/order", headers={"X-N": str(n)}) for n in range(3)]
@@ -79,7 +79,7 @@ def subscribers(server, name):
     return next(s["subscribers"] for s in listed if s["sessionId"] == name)
 
 
-def test_a_client_that_returns_gets_what_it_missed_and_then_what_is_live(server, http):
+def test_reconnect_replays_missed_events_then_goes_live(server, http):
     http.post("/session", json={"sessionId": "return"})
     with RawReader(server.address, "/session/return/events") as reader:
         wait_until(lambda: subscribers(server, "return") == 1)
@@ -99,7 +99,7 @@ def test_a_client_that_returns_gets_what_it_missed_and_then_what_is_live(server,
         assert not reader.of_type("state_resync_required")
 
 
-def test_a_deleted_session_says_so_and_ends_its_streams(server, http):
+def test_deleted_session_closes_its_streams(server, http):
     http.post("/session", json={"sessionId": "gone"})
     with ExitStack() as stack:
         readers = [
@@ -135,7 +135,7 @@ async def test_the_client_stops_at_the_end_of_a_session(server, http):
 BIG = "x" * 8192
 
 
-def test_a_stalled_client_is_warned_and_cut_and_loses_nothing():
+def test_stalled_client_is_evicted_and_resumes_losslessly():
     told = []
     with (
         serve_sessions(on_diagnostic=lambda *report: told.append(report)) as service,
@@ -218,7 +218,7 @@ def test_a_burst_beyond_the_ring_warns_and_evicts_a_client():
     }
 
 
-async def test_the_client_comes_back_by_itself_after_each_eviction(monkeypatch):
+async def test_client_reconnects_after_each_eviction(monkeypatch):
     # Treat the socket as always full, so that a burst evicts the client.
     monkeypatch.setattr("tidegate.channel.subscription.Subscriber.writable", False)
     with serve_sessions() as service:
@@ -302,7 +302,7 @@ async def test_a_view_loads_the_snapshot_when_the_ring_does_not_reach_back():
                 assert view.resyncs == 1
 
 
-async def test_a_view_is_told_when_the_snapshot_is_older_than_the_ring():
+async def test_stale_snapshot_leaves_view_incomplete():
     with serve_sessions(ring_size=50) as service, proxy_to(service.address) as proxy:
         service.create("old")
         async with httpx.AsyncClient(base_url=service.url, timeout=20, trust_env=False) as http:

@@ -148,7 +148,7 @@ def test_every_metric_of_a_server_moves_with_its_clients(tmp_path):
 
 
 @pytest.mark.parametrize("http", [DetachProtocol, "httptools"], ids=["detached", "asgi"])
-def test_in_an_application_of_ones_own_faults_of_the_broker_are_seen(http):
+def test_mounted_gateway_reports_broker_faults(http):
     broker = HeldBroker()
     gateway = Gateway(broker)
 

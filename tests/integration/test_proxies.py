@@ -147,7 +147,7 @@ def subscribers(client, channel):
     return client.get(f"/v1/channels/{channel}").json()["subscribers"]
 
 
-def test_each_event_comes_before_the_next_is_published(client, direct, channel):
+def test_events_are_not_buffered(client, direct, channel):
     with following(client, channel) as stream:
         assert stream.response.http_version == client.get("/v1/channels").http_version
         stream.until("stream_open")
@@ -168,14 +168,14 @@ def test_a_client_that_leaves_is_noticed(proxy, direct, channel):
         stays.until("said")
 
 
-def test_a_page_stands_beside_the_streams(complete):
+def test_proxy_serves_pages_beside_streams(complete):
     with client_of(complete) as client:
         assert client.get("/").text == PAGE
         assert client.get("/v1/nothing").json()["code"] == "not_found"
 
 
 @pytest.mark.parametrize("compressing", ["gzip_types *;"])
-def test_a_proxy_that_compresses_holds_nothing_back(node, direct, channel, tmp_path, compressing):
+def test_compression_does_not_buffer_events(node, direct, channel, tmp_path, compressing):
     with (
         run_proxy("nginx/short.conf", tmp_path, node.address, more=compressing) as proxy,
         client_of(proxy) as client,
@@ -188,7 +188,7 @@ def test_a_proxy_that_compresses_holds_nothing_back(node, direct, channel, tmp_p
             assert json.loads(stream.until("said").data)["data"] == number
 
 
-def test_a_reload_cuts_nobody(proxy, direct, channel):
+def test_reload_keeps_streams_open(proxy, direct, channel):
     with client_of(proxy) as client, following(client, channel) as stream:
         stream.until("stream_open")
         proxy.reload()
@@ -199,7 +199,7 @@ def test_a_reload_cuts_nobody(proxy, direct, channel):
             second.until("said")
 
 
-def test_behind_a_restart_of_the_proxy_a_stream_goes_on_at_its_cursor(proxy, direct, channel):
+def test_stream_resumes_after_proxy_restart(proxy, direct, channel):
     with client_of(proxy) as client, following(client, channel) as stream:
         stream.until("stream_open")
         publish(direct, channel, 1)
@@ -217,7 +217,7 @@ def test_behind_a_restart_of_the_proxy_a_stream_goes_on_at_its_cursor(proxy, dir
         assert [json.loads(stream.until("said").data)["data"] for _ in range(2)] == [2, 3]
 
 
-def test_a_reader_that_stalls_is_evicted_and_told_so(proxy, direct, channel):
+def test_stalled_reader_receives_eviction_frame(proxy, direct, channel):
     # Some megabytes later than without a proxy, which takes that much for it.
     with open_tls_stream(proxy, f"/v1/stream?channel={channel}") as stalled:
         read_until(stalled, b"stream_open")
@@ -229,7 +229,7 @@ def test_a_reader_that_stalls_is_evicted_and_told_so(proxy, direct, channel):
         read_until(stalled, b"event: client_evicted")
 
 
-def test_while_no_node_answers_a_browser_is_told_to_come_back(proxy_and_node):
+def test_node_outage_gives_a_retryable_stream(proxy_and_node):
     proxy, node = proxy_and_node
     browser = {"Accept": "text/event-stream"}
     with client_of(proxy) as client:
@@ -259,7 +259,7 @@ def test_a_page_logs_in_and_publishes(configuration, tmp_path):
         assert client.post("/v1/publish", json=item, headers=foreign).status_code == 403
 
 
-def test_the_node_learns_who_called_and_by_which_name(echo, tmp_path, configuration):
+def test_forwarded_headers_reach_the_node(echo, tmp_path, configuration):
     with run_proxy(configuration, tmp_path, echo.address) as proxy, client_of(proxy) as client:
         seen = client.get("/v1/headers", headers={"X-Forwarded-For": "10.1.2.3"}).json()
         assert seen["x-forwarded-for"] == "127.0.0.1"

@@ -86,7 +86,7 @@ async def whole_answer(service):
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
-async def test_a_client_that_is_cut_fifty_times_gets_each_token_once(service, seed):
+async def test_fifty_disconnects_deliver_each_token_once(service, seed):
     rng = random.Random(seed)
     answer = Answer(service)
     tokens = []
@@ -132,7 +132,7 @@ async def test_a_client_that_leaves_and_re_enters_fifty_times_gets_each_token_on
     assert run.result(20) is None
 
 
-async def test_without_any_client_a_run_goes_to_its_end(service):
+async def test_run_finishes_without_clients(service):
     answer = Answer(service, ahead=len(TOKENS))
     run = service.start(service.sessions.run("chat", answer.write()))
     await asyncio.to_thread(run.result, 30)
@@ -156,7 +156,7 @@ async def test_a_caller_that_is_cancelled_does_not_stop_the_run(service):
     assert [event.data for event in events] == TOKENS
 
 
-async def test_a_deleted_session_stops_its_run_and_tells_its_client_last(service):
+async def test_session_deletion_cancels_run_and_closes_stream(service):
     answer = Answer(service)
     run = service.start(service.sessions.run("chat", answer.write()))
     async with (

@@ -36,7 +36,7 @@ async def served():
 
 
 @pytest.mark.parametrize("plain", [False, True])
-async def test_over_the_limit_a_client_is_refused_as_it_takes_it_best(served, plain):
+async def test_limit_refusal_format_matches_the_client(served, plain):
     holder = await opened(served, CHANNEL)
     begun = served.fast_path.begun
     first = await opened(served, CHANNEL, AWAY, plain=plain)
@@ -60,19 +60,19 @@ async def test_over_the_limit_a_client_is_refused_as_it_takes_it_best(served, pl
     holder.close()
 
 
-async def test_this_machine_s_own_clients_have_no_limits(served):
+async def test_loopback_clients_are_exempt(served):
     for _ in range(5):
         await opened(served, CHANNEL)
 
 
-async def test_for_development_nobody_has_any():
+async def test_dev_mode_disables_limits():
     config = GatewayConfig(streams_per_address=1, streams_per_second=1)
     async with serving(gateway=config) as served:
         for _ in range(3):
             await opened(served, CHANNEL, AWAY)
 
 
-async def test_more_clients_than_a_second_may_have_are_refused():
+async def test_new_streams_are_rate_limited():
     config = GatewayConfig(streams_per_second=1)
     async with serving(dev=False, token=TOKEN, gateway=config) as served:
         await opened(served, CHANNEL, AWAY)
@@ -89,7 +89,7 @@ async def test_a_proxy_that_is_not_trusted_is_itself_the_client():
         assert {one.address for one in served.gateway.open_streams.page()} == {"127.0.0.1"}
 
 
-async def test_when_the_server_drains_all_places_are_free(served):
+async def test_drain_releases_all_slots(served):
     await opened(served, CHANNEL, AWAY)
     await opened(served, SESSION, AWAY, plain=True)
     await served.drain()
@@ -97,7 +97,7 @@ async def test_when_the_server_drains_all_places_are_free(served):
     assert served.gateway.open_streams._limits.counted == 0
 
 
-async def test_when_too_much_waits_for_all_together_the_largest_is_cut_and_told():
+async def test_node_overflow_evicts_the_largest_backlog():
     config = GatewayConfig(max_backlog_bytes=1024 * 1024)
     async with serving(gateway=config) as served:
         reader, writer = await served.connect()

@@ -55,7 +55,7 @@ def test_a_pass_has_every_server_once(names, one_pass):
     assert sorted(rotated(names, one_pass)) == sorted(names)
 
 
-def test_every_server_stands_before_every_other_one_in_some_pass():
+def test_rotation_covers_every_server_order():
     names = ["a", "b", "c", "d"]
     before = {
         (first, second)
@@ -75,7 +75,7 @@ def made(passes, **series):
     return figures
 
 
-def test_a_ratio_is_made_within_each_pass_and_then_its_median():
+def test_ratio_is_the_median_of_pass_ratios():
     # The machine was slow in the second pass, for both.
     figures = made(3, a=[10, 40, 12], b=[20, 80, 20])
     found = figures.ratio(Ratio(("a", "k"), ("b", "k")))
@@ -98,7 +98,7 @@ def test_only_passes_in_which_both_were_measured_count(a, b):
 
 
 @given(request=st.floats(10, 10_000), delivery=st.floats(1, 100), streams=st.integers(2, 20_000))
-def test_a_further_delivery_is_told_without_what_publishes_it(request, delivery, streams):
+def test_marginal_delivery_cost_excludes_the_publish(request, delivery, streams):
     load = Load(scenario="shared", streams=streams, who={"a": (Run("20000", ""),), "b": ()})
     figures = Figures(passes=2)
     figures.put("a", ALONE, 1, request + delivery)
@@ -110,12 +110,12 @@ def test_a_further_delivery_is_told_without_what_publishes_it(request, delivery,
     assert further == pytest.approx(delivery, rel=1e-3)
 
 
-def test_what_was_measured_nowhere_is_no_goal():
+def test_unmeasured_figure_has_no_goal():
     assert Held("it", ("a", "k"), 1.0).goal(Figures(passes=2)) is None
     assert Held("it", Ratio(("a", "k"), ("b", "k")), 1.0).goal(made(1, a=[1])) is None
 
 
-def test_a_ratio_over_nothing_does_not_count():
+def test_zero_denominator_gives_no_ratio():
     assert made(1, a=[1], b=[0]).ratio(Ratio(("a", "k"), ("b", "k"))) is None
 
 
@@ -157,7 +157,7 @@ def test_the_full_plan_has_what_the_goals_are_about():
 
 
 @pytest.mark.parametrize("quick", [False, True])
-def test_every_goal_is_about_something_that_is_measured(quick):
+def test_every_goal_refers_to_a_measurement(quick):
     loads = plan(open_files=20_000, quick=quick)
     measured = {
         (server, run_key)
@@ -193,7 +193,7 @@ def test_both_sides_of_a_ratio_run_at_the_same_rate():
                 assert run.name == f"{slow_rate(slow, load.streams)}"
 
 
-def test_what_the_host_takes_is_told_apart():
+def test_steal_time_is_measured():
     before = Processors.now("cpu  100 0 50 800 10 0 20 20 7 0\ncpu0 1 2 3\n")
     after = Processors.now("cpu  150 0 50 830 10 0 20 40 9 0\ncpu0 1 2 3\n")
     assert after.stolen_since(before) == pytest.approx(0.2)
@@ -201,7 +201,7 @@ def test_what_the_host_takes_is_told_apart():
     assert 0 <= Processors.now().stolen_since(before) <= 1
 
 
-def test_a_rate_is_of_deliveries():
+def test_steady_rate_counts_deliveries():
     assert steady(1000, 20_000, 6) == Run("20000", "rate=20,events=120")
     assert steady(10_000, 5_000, 8) == Run("5000", "rate=0.5,events=4")
     assert steady(10_000, 1_000, 5, each=True) == Run("1000", "rate=1000,events=5000")
@@ -244,7 +244,7 @@ def test_the_table_of_ratios_has_the_bound():
         ("", ""),
     ],
 )
-def test_a_template_replaces_what_it_knows_and_leaves_other_braces(template, becomes):
+def test_template_expands_only_known_fields(template, becomes):
     command = [str(built().load), "--expand", template]
     done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)
     assert done.stdout == becomes + "\n"
@@ -347,14 +347,14 @@ FAULTS = ("lost", "gaps", "dup", "closed")
         ("cut", {"lost": 5, "closed": 1}),
     ],
 )
-async def test_the_load_client_sees_what_goes_wrong(fault, seen):
+async def test_load_client_detects_faults(fault, seen):
     run = (await checked(fault))[-1]
     assert {name: run[name] for name in FAULTS} == dict.fromkeys(FAULTS, 0) | seen
 
 
 @pytest.mark.long
 @needs_tools
-async def test_an_event_for_one_stream_that_others_get_is_seen():
+async def test_misrouted_events_are_detected():
     run = (await checked("none", "--private"))[-1]
     assert run["expected"] == 6
     # The first five events are of a stream each, the sixth of the first one again.
@@ -364,12 +364,12 @@ async def test_an_event_for_one_stream_that_others_get_is_seen():
 
 @pytest.mark.long
 @needs_tools
-async def test_a_stream_without_the_header_that_is_asked_for_is_seen():
+async def test_missing_header_is_detected():
     assert (await checked("none", "--expect", "x-app: one"))[0]["headless"] == 0
     assert (await checked("none", "--expect", "x-app: two"))[0]["headless"] == 5
 
 
-def test_the_client_is_told_shape_runs_and_header():
+def test_client_command_has_shape_runs_and_header():
     there = competitors(NOWHERE, 20_000)
     load = Load(
         scenario="private",
@@ -385,13 +385,13 @@ def test_the_client_is_told_shape_runs_and_header():
     assert command[-1] == "--private"
 
 
-def test_the_docs_quote_the_run_that_is_kept_and_nothing_else():
+def test_docs_quote_the_stored_run():
     run = json.loads(KEPT.read_text(encoding="utf-8"))
     assert run["passes"] >= 5
     assert f"<!-- figures -->\n{table(run)}<!-- /figures -->\n" in PAGE.read_text(encoding="utf-8")
 
 
-def test_a_server_that_does_not_hold_the_full_rate_is_quoted_at_its_own():
+def test_slow_server_is_quoted_at_lower_rate():
     figures = {
         "shared/1000/20000/cpu": {"tidegate": [1.0, 3.0, None, 2.0]},
         "shared/1000/8000/cpu": {"tidegate": [9.0], "sse-starlette": [120.4]},
