@@ -133,7 +133,7 @@ def data_of(events):
     [pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL],
     ids=lambda how: how.name,
 )
-async def test_through_restarts_each_event_of_three_channels_comes_once(node, watched, how):
+async def test_three_channels_deliver_once_through_restarts(node, watched, how):
     await watched.open(node.proxy.url, stream(*ROOMS))
     await watched.until_type("stream_open")
     # Before its first event: all that it has is where it began.
@@ -175,7 +175,7 @@ async def test_through_restarts_each_event_of_three_channels_comes_once(node, wa
 # -- channels ------------------------------------------------------------------------------
 
 
-async def test_a_cursor_goes_on_in_a_url_of_other_channels(node, watched):
+async def test_cursor_resumes_with_different_channels(node, watched):
     node.publish(4, ("news:1", "room:2"))
     await watched.open(node.proxy.url, stream(*ROOMS))
     await watched.until_type("stream_open")
@@ -226,7 +226,7 @@ async def test_a_cursor_goes_on_in_a_url_of_other_channels(node, watched):
 # -- tags ----------------------------------------------------------------------------------
 
 
-async def test_with_tags_only_their_events_come_each_once(node, watched):
+async def test_tag_filter_delivers_matching_events_once(node, watched):
     wanted = {}
 
     def publish(count):

@@ -58,7 +58,7 @@ async def publish(http, session, first, last, **data):
 
 
 @pytest.mark.parametrize("ids", ["plain", "epoch"])
-async def test_after_each_cut_it_goes_on_where_it_was(service, proxy, http, watched, ids):
+async def test_resumes_after_each_disconnect(service, proxy, http, watched, ids):
     epoch = service.create("cut")
     # The first by a reset within the head. (One that ends there as if it were whole is
     # taken for an answer of another content type, which is final.) The others behind it.
@@ -98,7 +98,7 @@ async def test_a_reset_by_the_server_is_resumed_too(service, proxy, http, watche
     assert len(proxy.requests) >= 2
 
 
-async def test_the_start_in_the_url_counts_until_there_is_a_cursor(service, proxy, http, watched):
+async def test_url_start_applies_until_first_cursor(service, proxy, http, watched):
     epoch = service.create("start")
     await publish(http, "start", 1, 5)
     await watched.open(proxy.url, f"/session/start/events?lastEventId={epoch}-2&ids=epoch")
@@ -115,7 +115,7 @@ async def test_the_start_in_the_url_counts_until_there_is_a_cursor(service, prox
     assert all(f"lastEventId={epoch}-2" in head for head in proxy.requests)
 
 
-async def test_a_cut_before_the_first_event_loses_nothing(service, proxy, http, watched):
+async def test_disconnect_before_first_event_loses_nothing(service, proxy, http, watched):
     epoch = service.create("early")
     await publish(http, "early", 1, 2)
     await watched.open(proxy.url, f"/session/early/events?lastEventId={epoch}-2&ids=epoch")
@@ -131,7 +131,7 @@ async def test_a_cut_before_the_first_event_loses_nothing(service, proxy, http, 
     assert set(cursors(proxy)) == {None}
 
 
-async def test_events_before_the_ring_are_said_to_be_gone(watched):
+async def test_evicted_ring_triggers_resync(watched):
     with serve_sessions(ring_size=100) as service, proxy_to(service.address) as proxy:
         epoch = service.create("ring")
         async with httpx.AsyncClient(base_url=service.url, timeout=20, trust_env=False) as http:
@@ -160,7 +160,7 @@ async def test_events_before_the_ring_are_said_to_be_gone(watched):
     [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.long)],
     ids=lambda how: how.name,
 )
-async def test_a_restart_is_seen_and_every_event_of_the_new_life_comes_once(watched, how):
+async def test_restart_resyncs_and_delivers_new_epoch_once(watched, how):
     async with httpx.AsyncClient(timeout=20, trust_env=False) as http:
 
         async def begin(server, last):
@@ -210,7 +210,7 @@ async def test_a_restart_is_seen_and_every_event_of_the_new_life_comes_once(watc
 # -- refusals, evictions and ends ----------------------------------------------------------
 
 
-async def test_over_the_limit_it_is_told_why_and_comes_back_by_itself(watched):
+async def test_subscriber_limit_is_reported_and_retried(watched):
     # The least patience that is asked for: 10 s.
     with (
         serve_sessions(max_subscribers=1, rng=lambda: 0.0) as service,
@@ -239,7 +239,7 @@ async def test_an_unknown_session_is_final(proxy, watched):
     assert len(proxy.requests) == 1
 
 
-async def test_the_end_of_a_session_is_said_and_final(service, proxy, http, watched):
+async def test_session_close_is_delivered_and_final(service, proxy, http, watched):
     epoch = service.create("end")
     await publish(http, "end", 1, 2)
     await watched.open(proxy.url, "/session/end/events?lastEventId=0&ids=epoch")
@@ -253,7 +253,7 @@ async def test_the_end_of_a_session_is_said_and_final(service, proxy, http, watc
     assert cursors(proxy) == [None, f"{epoch}-3"]
 
 
-async def test_an_evicted_page_reads_that_and_resumes(service, proxy, http, watched, monkeypatch):
+async def test_evicted_page_resumes(service, proxy, http, watched, monkeypatch):
     # Treat the socket as always full, so that a burst evicts the client.
     monkeypatch.setattr("tidegate.channel.subscription.Subscriber.writable", False)
     epoch = service.create("burst")

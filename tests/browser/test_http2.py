@@ -123,7 +123,7 @@ async def test_a_node_that_speaks_http_2_itself_serves_seven_tabs(tabs, tmp_path
 
 
 @pytest.mark.backends
-async def test_over_http_1_1_the_seventh_tab_waits_until_another_goes(node, tabs, tmp_path):
+async def test_http1_seventh_tab_waits_for_a_connection(node, tabs, tmp_path):
     with run_proxy("nginx/tidegate.conf", tmp_path, node.address) as proxy:
         pages = [Watched(tab, TYPES) for tab in tabs]
         for tab in tabs:
@@ -167,9 +167,7 @@ async def test_through_restarts_of_proxy_and_node_each_event_comes_once(node, pr
 
 
 @pytest.mark.backends
-async def test_short_configurations_turn_pages_away_for_good_while_no_node_answers(
-    node, tabs, tmp_path
-):
+async def test_short_config_fails_permanently_during_node_outage(node, tabs, tmp_path):
     """As every proxy does by itself; docs/operations/deploy.md says so."""
     with run_proxy("nginx/short.conf", tmp_path, node.address) as proxy:
         page = Watched(tabs[0], TYPES)

@@ -17,7 +17,7 @@ from tidegate.server import ServerSettings, create_app
 pytestmark = [pytest.mark.browser, pytest.mark.server]
 
 
-async def test_an_event_source_with_a_ticket_comes_back_until_it_is_revoked(page):
+async def test_ticket_reconnects_until_revoked(page):
     settings = ServerSettings(
         access=AccessConfig(jwt_key=SECRET), gateway=GatewayConfig(retry_ms=50)
     )
