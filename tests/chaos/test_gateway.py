@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(120)
 
 
 @pytest.mark.parametrize("seed", seeds("0-19"))
-def test_no_client_has_a_silent_gap_on_a_bad_day(seed):
+def test_no_silent_gap_under_faults(seed):
     outcome = Chaos(seed).run()
     assert not outcome.problems, str(outcome)
     assert outcome.publishes >= 2000
@@ -37,7 +37,7 @@ def test_no_client_has_a_silent_gap_on_a_bad_day(seed):
 
 
 @pytest.mark.parametrize("seed", seeds("20-24"))
-def test_no_client_has_a_silent_gap_where_nodes_remember_little(seed, monkeypatch):
+def test_no_silent_gap_with_small_rings(seed, monkeypatch):
     """With a ring of a few events all that a client missed comes from the history."""
     monkeypatch.setattr(local, "RING_EVENTS", 4)
     outcome = Chaos(seed).run()
@@ -53,7 +53,7 @@ def test_lost_late_doubled_and_reordered_messages_are_healed_unnoticed(seed):
 
 
 @pytest.mark.long
-def test_a_seed_is_the_same_run_again():
+def test_same_seed_reproduces_the_run():
     first, again, other = Chaos(7).run(), Chaos(7).run(), Chaos(8).run()
     assert first.digest == again.digest
     assert first == again
@@ -107,7 +107,7 @@ def test_a_join_that_checks_nothing_is_caught(seed, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", DETECTION_SEEDS)
-def test_messages_that_are_believed_unlinked_are_caught(seed, monkeypatch):
+def test_dropping_unlinked_messages_is_caught(seed, monkeypatch):
     """Dropping what sorts before the head, as if it were old, hides a lost tail."""
     offer = Chain.offer
 
