@@ -234,7 +234,7 @@ class Buses(TransactionTestCase):
             self.build_bus(os.environ["DATABASE_URL"]).publish_sync(RawEvent("a", 1), tx=connection)
         assert count_rows() == before + 1
 
-    def test_a_started_outbox_follows_it_too(self):
+    def test_started_outbox_follows_the_test_database(self):
         async def start():
             outbox = self.build_bus(os.environ["DATABASE_URL"]).transports["outbox"]
             await outbox.start()

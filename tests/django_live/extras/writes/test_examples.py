@@ -257,7 +257,7 @@ class Relations(TestCase):
             card.board.team.owner = 2
             card.board.team.save()
 
-    def test_a_deleted_row_publishes_only_that(self):
+    def test_deleted_row_publishes_only_its_deletion(self):
         label, board = Label.objects.create(), create_board(1)
         card = Epic.objects.create(board=board, lane=1)
         card.labels.add(label)
