@@ -140,7 +140,7 @@ def log_in(url):
     return SimpleNamespace(**user, headers=headers, post=post)
 
 
-def test_it_takes_at_most_ten_lines_and_one_migration(todo):
+def test_adoption_takes_ten_lines_and_one_migration(todo):
     assert max(todo.lines) <= 10
     page_text = (ROOT / "docs/start/fastapi.md").read_text()
     assert all(

@@ -51,7 +51,7 @@ def test_events_keep_the_order_of_the_calls(live, engine, models, session):
 
 
 @on_postgres
-def test_sql_takes_its_turn(live, engine, models, session):
+def test_sql_publish_keeps_call_order(live, engine, models, session):
     session.execute(
         sa.text(
             "CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "

@@ -200,7 +200,7 @@ def test_an_in_memory_engine_stores_its_rows(models):
 
 
 @on_postgres
-def test_it_starts_once_the_tables_exist(engine, models):
+def test_starts_once_the_tables_exist(engine, models):
     live = Live(engine, metadata=models.Base.metadata)
     with serve(add_stream(live, FastAPI())) as url:
         assert httpx.get(f"{url}/live", headers=ADA).status_code == 503

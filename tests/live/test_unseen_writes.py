@@ -31,7 +31,7 @@ def test_find_written_tables(sql, tables):
 
 
 @on_sqlite
-def test_raw_sql_warns_once_unless_it_is_made_up_for(live, engine, caplog):
+def test_raw_sql_warns_once_unless_handled(live, engine, caplog):
     statement = sa.text("UPDATE items SET title = ''")
     with Session(engine) as session:
         session.execute(statement)
