@@ -306,7 +306,7 @@ def test_an_error_keeps_its_message_and_attributes_through_pickling(error, text,
         assert {name: getattr(one, name) for name in facts} == facts
 
 
-def test_what_a_user_sent_is_shown_escaped_and_short():
+def test_user_input_is_escaped_and_truncated():
     assert "...; use" in str(errors.InvalidSessionId("\x1b[2J" * 100))
     assert len(str(errors.InvalidSessionId("x" * 10_000))) < 200
     assert "\x1b" not in str(errors.InvalidSessionId("\x1b[2J"))

@@ -130,7 +130,7 @@ asyncio.run(asyncio.wait_for(serve(), 20))
 
 
 @pytest.mark.slow
-def test_it_changes_nothing_of_a_third_party():
+def test_import_patches_no_third_party():
     """No monkey-patch: each attribute of what we build on is the same object before and after."""
     run_python(
         f"""
@@ -208,7 +208,7 @@ except ImportError as error:
 
 
 @pytest.mark.slow
-def test_what_is_for_users_tests_needs_no_extra_of_the_rest():
+def test_testing_helpers_need_no_extras():
     """Only the contract of brokers stands on the gateway."""
     out = run_python(
         """

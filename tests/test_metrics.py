@@ -49,7 +49,7 @@ def test_an_idle_gateway_exports_all_its_metrics():
             assert found[shown(name),] == 0
 
 
-async def test_of_sessions_alone_only_their_part_is_shown():
+async def test_sessions_export_only_session_metrics():
     async with Sessions() as sessions:
         session = sessions.create("a")
         session.publish("m")
@@ -78,7 +78,7 @@ def test_several_readings_are_added_up():
     assert buckets == [0, 0, *[4] * (len(BACKLOG_FRAMES) - 2)]
 
 
-async def test_who_asks_for_openmetrics_gets_it():
+async def test_openmetrics_format_is_negotiated():
     app = Starlette()
     app.add_route("/metrics", Gateway().metrics().endpoint)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://a") as client:
@@ -92,7 +92,7 @@ async def test_who_asks_for_openmetrics_gets_it():
     assert "process_open_fds" in names
 
 
-async def test_a_registry_of_ones_own_takes_it_and_reads_it_from_a_thread():
+async def test_custom_registry_collects_from_a_thread():
     async with Gateway() as gateway:
         registry = CollectorRegistry(auto_describe=True)
         registry.register(gateway.metrics())
@@ -120,7 +120,7 @@ def test_the_page_has_every_metric_with_its_type():
                 assert f"`{value}`" in PAGE or not value
 
 
-def test_the_page_names_no_metric_that_there_is_not():
+def test_page_names_only_existing_metrics():
     known = {re.sub(r"_(sum|count)$", "", name[0]) for name in samples(Gateway().metrics())}
     known |= {shown(name) for name in METRICS}
     assert set(re.findall(r"\b(?:tidegate|process)_[a-z_]+[a-z]", PAGE)) <= known

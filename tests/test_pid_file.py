@@ -32,7 +32,7 @@ def test_a_server_is_found_while_it_runs(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_several_are_told_apart_by_their_ports(tmp_path):
+def test_servers_are_distinguished_by_port(tmp_path):
     with (
         held_pid_file("http://127.0.0.1:9", seconds=1, folders=[tmp_path]),
         held_pid_file("http://[::1]:8", seconds=1, folders=[tmp_path]),
@@ -41,7 +41,7 @@ def test_several_are_told_apart_by_their_ports(tmp_path):
 
 
 @pytest.mark.slow
-def test_what_a_killed_server_left_behind_is_no_server_and_goes_with_the_next_one(tmp_path):
+def test_stale_pid_file_is_ignored_and_removed(tmp_path):
     command = [sys.executable, "-c", LEFT_BEHIND, URL, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=50, check=False)
     left = pid_file.Path(done.stdout.strip())
@@ -52,14 +52,14 @@ def test_what_a_killed_server_left_behind_is_no_server_and_goes_with_the_next_on
         assert not left.exists()
 
 
-def test_a_folder_is_made_for_its_owner_alone(tmp_path):
+def test_folder_is_owner_only(tmp_path):
     folder = tmp_path / "run"
     with held_pid_file(URL, seconds=1, folders=[tmp_path / "none" / "none", folder]) as path:
         assert path.parent == folder
         assert folder.stat().st_mode & 0o777 == 0o700
 
 
-def test_a_folder_that_others_can_write_to_is_not_believed(tmp_path, caplog):
+def test_world_writable_folder_is_ignored(tmp_path, caplog):
     with held_pid_file(URL, seconds=1, folders=[tmp_path]):
         tmp_path.chmod(0o777)
         assert running_servers([tmp_path]) == []
@@ -68,7 +68,7 @@ def test_a_folder_that_others_can_write_to_is_not_believed(tmp_path, caplog):
     assert "tidegate drain will not find this server" in caplog.text
 
 
-def test_a_file_that_was_asked_for_is_written_there_or_is_an_error(tmp_path):
+def test_explicit_path_is_written_or_raises(tmp_path):
     path = tmp_path / "node.pid"
     path.write_text("1\n")
     with held_pid_file(URL, seconds=1, path=path):
@@ -89,19 +89,19 @@ def test_a_file_that_was_asked_for_is_written_there_or_is_an_error(tmp_path):
 @pytest.mark.parametrize(
     "text", ["", "x\ny\nz\n", f"0\n{URL}\n1\n", f"-5\n{URL}\n1\n", "5\nurl\n1"]
 )
-def test_a_file_that_makes_no_sense_is_none(tmp_path, text):
+def test_malformed_file_is_ignored(tmp_path, text):
     with held_pid_file(URL, seconds=1, folders=[tmp_path]) as path:
         path.write_text(text)
         assert RunningServer.read(path) is None
 
 
-def test_a_file_that_names_another_users_process_is_none(tmp_path, monkeypatch):
+def test_foreign_process_is_ignored(tmp_path, monkeypatch):
     with held_pid_file(URL, seconds=1, folders=[tmp_path]) as path:
         monkeypatch.setattr(pid_file, "_owner_of", lambda _: os.getuid() + 1)
         assert RunningServer.read(path) is None
 
 
-def test_where_the_files_are_depends_on_the_user_alone(monkeypatch):
+def test_default_folders_depend_on_the_uid(monkeypatch):
     monkeypatch.setattr(os, "getuid", lambda: 7)
     assert [*map(str, default_folders())] == ["/run/user/7/tidegate", "/tmp/tidegate-7"]
     monkeypatch.setattr(os, "getuid", lambda: 0)
