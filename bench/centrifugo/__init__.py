@@ -30,7 +30,7 @@ def _run_publish(options: Options) -> Report:
         return figures
 
     scenarios = [partial(saturate, broker, batch) for broker in _BROKERS for batch in (1, 100)]
-    targets = {"redis, single, events/s": 0.8, "redis, batched, events/s": 1.1}
+    targets = {"redis, single, events/s": 1, "redis, batched, events/s": 1.1}
     return compare(options, _SIDES, scenarios, targets)
 
 
@@ -42,7 +42,8 @@ def _run_unicast(options: Options) -> Report:
         return {f"{broker}, µs CPU per event": figures["µs CPU per delivery"]}
 
     scenarios = [partial(deliver, broker) for broker in _BROKERS]
-    return compare(options, _SIDES, scenarios, {"redis, µs CPU per event": 1.2})
+    targets = {"redis, µs CPU per event": 1.1, "memory, µs CPU per event": 1}
+    return compare(options, _SIDES, scenarios, targets)
 
 
 def _run_fanout(options: Options) -> Report:

@@ -22,7 +22,7 @@ _PLACE: Final = re.compile(r"<!-- figures -->\n.*?<!-- /figures -->\n", re.DOTAL
 
 _SERVERS: Final = {
     "tidegate": "`tidegate serve --dev`",
-    "tidegate-jwt": "the same, each client with a token",
+    "tidegate-jwt": "The same, with a token per client",
     "own-fastapi": "`EventStream` in a FastAPI app, `--http tidegate.stream:DetachProtocol`",
     "tidegate-asgi": "Tidegate through plain ASGI",
     "nchan": "nginx with nchan",
@@ -30,12 +30,12 @@ _SERVERS: Final = {
     "granian": "granian, RSGI",
     "sse-starlette": "sse-starlette",
     "fastapi-sse": "FastAPI's own SSE",
-    "floor": "a bare C server with `epoll`",
+    "floor": "A bare C server with `epoll`",
 }
 _COLUMNS: Final = {
-    "KiB an idle stream": ("shared/10000/memory/kib",),
-    "µs of CPU to accept one": ("shared/10000/connect/us", "shared/1000/connect/us"),
-    "µs of CPU a delivery": (
+    "KiB per idle stream": ("shared/10000/memory/kib",),
+    "µs of CPU per new stream": ("shared/10000/connect/us", "shared/1000/connect/us"),
+    "µs of CPU per delivery": (
         "shared/1000/20000/cpu",
         "shared/1000/8000/cpu",
         "shared/1000/1500/cpu",
@@ -66,8 +66,8 @@ def _cell(
     for key in keys:
         there = [value for value in figures.get(key, {}).get(server, ()) if value is not None]
         if there:
-            median = statistics.median(there)
-            return f"{median:,.0f}" if median >= 100 else f"{median:.1f}"
+            median = float(f"{statistics.median(there):.2g}")  # a third digit is noise
+            return f"{median:,.0f}" if median >= 10 else f"{median:.1f}"
     return ""
 
 
