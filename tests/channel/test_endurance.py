@@ -59,7 +59,7 @@ async def test_joins_at_random_cursors_see_no_gap_and_no_repetition(events):
 
 
 @pytest.mark.slow
-async def test_a_stalled_consumer_is_bounded_warned_evicted_and_harms_nobody(events):
+async def test_stalled_consumer_is_bounded_and_evicted_alone(events):
     seen = []
     channel = Channel(on_diagnostic=lambda kind, data: seen.append((kind, data)))
     stalled = channel.subscribe()

@@ -30,7 +30,7 @@ def test_tests_without_migrations_and_in_parallel(create_project):
     assert "Ran 10 tests" in project.run("manage.py", "test", "--parallel=2", "catalog")
 
 
-def test_commands_do_not_import_what_only_writes_and_streams_need(create_project):
+def test_commands_skip_write_and_stream_imports(create_project):
     project = create_project("sqlite")
     project.adopt()
     project.configure('TIDEGATE = {"BROKER": "memory:"}')

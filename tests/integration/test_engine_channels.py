@@ -134,7 +134,7 @@ async def test_blocked_member_leaves_and_rejoins_group(engine, add, slow):
         assert stalled.events[-1].id == twin.events[-1].id
 
 
-async def test_an_event_that_is_half_written_is_not_conflated_away(engine, add):
+async def test_partly_written_event_is_not_conflated(engine, add):
     async with hub(Namespace(name="default", slow="conflate")) as h:
         others = [await joined(h, add, "a") for _ in range(2)]
         stalled = await joined(h, add, "a", buffer=4096)

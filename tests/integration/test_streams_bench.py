@@ -128,7 +128,7 @@ def test_a_goal_bounds_the_median_or_its_distance_from_one(value, apart, met):
     assert held.goal(made(3, a=[value] * 3, b=[1, 1, 1])).met is met
 
 
-def test_the_json_has_null_for_what_was_not_measured():
+def test_json_has_null_for_missing_figures():
     figures = made(2, a=[1])
     assert figures.as_json() == {"k": {"a": [1, None]}}
     json.dumps(figures.as_json(), allow_nan=False)
@@ -143,7 +143,7 @@ def test_no_load_needs_more_descriptors_than_there_are(open_files, quick):
         assert load.streams <= top_streams(open_files)
 
 
-def test_the_full_plan_has_what_the_goals_are_about():
+def test_full_plan_covers_the_goals():
     loads = plan(open_files=20_000, quick=False)
     shapes = {(load.scenario, load.streams) for load in loads}
     assert {

@@ -85,7 +85,7 @@ def count_threads():
     return sum(one.name == "tidegate" for one in threading.enumerate())
 
 
-def test_a_poll_returns_what_its_cursor_missed(build_site, database_url):
+def test_poll_returns_missed_events(build_site, database_url):
     site = build_site()
     app = site.create_app(database_url)
     site.write(app, "bob")

@@ -50,7 +50,7 @@ def test_each_inserted_row_sees_the_earlier_ones(engine, items):
 
 
 @on_sqlite
-def test_an_insert_returns_only_what_it_asks_for(engine, items):
+def test_insert_returns_only_requested_columns(engine, items):
     insert = sa.insert(items).values([{"owner_id": 1}])
     with engine.begin() as connection:
         assert connection.execute(insert).all() == []

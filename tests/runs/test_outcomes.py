@@ -52,7 +52,7 @@ async def test_a_run_is_unsaved_and_its_streams_stay_open_during_on_end(nodes, k
 
 
 @pytest.mark.parametrize("cause", ["stop", "replace"])
-async def test_on_end_receives_what_was_stored_before_another_node_ended_the_run(nodes, key, cause):
+async def test_on_end_receives_output_after_remote_stop(nodes, key, cause):
     a, b = nodes
     save, ended = Save(), asyncio.Event()
 

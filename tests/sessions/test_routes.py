@@ -357,9 +357,7 @@ async def test_capabilities_include_extra_features():
     ("session_id", "shown"),
     [("unknown", "unknown"), ("%C3%A9%1B", r"\xe9\x1b"), ("x" * 500, "x" * 128)],
 )
-async def test_an_unknown_session_is_not_found_whatever_its_name(
-    client, method, path, session_id, shown
-):
+async def test_any_unknown_session_id_gets_404(client, method, path, session_id, shown):
     answer = await client.request(method, path.format(session_id), json={"type": "x"})
     assert refused(answer, 404, "session_not_found")["sessionId"] == shown
     assert answer.content.isascii()

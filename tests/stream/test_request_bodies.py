@@ -51,7 +51,7 @@ async def test_a_declared_length_over_the_limit_is_refused_unread(length):
 
 
 @pytest.mark.parametrize("length", [None, b"2", b"-1", b"junk", "²".encode()])
-async def test_a_body_is_counted_whatever_is_declared(length):
+async def test_body_limit_ignores_the_declared_length(length):
     request = request_of(b"ab", b"cd", b"e", b"f", length=length)
     with pytest.raises(BodyTooLarge):
         await read_body(request, 4)

@@ -95,7 +95,7 @@ async def test_a_thread_publishes_in_a_transaction_and_the_handlers_run_here():
     assert seen == [("1", threading.current_thread())]
 
 
-def test_a_bus_that_never_runs_records_what_is_published_in_a_transaction():
+def test_unstarted_bus_records_transactional_publishes():
     bus = RecordingBus()
     bus.publish_sync(UserCreated("1"), tx=object())
     assert bus.events(UserCreated) == [UserCreated("1")]
