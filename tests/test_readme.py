@@ -2,10 +2,12 @@
 
 A python fence carries a file name. Followed by a text fence, it is a script with that output;
 ``app.py`` is served by the command of the shell fence behind it, and ``test_*.py`` is given to
-pytest. Beside each lie the other files of its page. No fence is left out.
+pytest. Beside each lie the other files of its page. No python fence is left out, so an excerpt
+that cannot run alone is marked ``py``.
 """
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -55,6 +57,12 @@ def fences(page):
     return found
 
 
+def tutorial_steps(framework):
+    """Return the fences of a tutorial's complete example, which precedes its excerpts."""
+    found = fences(ROOT / f"docs/start/{framework}.md")
+    return [*itertools.takewhile(lambda fence: "## Add it to your" not in fence.before, found)]
+
+
 ALL = [fence for page in PAGES for fence in fences(page)]
 FOLLOWED = list(zip(ALL, [*ALL[1:], None], strict=True))
 SCRIPTS = [
@@ -66,7 +74,8 @@ SCRIPTS = [
     and following.language == "text"
     and not following.before
 ]
-# tests/live/test_examples.py runs live_list.py.
+# tests/live/test_examples.py runs the tutorials and live_list.py.
+TUTORIALS = {name: tutorial_steps(name) for name in ("fastapi", "django", "flask")}
 APPS = {"live_list.py", "app.py", "billing.py", "chat.py", "shop.py"}
 TESTS = [
     pytest.param(fence, following.text, id=str(fence))
@@ -144,11 +153,11 @@ def test_the_tests_of_a_page_pass(fence, command, tmp_path):
 
 
 def test_every_python_fence_is_executed():
-    executed = {id(param.values[0]) for param in [*SCRIPTS, *TESTS]}
+    executed = {param.values[0] for param in [*SCRIPTS, *TESTS]}.union(*TUTORIALS.values())
     left = [
         str(fence)
         for fence in ALL
-        if fence.language == "python" and id(fence) not in executed and fence.name not in APPS
+        if fence.language == "python" and fence not in executed and fence.name not in APPS
     ]
     assert left == []
 

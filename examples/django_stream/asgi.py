@@ -1,4 +1,4 @@
-"""Per-user streams behind Django's login. See docs/start/django.md."""
+"""Per-user streams behind Django's login. See docs/guides/django-streams.md."""
 
 import os
 
