@@ -18,22 +18,23 @@ DOCS = Path(__file__).parent
 NAVIGATION = {
     "Get started": """
         "Overview </README>" start/install start/demo start/fastapi start/django start/flask
-        start/quickstart
+        start/quickstart how-it-works choosing
     """,
-    "Guides": """
-        guides/outbox guides/events guides/consumers guides/access guides/browser-client
-        guides/wsgi
-        guides/presence guides/runs guides/ai-sdk guides/adapters guides/raw-streams guides/htmx
-        guides/datastar guides/flask-celery guides/testing guides/sse-starlette guides/vef
-        guides/watching guides/live-pages
+    "Live updates": """
+        guides/watching guides/live-pages guides/browser-client guides/production guides/wsgi
         "FastAPI example </examples/fastapi_orders/README>"
         "Django example </examples/django_orders/README>"
+    """,
+    "LLM answers": "guides/runs guides/ai-sdk guides/adapters",
+    "Event bus": "guides/events guides/outbox guides/consumers guides/vef",
+    "More guides": """
+        guides/access guides/presence guides/testing guides/raw-streams guides/htmx guides/datastar
+        guides/django-streams guides/flask-celery guides/sse-starlette
     """,
     "Operations": """
         operations/deploy operations/brokers operations/history operations/postgres
         operations/cluster operations/nats operations/databases operations/sleep
-        operations/metrics
-        operations/dashboard operations/doctor
+        operations/metrics operations/dashboard operations/doctor upgrading
     """,
     "Reference": """
         reference/guarantees reference/config reference/events-config reference/cli
@@ -47,11 +48,10 @@ project = html_title = "Tidegate"
 root_doc = "docs/index"
 include_patterns = ["*.md", "docs/**", "examples/*/README.md", "bench/streams/README.md"]
 exclude_patterns = [".*", "build", "mutants", "**/node_modules"]
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinxcontrib.mermaid"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 
 smartquotes = False
 myst_heading_anchors = 6
-myst_fence_as_directive = ["mermaid"]
 suppress_warnings = [
     "misc.highlighting_failure",  # excerpts need not be valid syntax
     "ref.python",  # an annotation such as Run matches classes in two modules
