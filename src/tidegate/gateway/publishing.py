@@ -168,10 +168,10 @@ async def publish_all(
     """
     pacer = Pacer() if pacer is None else pacer
     results: list[PublishResult | PublishError] = []
-    start, limit = 0, TURN_EVENTS
-    if len(requests) > limit and getattr(broker.capabilities, "paced", False):
-        limit = len(requests)  # each chunk would wait for a commit
-    while start < len(requests):
+    start, limit, total = 0, TURN_EVENTS, len(requests)
+    if total > limit and getattr(broker.capabilities, "paced", False):
+        limit = total  # each chunk would wait for a commit
+    while start < total:
         end, size = start, 0
         for request in requests[start : start + limit]:
             size += len(request.payload)
@@ -315,14 +315,16 @@ class Pacer:
 
     An in-process broker may never suspend its caller. Without pacing, a publish loop or a large
     ``gather`` would overflow every backlog, however fast the clients read.
+
+    Resetting the budget costs a loop iteration, so it waits until half of the budget is used.
     """
 
     def __init__(self) -> None:
-        self._events = 0
+        self._events = 0  # admitted since the last reset
         self._bytes = 0
-        self._scheduled = False
+        self._scheduled = False  # a reset is due in the next iteration
         self._waiting: deque[tuple[asyncio.Future[None], int, int]] = deque()
-        self._pending = 0
+        self._pending = 0  # callers that wait in `admit`, or have yet to resume
 
     def try_admit(self, events: int, size: int) -> bool:
         """Reserve ``events`` and ``size`` bytes if they fit in this iteration."""
@@ -331,7 +333,7 @@ class Pacer:
             return False
         self._events += events
         self._bytes += size
-        if not self._scheduled:
+        if 2 * self._events >= TURN_EVENTS or 2 * self._bytes >= TURN_BYTES:
             self._schedule()
         return True
 
@@ -342,6 +344,7 @@ class Pacer:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append((turn, events, size))
         self._pending += 1
+        self._schedule()
         try:
             await turn
         finally:
@@ -353,8 +356,9 @@ class Pacer:
         )
 
     def _schedule(self) -> None:
-        self._scheduled = True
-        asyncio.get_running_loop().call_soon(self._next_turn)
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._next_turn)
 
     def _next_turn(self) -> None:
         self._scheduled = False

@@ -20,7 +20,6 @@ from tidegate.errors import ConfigError
 from tidegate.gateway import Gateway
 from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.access.grant import Grant
-from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.limits import StreamLimits
 from tidegate.gateway.node.node import STANDING_BY
 from tidegate.server.dashboard import Dashboard
@@ -171,8 +170,8 @@ def create_app(settings: ServerSettings) -> Starlette:
         {route.path: route.endpoint for route in gateway.routes if route.path == _PUBLISH},
         Guard(app, settings, token, access),
         None if cors is None else CORSMiddleware(app, **cors),
-        # Other brokers use timeouts, which need a task.
-        eager=type(gateway.node.broker) is MemoryBroker,
+        # Other brokers, and subclasses, may use timeouts, which need a task.
+        eager=vars(type(gateway.node.broker)).get("taskless", False),
     )
     return app
 

@@ -143,7 +143,7 @@ class FastPath:
         calls: maps a ``POST`` path to its endpoint.
         guard: checks the host, origin and token.
         cors: supplies CORS headers, if enabled.
-        eager: the endpoints can run outside a task until they first suspend.
+        eager: the endpoints need a task only after awaiting something other than a `Completion`.
     """
 
     def __init__(

@@ -480,6 +480,8 @@ class MemoryBroker:
     """
 
     capabilities: Final = BrokerCapabilities(durable=False, shared=False)
+    taskless: Final = True
+    """`publish` can run outside a task. The server ignores an inherited value."""
 
     def __init__(
         self,

@@ -242,7 +242,7 @@ class GatewayRoutes:
         gateway = self._gateway
         items = parse_publish(await read_body(request, self._max_body_bytes, drain=gateway.drain))
         if grant is None:
-            # The fast path creates a task at the first suspension, and timeouts need one.
+            # The fast path creates a task at this suspension, and timeouts need one.
             await asyncio.sleep(0)
             names = list(dict.fromkeys(name for item in items for name in item.targets))
             grant = await self._policy.grant(request, names)

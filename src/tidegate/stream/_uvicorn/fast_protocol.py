@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import types
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
+from tidegate.completion import Completion
 from tidegate.stream._uvicorn.protocol import DetachProtocol
 from tidegate.stream.responses import interrupted_response
 
@@ -16,6 +18,8 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from tidegate.stream.detach import DetachedSocket
+
+    _Running = Coroutine[Any, Any, Response]
 
 
 _log = logging.getLogger("tidegate.server")
@@ -48,7 +52,7 @@ class FastHandler(Protocol):
     """Handles raw requests ahead of uvicorn. See `tidegate.server.fast_path.FastPath`."""
 
     eager: bool
-    """Whether calls can run outside a task until they first suspend."""
+    """Whether calls can run outside a task, as long as they await only a `Completion`."""
 
     def is_stream(self, data: bytes) -> bool:
         """Return whether the bytes look like a complete stream request."""
@@ -88,9 +92,11 @@ class FastProtocol(DetachProtocol):
         self._fast_path = fast_path
         self._first = first
         self._carried = carried
-        self._answering = False
-        self._is_last = False
-        self._waiting = b""
+        self._answering = False  # from the start of a call until the client can take another
+        self._is_last = False  # set by a shutdown during a call
+        self._waiting = b""  # input that arrived while answering
+        # A call that waits without a task. `_step` sets and clears it; `shutdown` takes it over.
+        self._suspended: tuple[_Call, _Running, Completion[Any]] | None = None
         self._call: _Call | None = None
         self._responded_at = 0.0
 
@@ -133,19 +139,29 @@ class FastProtocol(DetachProtocol):
                 super().data_received(data)
                 return
             self.head_came()
-        running = call.run()
-        if not self._fast_path.eager:
-            self._start_task(self._respond(call, running))
-            return
+        if self._fast_path.eager:
+            self._step(call, call.run())
+        else:
+            self._start_task(self._respond(call, call.run()))
+
+    def _step(self, call: _Call, running: _Running) -> None:
+        """Run a call without a task, until it responds or suspends."""
+        self._suspended = None
         try:
             awaited = running.send(None)
         except StopIteration as done:
             response = done.value
         else:
-            self._start_task(self._respond(call, _resume(running, awaited)))
+            if type(awaited) is Completion:
+                self._answering, self._suspended = True, (call, running, awaited)
+                awaited.resume = partial(self._step, call, running)
+            else:
+                self._start_task(self._respond(call, _resume(running, awaited)))
             return
-        self._write(call, response)
-        if self.flow.write_paused:
+        self._answering = False
+        if not self._write(call, response):
+            return
+        if self.flow.write_paused or self._waiting:
             self._start_task(self._finish())
         else:
             self._await_next_request()
@@ -176,6 +192,11 @@ class FastProtocol(DetachProtocol):
 
     def shutdown(self) -> None:
         """Close the connection after the current response."""
+        if self._suspended is not None:
+            # uvicorn can interrupt only tasks when its graceful shutdown times out.
+            (call, running, awaited), self._suspended = self._suspended, None
+            awaited.resume = None
+            self._start_task(self._respond(call, _resume(running, awaited)))
         if self._answering:
             self._is_last = True
         else:
@@ -195,11 +216,15 @@ class FastProtocol(DetachProtocol):
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
-    def _write(self, call: _Call, response: Response) -> None:
-        if not self.transport.is_closing():
-            self.transport.write(call.encode(response, self.server_state.default_headers))
-            if self._is_last or _CLOSE in response.raw_headers:
-                self.transport.close()
+    def _write(self, call: _Call, response: Response) -> bool:
+        """Send a response, and return whether the connection stays open."""
+        if self.transport.is_closing():
+            return False
+        self.transport.write(call.encode(response, self.server_state.default_headers))
+        if self._is_last or _CLOSE in response.raw_headers:
+            self.transport.close()
+            return False
+        return True
 
     async def _respond(self, call: _Call, response: Awaitable[Response]) -> None:
         try:
@@ -230,7 +255,7 @@ class FastProtocol(DetachProtocol):
 
 
 @types.coroutine
-def _resume(running: Coroutine[Any, Any, Response], awaited: Any) -> Generator[Any, None, Response]:
+def _resume(running: _Running, awaited: Any) -> Generator[Any, None, Response]:
     """Continue a coroutine that has yielded `awaited`. Python 3.11 has no eager tasks."""
     try:
         while True:
