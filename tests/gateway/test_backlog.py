@@ -100,7 +100,7 @@ def test_repeated_drops_use_bounded_memory():
         frame = event()
         while backlog.push(one, frame) is not None:
             assert backlog.drop_oldest(one, frame.location)
-    assert len(backlog._entries) <= 16
+    assert len(backlog.queue) <= 16
     assert counts(backlog)[0] == 4
     assert len(drain(backlog)) == 5
 

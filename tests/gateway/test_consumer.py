@@ -274,7 +274,7 @@ async def test_lagging_node_catches_up_before_checking_cursor():
         local = h.node.channels()[0]
         from tidegate.gateway.cursor import CursorWriter
 
-        cursor = CursorWriter([local.locate(positions[1], page.epoch).slot]).text()
+        cursor = CursorWriter([local.locate(positions[1], page.epoch)]).text()
         back = await read(h, "a", cursor=cursor)
         assert back.stream.honoured
         await back.until_types("m", "replay_complete")

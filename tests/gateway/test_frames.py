@@ -90,7 +90,7 @@ def test_tag_filter_requires_all_tags(asked, matches):
 
 
 def test_control_frames_have_no_id_and_name_their_channel():
-    start = ChannelLocation(PREFIX, "e", POSITION)
+    start = ChannelLocation(PREFIX + POSITION, epoch="e", position=POSITION)
     resync = state_resync_required(
         7, channel="room:1", reason="epoch_reset", last="", earliest=None, start=start
     )

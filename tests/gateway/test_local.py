@@ -352,7 +352,7 @@ async def test_client_ahead_of_node_gets_no_resync():
         positions = await h.publish("a", 2, 3)
         epoch = (await h.broker.heads(["a"]))["a"].epoch
         place = h.node.channels()[0].locate(positions[1], epoch)
-        back = Reader(await h.joined("a", cursor=CursorWriter([place.slot]).text()))
+        back = Reader(await h.joined("a", cursor=CursorWriter([place]).text()))
         await back.until_types("replay_complete")
         assert back.data == []
         assert back.resyncs == []
@@ -503,7 +503,7 @@ async def test_unavailable_broker_ends_stream_with_retry():
         holder = await live(h, "a")
         await h.publish("a", *range(400))
         h.broker.failures["history"] = unavailable()
-        stale = CursorWriter([h.node.channels()[0].locate("0" * 15 + "1").slot]).text()
+        stale = CursorWriter([h.node.channels()[0].locate("0" * 15 + "1")]).text()
         stream = h.stream("a", cursor=stale)
         with pytest.raises(TimeoutError):
             await stream.joined(0.01)

@@ -165,11 +165,14 @@ class Chain(Generic[E]):
     def _append(self, item: E) -> None:
         if self._index is _NO_INDEX:
             self._items, self._index = [], {}
-        self._index[item.position] = self._offset + len(self._items)
+        last = len(self._items)
+        self._index[item.position] = self._offset + last
         self._items.append(item)
         self.bytes += item.size
         self.head = item.position
-        while len(self) > self._max_events or (self.bytes > self._max_bytes and len(self) > 1):
+        while last - self._start >= self._max_events or (
+            self.bytes > self._max_bytes and last > self._start
+        ):
             self._drop_oldest()
         if self._start > 64:
             del self._items[: self._start]

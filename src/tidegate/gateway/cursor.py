@@ -17,6 +17,7 @@ would often cancel out.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
@@ -59,16 +60,14 @@ class Slot(msgspec.Struct, eq=False, gc=False):
     check: int = 0
 
     def __post_init__(self) -> None:
-        self.check = _check_of(self.text)
-
-    def cursor(self) -> str:
-        """Return the cursor that consists of this slot alone."""
-        return _head(self.check) + self.text
+        crc = crc32(self.text.encode())
+        self.check = crc * crc % _PRIME
 
     def __repr__(self) -> str:
         return f"Slot({self.text!r})"
 
 
+@lru_cache(maxsize=256)  # a resume needs it for the cursor and for the channel
 def name_hash(name: str) -> str:
     """Return the 4-character hash of a channel name."""
     raw = name.encode("utf-8", "surrogatepass")
@@ -109,24 +108,14 @@ class CursorWriter:
 
     def text(self) -> str:
         """Return the cursor: 7 characters and 24 for each channel."""
-        return _head(self._sum) + "".join([slot.text for slot in self._slots])
+        return encode_cursor(self._sum, "".join([slot.text for slot in self._slots]))
 
 
-class ParsedCursor:
+class ParsedCursor(msgspec.Struct, gc=False):
     """A client's cursor with a valid checksum and ``count`` slots."""
 
-    __slots__ = ("_locations", "count")
-
-    def __init__(self, slots: Sequence[str]) -> None:
-        self.count = len(slots)
-        self._locations: dict[str, list[tuple[str, str]]] = {}
-        for slot in slots:
-            position = slot[2 * HASH_LENGTH :]
-            location = (
-                slot[HASH_LENGTH : 2 * HASH_LENGTH],
-                NONE if position == ZERO else position,
-            )
-            self._locations.setdefault(slot[:HASH_LENGTH], []).append(location)
+    count: int
+    _locations: dict[str, dict[tuple[str, str], None]]  # by name hash
 
     def find(self, name: str) -> list[tuple[str, str]]:
         """Return a channel's candidate pairs of `epoch_hash` and position ("" if none).
@@ -138,20 +127,24 @@ class ParsedCursor:
 
 def parse_cursor(text: object) -> ParsedCursor | None:
     """Validate and parse a client's cursor. Return ``None`` if it is invalid; never raise."""
-    if not isinstance(text, str) or len(text) > _MAX_LENGTH or _FORM.fullmatch(text) is None:
+    if not isinstance(text, str) or (end := len(text)) > _MAX_LENGTH or not _FORM.fullmatch(text):
         return None
-    slots = [text[at : at + SLOT_LENGTH] for at in range(_HEAD_LENGTH, len(text), SLOT_LENGTH)]
-    if len(set(slots)) < len(slots):
+    locations: dict[str, dict[tuple[str, str], None]] = {}
+    check = 0
+    for at in range(_HEAD_LENGTH, end, SLOT_LENGTH):
+        slot = text[at : at + SLOT_LENGTH]
+        name, position = slot[:HASH_LENGTH], slot[2 * HASH_LENGTH :]
+        location = slot[HASH_LENGTH : 2 * HASH_LENGTH], NONE if position == ZERO else position
+        if location in (others := locations.setdefault(name, {})):
+            return None
+        others[location] = None
+        check += Slot(slot).check
+    if encode_cursor(check % _PRIME, "") != text[:_HEAD_LENGTH]:
         return None
-    if _head(sum(map(_check_of, slots)) % _PRIME) != text[:_HEAD_LENGTH]:
-        return None
-    return ParsedCursor(slots)
+    return ParsedCursor((end - _HEAD_LENGTH) // SLOT_LENGTH, locations)
 
 
-def _check_of(text: str) -> int:
-    crc = crc32(text.encode("ascii"))
-    return crc * crc % _PRIME
-
-
-def _head(check: int) -> str:
-    return f"{_VERSION}{_PAIRS[check >> 18]}{_PAIRS[check >> 6 & 4095]}{ALPHABET[check & 63]}."
+def encode_cursor(check: int, slots: str) -> str:
+    """Return the cursor with a checksum and the text of its slots."""
+    first, second = _PAIRS[check >> 18], _PAIRS[check >> 6 & 4095]
+    return f"{_VERSION}{first}{second}{ALPHABET[check & 63]}.{slots}"

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import msgspec
 
-from tidegate.channel.frames import control_frame
 from tidegate.channel.names import (
     CHANNEL_SNAPSHOT,
     CLIENT_EVICTED,
@@ -17,8 +17,9 @@ from tidegate.channel.names import (
     STREAM_ERROR,
     STREAM_OPEN,
 )
+from tidegate.gateway.brokers.base import ENVELOPE_BYTES
 from tidegate.gateway.cursor import Slot
-from tidegate.gateway.position import ZERO
+from tidegate.serialization import dump_json
 from tidegate.sse.raw import encode_raw
 
 if TYPE_CHECKING:
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Publication, Snapshot
 
 
-_text: Final = msgspec.json.Encoder().encode
 _STAMP: Final = b'"serverTimestamp":'
 _STAMP_BEGINS: Final = len(_STAMP)
 _STAMP_DIGITS: Final = 13
@@ -39,34 +39,32 @@ _UNSET: Final[Any] = None
 """The default of fields that ``__post_init__`` computes."""
 
 
-class ChannelLocation(msgspec.Struct, eq=False, gc=False):
-    """An epoch and position with their cursor ``slot``. Immutable and shared.
+class ChannelLocation(Slot, eq=False, gc=False):
+    """An epoch and position, which is also their slot in a cursor. Immutable and shared.
 
-    Args:
-        prefix: the hashes of the channel name and the epoch.
+    Attributes:
         epoch: ``""`` if only its hash is known.
         position: the position in that epoch.
     """
 
-    prefix: str
-    epoch: str
-    position: str
-    slot: Slot = _UNSET
-
-    def __post_init__(self) -> None:
-        self.slot = Slot(self.prefix + (self.position or ZERO))
+    epoch: str = ""
+    position: str = ""
 
     def __repr__(self) -> str:
         return f"ChannelLocation({self.epoch!r}, {self.position!r})"
 
 
-def event_envelope(channel: str, event: Publication) -> bytes:
-    """Encode an event's envelope as one line of compact JSON."""
+@lru_cache(maxsize=256)
+def _quote(text: str) -> str:
+    return msgspec.json.encode(text).decode()
+
+
+def event_envelope(channel: str, event: Publication, before: str = "") -> bytes:
+    """Encode an event's envelope as one line of compact JSON, preceded by ``before``."""
     # Splice instead of re-encoding: names, types and positions need no escaping.
-    epoch = _text(event.epoch).decode()
     envelope = (
-        f'{{"id":"{event.position}","v":1,"type":"{event.type}",'
-        f'"channel":"{channel}","epoch":{epoch},"prev":"{event.prev}",'
+        f'{before}{{"id":"{event.position}","v":1,"type":"{event.type}",'
+        f'"channel":"{channel}","epoch":{_quote(event.epoch)},"prev":"{event.prev}",'
     )
     return envelope.encode() + event.payload[1:]
 
@@ -74,7 +72,8 @@ def event_envelope(channel: str, event: Publication) -> bytes:
 class EventFrame(msgspec.Struct, eq=False, gc=False):
     """An event shared by all streams of a node and encoded at most once per format.
 
-    ``prefix`` is as in `ChannelLocation`. ``location`` is a stream's position after this event.
+    ``prefix`` holds the hashes of the channel name and the epoch. ``location`` is a stream's
+    location after this event, and ``size`` is `Publication.size`.
     Rings hold millions of frames, so the garbage collector must not track them or their parts.
     """
 
@@ -84,33 +83,28 @@ class EventFrame(msgspec.Struct, eq=False, gc=False):
     position: str = _UNSET
     prev: str = _UNSET
     epoch: str = _UNSET
-    tags: Mapping[str, str] | None = None
+    size: int = _UNSET
     location: ChannelLocation = _UNSET
     _sse: bytes | None = None
     _raw: bytes | None = None
 
+    moves_cursor: ClassVar[bool] = True
+
     def __post_init__(self) -> None:
         publication = self.publication
-        self.position = publication.position
+        position = self.position = publication.position
         self.prev = publication.prev
         self.epoch = publication.epoch
-        self.tags = publication.tags
-        self.location = ChannelLocation(self.prefix, publication.epoch, publication.position)
-
-    @property
-    def size(self) -> int:
-        """The approximate size in bytes."""
-        return self.publication.size
+        self.size = len(publication.payload) + ENVELOPE_BYTES
+        self.location = ChannelLocation(self.prefix + position, 0, publication.epoch, position)
 
     @property
     def sse(self) -> bytes:
         """The SSE frame without the ``id:`` line, which differs per stream."""
         if self._sse is None:
             event = self.publication
-            self._sse = b"event: %b\ndata: %b\n\n" % (
-                event.type.encode(),
-                event_envelope(self.channel, event),
-            )
+            before = f"event: {event.type}\ndata: "
+            self._sse = event_envelope(self.channel, event, before) + b"\n\n"
         return self._sse
 
     @property
@@ -133,7 +127,7 @@ class EventFrame(msgspec.Struct, eq=False, gc=False):
 
     def matches(self, tags: Mapping[str, str]) -> bool:
         """Return whether the event has all of ``tags``."""
-        own = self.tags
+        own = self.publication.tags
         return own is not None and all(own.get(key) == value for key, value in tags.items())
 
 
@@ -157,13 +151,13 @@ class ControlFrame:
         moves_cursor: bool = False,
         retry_ms: int | None = None,
     ) -> None:
-        frame = control_frame(type, data, now_ms)
         self.type = type
         self.data = data
-        self.meta = frame.meta
+        self.meta = {"serverTimestamp": now_ms}
         self.moves_cursor = moves_cursor
         retry = b"" if retry_ms is None else b"retry: %d\n" % retry_ms
-        self.sse = b"%bevent: %b\ndata: %b\n\n" % (retry, type.encode(), frame.to_json())
+        envelope = dump_json({"v": 1, "type": type, "data": data, "_meta": self.meta})
+        self.sse = b"%bevent: %b\ndata: %b\n\n" % (retry, type.encode(), envelope)
 
 
 def stream_open(

@@ -178,13 +178,14 @@ class FastPath:
         state: dict[str, Any],
         default_headers: Sequence[tuple[bytes, bytes]],
         carried: dict[str, Any],
-        waiting: list[PendingStream] | None = None,
+        waiting: list[PendingStream],
     ) -> PendingStream | None:
         """Open a stream, or return ``None`` without side effects.
 
         `data` is everything the client has sent, and `state` is the lifespan state. `carried`
         receives the scope entries that save the fallback path from authorizing the request again.
-        `waiting` receives a stream that is authorized but needs `PendingStream.open`.
+        `waiting` receives a stream that is authorized but needs `PendingStream.open`, which the
+        caller must await.
         """
         scope = read_request(data, b"GET")
         if scope is None or b"content-length" in scope[FIRST]:
@@ -200,8 +201,7 @@ class FastPath:
                 carried[AUTHORIZATION] = scope.pop(AUTHORIZATION)
         if stream is None or stream.opened is not None:
             return stream
-        if waiting is not None:
-            waiting.append(stream)
+        waiting.append(stream)
         return None
 
     def _begin(
@@ -215,7 +215,7 @@ class FastPath:
             return None
         # This can fail, so compute it before subscribing.
         headers = [*default_headers, *self._allowed(scope)]
-        return PendingStream(response, scope, headers, response.open_now(scope))
+        return PendingStream(response, scope, headers, response.open_now(scope, stay_admitted=True))
 
     def is_call(self, data: bytes) -> bool:
         """Cheaply check whether the bytes look like a request to a known endpoint."""

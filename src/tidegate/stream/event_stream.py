@@ -157,6 +157,7 @@ class EventStream(Response):
         self._max_age = None if max_age is None else max_age * jittered(0.9, 1.1, rng)
         self._expires = expires
         self._slot = place
+        self._admitted = False  # the slot is held between `open_now` and `open_later`
         self._rng = rng
         self._clock = clock
         self.stream_id = ""
@@ -269,27 +270,30 @@ class EventStream(Response):
         )
         return False
 
-    def open_now(self, scope: Scope) -> Opened | None:
+    def open_now(self, scope: Scope, *, stay_admitted: bool = False) -> Opened | None:
         """Admit and subscribe the client synchronously, for a server that bypasses ASGI.
 
         On success, call `write_to` without an ``await`` in between.
 
         Returns:
-            ``None`` if opening would wait or be refused. Nothing is held in that case, and the
-            caller should send the response through ASGI.
+            ``None`` if opening would wait or be refused. With `stay_admitted`, the caller must then
+            await `open_later`. Otherwise nothing is held, and it should send the response.
         """
         if not self._admit(scope):
             return None
         opened = None
         try:
             opened = self._opener.open_now()
+            self._admitted = opened is None and stay_admitted
         finally:
-            self._settle(opened)
+            if not self._admitted:
+                self._settle(opened)
         return opened
 
     async def open_later(self, scope: Scope) -> Opened | None:
         """Like `open_now`, but wait for the source. Return ``None`` if the client is refused."""
-        if not self._admit(scope):
+        admitted, self._admitted = self._admitted, False
+        if not (admitted or self._admit(scope)):
             return None
         opened = None
         try:

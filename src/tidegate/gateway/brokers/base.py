@@ -42,6 +42,9 @@ HISTORY_LIMIT: Final = 1000
 PAGE_BYTES: Final = 4 * 1024 * 1024
 """A page ends with the event that brings its payloads to this size."""
 
+ENVELOPE_BYTES: Final = 200
+"""An estimate of what an envelope adds to its payload."""
+
 
 class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     """What a broker can do.
@@ -137,7 +140,7 @@ class Publication(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @property
     def size(self) -> int:
         """The approximate size in bytes."""
-        return len(self.payload) + 200
+        return len(self.payload) + ENVELOPE_BYTES
 
 
 class Head(msgspec.Struct, frozen=True):

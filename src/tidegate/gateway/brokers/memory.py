@@ -11,9 +11,9 @@ import time
 from bisect import bisect_left, bisect_right
 from collections import deque
 from functools import partial
-from itertools import chain
+from itertools import accumulate, chain
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from tidegate.channel.budget import history_budget
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
@@ -301,17 +301,16 @@ class MemoryStore:
                 high = bisect_left(entries, after, low, high, key=_position)
             else:
                 low = bisect_right(entries, after, low, high, key=_position)
-        indices = range(high - 1, low - 1, -1) if newest_first else range(low, high)
-        page: list[Publication] = []
-        taken = 0
-        for index in indices:
-            if len(page) >= limit or taken >= PAGE_BYTES:
-                break
-            publication = entries[index]
-            assert publication is not None  # noqa: S101 - only slots before `first` are empty
-            page.append(publication)
-            taken += len(publication.payload)
-        return HistoryPage(publications=page, head=found.head, complete=len(page) == len(indices))
+        count = high - low if high - low < limit else max(limit, 0)
+        # Only slots before `first` are empty.
+        page = cast(
+            "list[Publication]",
+            entries[high - count : high][::-1] if newest_first else entries[low : low + count],
+        )
+        if found.retained_bytes > PAGE_BYTES:
+            sizes = accumulate(len(publication.payload) for publication in page)
+            del page[bisect_left(list(sizes), PAGE_BYTES) + 1 :]
+        return HistoryPage(publications=page, head=found.head, complete=len(page) == high - low)
 
     def remove_history(self, channel: str, now: float) -> Head:
         """Drop a channel's events and snapshot; return the empty head of its new epoch."""

@@ -14,7 +14,7 @@ from msgspec import UNSET, UnsetType
 from tidegate.errors import InvalidChannelName, InvalidEvent
 from tidegate.gateway.access.grant import SESSION
 from tidegate.gateway.brokers.base import HISTORY_LIMIT, PublishResult
-from tidegate.gateway.cursor import epoch_hash, make_slot, name_hash
+from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash
 from tidegate.gateway.names import checked_name
 from tidegate.gateway.position import is_position
 from tidegate.gateway.publishing import checked_tags
@@ -314,7 +314,7 @@ def outcome(result: PublishResult | PublishError) -> PublishOutcome:
 
 def channel_cursor(channel: str, epoch: str, position: str) -> str:
     """Return the cursor of a stream of one channel at a position."""
-    return make_slot(name_hash(channel), epoch_hash(epoch), position).cursor()
+    return CursorWriter([make_slot(name_hash(channel), epoch_hash(epoch), position)]).text()
 
 
 # -- helpers -------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ from tidegate.gateway.cursor import HASH_LENGTH, epoch_hash, name_hash
 from tidegate.gateway.frames import ChannelLocation, EventFrame
 from tidegate.gateway.gaps import GAP
 from tidegate.gateway.node.page_cache import PageCache
+from tidegate.gateway.position import ZERO
 from tidegate.gateway.subscription.follower import PendingRead
 
 if TYPE_CHECKING:
@@ -134,8 +135,8 @@ class LocalChannel:
         self.vacated_at = 0.0
         self._host = host
         self._monotonic = monotonic
-        self._prefix = name_hash(name) + epoch_hash("")
-        self._prefix_epoch = ""
+        self._prefix = name_hash(name)
+        self._prefix_epoch: str | None = None
         self._unlinked: Sequence[Publication] = ()
         self._stale = False
         self._waiting: dict[PendingRead, dict[ChannelFollower, None]] = {}
@@ -180,7 +181,7 @@ class LocalChannel:
         """Build a position, by default in the current epoch."""
         if epoch is None:
             epoch = self.chain.epoch
-        return ChannelLocation(self._prefix_of(epoch), epoch, position)
+        return ChannelLocation(self._prefix_of(epoch) + (position or ZERO), 0, epoch, position)
 
     def head_location(self) -> ChannelLocation:
         """Return the position of the ring's head."""
@@ -188,7 +189,8 @@ class LocalChannel:
 
     def foreign_location(self, epoch_hash: str, position: str) -> ChannelLocation:
         """Build a position in an epoch known only by its hash."""
-        return ChannelLocation(self._prefix[:HASH_LENGTH] + epoch_hash, "", position)
+        text = self._prefix[:HASH_LENGTH] + epoch_hash + (position or ZERO)
+        return ChannelLocation(text, 0, "", position)
 
     def unknown_location(self) -> ChannelLocation:
         """Build a position that causes a resync when a client resumes from it."""
@@ -228,7 +230,7 @@ class LocalChannel:
     @property
     def streams(self) -> int:
         """The number of subscribed streams."""
-        return len(self.followers) + self.sharing
+        return len(self._followers) + self.sharing
 
     def join(self, follower: ChannelFollower) -> None:
         """Register a follower and start it once the broker subscription is ready."""
@@ -248,15 +250,16 @@ class LocalChannel:
         self.verified = self._monotonic()
         self.chain.reset(head)
         self._pages = None
-        self._offer_unlinked()
+        if self._unlinked:
+            self._offer_unlinked()
         if self._stale:
             self._start_reader()
-        for follower in list(self.followers):
+        for follower in list(self._followers):
             follower.begin()
 
     def failed(self, error: Exception) -> None:
         """Fail all streams that are waiting for the broker subscription."""
-        for follower in list(self.followers):
+        for follower in list(self._followers):
             follower.subscription.fail_join(error)
 
     def abandon(self) -> None:
@@ -318,7 +321,7 @@ class LocalChannel:
         Pushing a healed gap or a large batch would evict clients that are not slow.
         """
         location = after or self.head_location()
-        for follower in tuple(self.followers):
+        for follower in tuple(self._followers):
             follower.switch_to_pull(location)
 
     def _ingest(self, publication: Publication) -> bool:
@@ -335,7 +338,7 @@ class LocalChannel:
                 # Pull mode turns the mark into a resync, which no filter or slow policy drops.
                 self._switch_all_to_pull(self.locate(frame.prev))
             # Copy, because an eviction removes its follower during the loop.
-            for follower in tuple(self.followers):
+            for follower in tuple(self._followers):
                 if follower.live:
                     follower.subscription.offer(follower, frame)
             if not before:
@@ -369,7 +372,7 @@ class LocalChannel:
         earliest = new_events[0].position if new_events else None
         live = sum(follower.live for follower in self.followers)
         _log.info("channel %s: resync of %d streams: %s", self.name, live, reason)
-        for follower in tuple(self.followers):
+        for follower in tuple(self._followers):
             if follower.live:
                 follower.resync_live(reason, last, location, earliest)
         if len(new_events) > BURST:
@@ -485,6 +488,8 @@ class LocalChannel:
         if self.phase is not Phase.READY:
             return None
         waiting = self._waiting
+        if not (waiting or self._stale):
+            return None
         jobs = [
             job
             for needed, job in (
@@ -587,7 +592,7 @@ class LocalChannel:
         chain = self.chain
         if page.epoch != chain.epoch:
             return "epoch_reset"
-        frames = self._frames(page.publications)
+        frames = self._frames(page)
         first = _start_of(page)
         if first != after and not chain.reached(first, after):
             if not chain.holds(after):
@@ -612,25 +617,20 @@ class LocalChannel:
         self._oldest_first = not self._oldest_first
         if not beginners or (waiting and not self._oldest_first):
             beginners = []
-            locations = (follower.read_position() for follower in waiting)
+            epoch = self.chain.epoch
+            locations = [(follower, *follower.read_position()) for follower in waiting]
             # Any page tells followers in another epoch that it has changed.
-            here = [position for epoch, position in locations if epoch == self.chain.epoch]
-            first = min(here, default=None) if self._oldest_first else next(iter(here), None)
-            after = self.chain.head if first is None else first
+            here = [position for _, theirs, position in locations if theirs == epoch]
+            after = self.chain.head if not here else min(here) if self._oldest_first else here[0]
             # A page cannot serve positions before its start.
-            waiting = [
-                follower
-                for follower in waiting
-                if follower.read_position()[0] != self.chain.epoch
-                or follower.read_position()[1] >= after
-            ]
+            waiting = [one for one, theirs, at in locations if theirs != epoch or at >= after]
         generation = self.chain.generation
         page = await self._history(after=after)
         if self.phase is not Phase.READY:
             return
-        frames = self._frames(page.publications)
+        frames = self._frames(page)
         self._extend_by(page, frames)
-        if len(self.followers) > 1 and (page.epoch, generation) == (
+        if len(self._followers) > 1 and (page.epoch, generation) == (
             self.chain.epoch,
             self.chain.generation,
         ):
@@ -665,7 +665,7 @@ class LocalChannel:
             prevs += [publication.prev for publication in last.publications]
         if self.phase is not Phase.READY:
             return
-        frames = self._frames(page.publications)[::-1]
+        frames = self._frames(page)[::-1]
         for follower in waiting:
             if follower.pending_read is PendingRead.TAIL:
                 follower.on_tail(page, frames, prevs)
@@ -692,21 +692,19 @@ class LocalChannel:
 
     def _extend_by(self, page: HistoryPage, frames: Sequence[EventFrame]) -> None:
         """Append any events in the page that follow the ring's head."""
-        if page.epoch == self.chain.epoch:
+        if page.head.epoch != self.chain.epoch:
+            self.refresh()
+        elif frames and frames[-1].position > self.chain.head:
             beyond = [frame for frame in frames if frame.position > self.chain.head]
             if len(beyond) > BURST:
                 self._switch_all_to_pull()
             for frame in beyond:
                 if frame.prev == self.chain.head:
                     self._ingest_frame(frame)
-        else:
-            self.refresh()
 
-    def _frames(self, publications: Sequence[Publication]) -> list[EventFrame]:
-        return [
-            EventFrame(self.name, self._prefix_of(publication.epoch), publication)
-            for publication in publications
-        ]
+    def _frames(self, page: HistoryPage) -> list[EventFrame]:
+        name, prefix = self.name, self._prefix_of(page.head.epoch)
+        return [EventFrame(name, prefix, publication) for publication in page.publications]
 
     # -- snapshots -------------------------------------------------------------------------------
 

@@ -241,13 +241,12 @@ class Node:
 
         async def run() -> None:
             try:
-                # With eager tasks, let the caller record the task before it runs.
-                await asyncio.sleep(0)
                 await work()
             except Exception:  # noqa: BLE001 - logged by the owning node
                 _log.exception("node %s: the %s failed", self.name, name)
 
-        task = asyncio.get_running_loop().create_task(run(), name=name)
+        # Bypass the loop's task factory: an eager one would run it before the caller records it.
+        task = asyncio.Task(run(), loop=asyncio.get_running_loop(), name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

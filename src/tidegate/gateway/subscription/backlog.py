@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
+import msgspec
+
 from tidegate.channel.watermarks import Watermarks
 from tidegate.gateway.frames import EventFrame
 
@@ -28,7 +30,7 @@ class _Follower(Protocol):
 C = TypeVar("C", bound=_Follower)
 
 
-class Entry(Generic[C]):
+class Entry(msgspec.Struct, Generic[C], eq=False):
     """A queued frame.
 
     Attributes:
@@ -40,27 +42,16 @@ class Entry(Generic[C]):
         dropped: skip this entry on dequeue.
     """
 
-    __slots__ = ("before", "dropped", "follower", "frame", "location", "size")
-
-    def __init__(
-        self,
-        follower: C | None,
-        frame: EventFrame | ControlFrame | None,
-        location: ChannelLocation | None,
-        size: int = _UNCOUNTED,
-    ) -> None:
-        self.follower = follower
-        self.frame = frame
-        self.location = location
-        self.before: ChannelLocation | None = None
-        self.size = size
-        self.dropped = False
+    follower: C | None
+    frame: EventFrame | ControlFrame | None
+    location: ChannelLocation | None
+    size: int = _UNCOUNTED
+    before: ChannelLocation | None = None
+    dropped: bool = False
 
 
 class ReplayEntry(Entry[C]):
     """A replayed event. It is excluded from latency metrics and never conflated."""
-
-    __slots__ = ()
 
 
 class StreamBacklog(Watermarks, Generic[C]):
@@ -70,24 +61,25 @@ class StreamBacklog(Watermarks, Generic[C]):
     not. The namespace's ``slow`` policy decides what happens on overflow.
 
     Attributes:
+        queue: the entries, including dropped ones. Usually ``None`` when empty. Only read it.
         waiting: a reader is waiting, so the next frame is exempt from the limits.
         closed: no more frames are accepted.
         returned: the number of leading entries that were put back and must be sent first.
     """
 
-    __slots__ = ("_dropped", "_entries", "closed", "returned", "waiting")
+    __slots__ = ("_dropped", "closed", "queue", "returned", "waiting")
 
     def __init__(self, max_frames: int, max_bytes: int) -> None:
         super().__init__(max_frames, max_bytes)
         # Allocated on demand: an empty deque takes 760 bytes.
-        self._entries: deque[Entry[C]] | None = None
+        self.queue: deque[Entry[C]] | None = None
         self._dropped = 0
         self.returned = 0
         self.waiting = False
         self.closed = False
 
     def __len__(self) -> int:
-        return 0 if self._entries is None else len(self._entries) - self._dropped
+        return 0 if self.queue is None else len(self.queue) - self._dropped
 
     def push(self, follower: C, frame: EventFrame) -> EvictionReason | None:
         """Queue a live event, or return the limit it exceeds. The backlog must be open."""
@@ -143,7 +135,7 @@ class StreamBacklog(Watermarks, Generic[C]):
         """
         marker: Entry[C] | None = None
         made_room = False
-        for entry in self._entries or ():
+        for entry in self.queue or ():
             if entry.follower is not follower or entry.dropped:
                 continue
             if entry.frame is None:
@@ -167,19 +159,19 @@ class StreamBacklog(Watermarks, Generic[C]):
             else:
                 marker.location = location
         if self._dropped > self.max_frames:
-            self._entries = deque(self.entries())
+            self.queue = deque(self.entries())
             self._dropped = 0
         return made_room
 
     def pop(self) -> Entry[C] | None:
         """Remove and return the oldest entry, if any."""
-        entries = self._entries
+        entries = self.queue
         while entries:
             entry = entries.popleft()
             if self.returned:
                 self.returned -= 1
             if not entries:
-                self._entries = None
+                self.queue = None
             if entry.dropped:
                 self._dropped -= 1
                 continue
@@ -197,12 +189,12 @@ class StreamBacklog(Watermarks, Generic[C]):
 
     def put_back(self, entries: Sequence[Entry[C]]) -> None:
         """Requeue the last popped entries at the front, even if the backlog is full or closed."""
-        if entries and self._entries is None:
-            self._entries = deque()
+        if entries and self.queue is None:
+            self.queue = deque()
         self.returned += len(entries)
         for entry in reversed(entries):
-            assert self._entries is not None  # noqa: S101 - made above
-            self._entries.appendleft(entry)
+            assert self.queue is not None  # noqa: S101 - made above
+            self.queue.appendleft(entry)
             if entry.size != _UNCOUNTED:
                 self.live_count += 1
                 self.live_bytes += entry.size
@@ -214,7 +206,7 @@ class StreamBacklog(Watermarks, Generic[C]):
 
     def purge(self, follower: C) -> None:
         """Drop all queued entries of one channel."""
-        for entry in self._entries or ():
+        for entry in self.queue or ():
             if entry.follower is follower and not entry.dropped:
                 if entry.size != _UNCOUNTED:
                     self._uncount(entry)
@@ -223,11 +215,11 @@ class StreamBacklog(Watermarks, Generic[C]):
 
     def entries(self) -> list[Entry[C]]:
         """Return the queued entries, oldest first."""
-        return [entry for entry in self._entries or () if not entry.dropped]
+        return [entry for entry in self.queue or () if not entry.dropped]
 
     def oldest_event(self) -> EventFrame | None:
         """Return the oldest queued event."""
-        for entry in self._entries or ():
+        for entry in self.queue or ():
             if isinstance(entry.frame, EventFrame) and not entry.dropped:
                 return entry.frame
         return None
@@ -240,13 +232,13 @@ class StreamBacklog(Watermarks, Generic[C]):
     def abort(self) -> None:
         """Stop accepting frames and discard the queue."""
         self.close()
-        self._entries = None
+        self.queue = None
         self._dropped = self.returned = self.live_count = self.live_bytes = 0
 
     def _append(self, entry: Entry[C]) -> None:
-        if self._entries is None:
-            self._entries = deque()
-        self._entries.append(entry)
+        if self.queue is None:
+            self.queue = deque()
+        self.queue.append(entry)
         if entry.follower is not None:
             entry.follower.queued += 1
             entry.follower.last_entry = entry

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from functools import lru_cache
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
 from tidegate.channel.names import CLIENT_EVICTED, SLOW_CLIENT_WARNING
 from tidegate.errors import BrokerUnavailable, StreamDenied
-from tidegate.gateway.cursor import CursorWriter
+from tidegate.gateway.cursor import CursorWriter, encode_cursor
 from tidegate.gateway.frames import (
     ControlFrame,
     EventFrame,
@@ -37,8 +38,8 @@ if TYPE_CHECKING:
 _JOIN_SECONDS: Final = 15.0
 _PAGES_BYTES: Final = 4 * 1024 * 1024
 _NO_DENIALS: Final[dict[str, str]] = {}
-_NO_FOLLOWERS: Final[dict[ChannelFollower, None]] = {}
-"""Read-only placeholders that save 64 bytes per empty dict."""
+"""A read-only placeholder that saves 64 bytes per stream."""
+_recovered: Final = attrgetter("recovered")
 _EVICTION_TYPES: Final = frozenset({SLOW_CLIENT_WARNING, CLIENT_EVICTED})
 
 
@@ -154,7 +155,7 @@ class BaseSubscription(Generic[_Host]):
         self.evicted = False
         self._request_honoured = True
         self._followers: Sequence[ChannelFollower] = ()
-        self._pulling: dict[ChannelFollower, None] = _NO_FOLLOWERS
+        self._pulling: tuple[ChannelFollower, ...] = ()
         self._pull_first = False
         self._page_bytes = 0
         self._parked: dict[ChannelFollower, None] | None = None
@@ -187,10 +188,9 @@ class BaseSubscription(Generic[_Host]):
             followers: one per allowed channel.
             honoured: the cursor covers exactly these channels.
         """
-        self._followers = tuple(followers)
+        self._followers = self._pulling = tuple(followers)
         self._request_honoured = honoured
         self._undecided = len(self._followers)
-        self._pulling = dict.fromkeys(self._followers)
         if not self._followers:
             self._fail_join(StreamDenied(dict(self.denied)))
 
@@ -202,14 +202,13 @@ class BaseSubscription(Generic[_Host]):
         """Note that one follower has resolved its start position."""
         self._undecided -= 1
         if self._undecided == 0 and not self._is_decided:
-            starts = [follower.start for follower in self._followers]
-            slots = [start.slot for start in starts if start is not None]
-            self._cursor = CursorWriter([*slots, *self.carried])
-            self._text = None
-            if self._resumes:
-                # Count only now: a stream that cannot open synchronously is created a second time.
-                self._node.counts.resumes.update(self._resumes)
-                self._resumes = ()
+            self._cursor = self._text = None
+            if self.carried or len(self._followers) > 1:
+                self._cursor = self._writer()
+            # Count only now: a stream that cannot open synchronously is created a second time.
+            for outcome in self._resumes:
+                self._node.counts.resumes[outcome] += 1
+            self._resumes = ()
             self._decide()
             self.wake()
 
@@ -265,7 +264,7 @@ class BaseSubscription(Generic[_Host]):
     @property
     def honoured(self) -> bool:
         """Whether every channel resumes from the request's cursor without a gap."""
-        return self._request_honoured and all(follower.recovered for follower in self._followers)
+        return self._request_honoured and all(map(_recovered, self._followers))
 
     @property
     def start_cursor(self) -> str:
@@ -275,10 +274,9 @@ class BaseSubscription(Generic[_Host]):
     @property
     def cursor(self) -> str:
         """The cursor after the last dequeued frame."""
+        if self._cursor is None and (location := self._followers[0].location) is not None:
+            return encode_cursor(location.check, location.text)
         if self._text is None:
-            location = self._followers[0].location if len(self._followers) == 1 else None
-            if location is not None and self._cursor is None and not self.carried:
-                return location.slot.cursor()
             self._text = self._writer().text()
         return self._text
 
@@ -288,11 +286,11 @@ class BaseSubscription(Generic[_Host]):
         return self._is_decided and self._error is None
 
     def _writer(self) -> CursorWriter:
-        if self._cursor is None:
-            locations = [follower.location for follower in self._followers]
-            slots = [location.slot for location in locations if location is not None]
-            self._cursor = CursorWriter([*slots, *self.carried])
-        return self._cursor
+        """Return the cursor's writer, or a temporary one for a stream that keeps none."""
+        if self._cursor is not None:
+            return self._cursor
+        slots = [one.location for one in self._followers if one.location is not None]
+        return CursorWriter([*slots, *self.carried])
 
     # -- called by followers ---------------------------------------------------------------
 
@@ -328,8 +326,7 @@ class BaseSubscription(Generic[_Host]):
             reason = backlog.push(follower, frame)
         if waited:
             self.wake()
-        threshold = backlog.due_warning()
-        if threshold is not None:
+        if (backlog.live_count or backlog.warned) and (threshold := backlog.due_warning()):
             self._warn(threshold, frame)
 
     def _is_burst(self, frame: EventFrame) -> bool:
@@ -361,14 +358,15 @@ class BaseSubscription(Generic[_Host]):
 
     def start_pulling(self, follower: ChannelFollower) -> None:
         """Register a follower that has switched to pull mode."""
-        self._pulling = {**self._pulling, follower: None}
+        if follower not in self._pulling:
+            self._pulling += (follower,)
 
     def claim_page(self, follower: ChannelFollower, size: int) -> bool:
         """Reserve ``size`` bytes for a history page, or park the follower and return false.
 
         A stream's only page is always allowed.
         """
-        if size and self._page_bytes and self._page_bytes + size > _PAGES_BYTES:
+        if self._page_bytes and self._page_bytes + size > _PAGES_BYTES:
             if self._parked is None:
                 self._parked = {}
             self._parked[follower] = None
@@ -379,7 +377,7 @@ class BaseSubscription(Generic[_Host]):
     def release_page(self, size: int) -> None:
         """Release a page's bytes and wake the follower that has been parked longest."""
         self._page_bytes -= size
-        if size and self._parked:
+        if self._parked:
             follower = next(iter(self._parked))
             del self._parked[follower]
             follower.unpark()
@@ -402,7 +400,7 @@ class BaseSubscription(Generic[_Host]):
     def _set_location(self, follower: ChannelFollower, location: ChannelLocation) -> None:
         follower.location = location
         if self._cursor is not None:
-            self._cursor.replace(follower.index, location.slot)
+            self._cursor.replace(follower.index, location)
             self._text = None
 
     # -- reading ---------------------------------------------------------------------------
@@ -427,7 +425,10 @@ class BaseSubscription(Generic[_Host]):
             self._opened = True
             if not self._quiet:
                 return Entry(None, self._open(), None)
-        entry = self._next_entry() if self._pulling else self.backlog.pop()
+        if self.backlog.queue:
+            entry = self._next_entry() if self._pulling else self.backlog.pop()
+        else:
+            entry = self._pull() if self._pulling else None
         if entry is None:
             return None
         follower = entry.follower
@@ -436,27 +437,21 @@ class BaseSubscription(Generic[_Host]):
             assert entry.location is not None  # noqa: S101 - gap markers have a position
             entry = follower.frames_dropped(entry.location)
         if follower is not None and entry.location is not None:
-            entry.before = follower.location
-            self._set_location(follower, entry.location)
+            entry.before, follower.location = follower.location, entry.location
+            if self._cursor is not None:
+                self._set_location(follower, entry.location)
         frame = entry.frame
         assert frame is not None  # noqa: S101 - set above
-        if isinstance(frame, EventFrame):
-            self._delivered += 1
-            self._moved = False
-        elif frame.moves_cursor:
+        self._delivered += type(frame) is EventFrame
+        if frame.moves_cursor:
             self._moved = False
         return entry
 
     def _open(self) -> ControlFrame:
-        channels = {
-            follower.channel.name: describe_start(
-                follower, follower.start, recovered=follower.recovered
-            )
-            for follower in self._followers
-        }
-        for follower in self._followers:
-            # No longer needed, so the position can be freed after the first event.
-            follower.start = None
+        channels = {}
+        for one in self._followers:
+            channels[one.channel.name] = describe_start(one, one.start, recovered=one.recovered)
+            one.start = None  # so that the location can be freed after the first event
         return stream_open(
             self.now_ms(),
             stream_id=self.stream_id,
@@ -475,22 +470,19 @@ class BaseSubscription(Generic[_Host]):
         return self.backlog.pop() or self._pull()
 
     def _pull(self) -> Entry[ChannelFollower] | None:
-        if not self._pulling or self.backlog.closed:
+        if self.backlog.closed:
             return None
-        for follower in list(self._pulling):
+        for follower in self._pulling:
             # A channel's queued frames precede those it has yet to pull.
             if follower.queued:
                 continue
             entry = follower.pull()
-            if follower.live and not follower.pullable:
-                # Rebuild, because a dict does not shrink on deletion.
-                self._pulling = {
-                    one: None for one in self._pulling if one is not follower
-                } or _NO_FOLLOWERS
-            elif entry is not None and len(self._pulling) > 1:
-                # Round-robin between channels.
-                del self._pulling[follower]
-                self._pulling[follower] = None
+            done = follower.live and not follower.pullable
+            if done or (entry is not None and follower is not self._pulling[-1]):
+                # Moving it to the end makes the channels take turns.
+                at = self._pulling.index(follower)
+                others = self._pulling[:at] + self._pulling[at + 1 :]
+                self._pulling = others if done else (*others, follower)
             if entry is not None:
                 return entry
         return None
@@ -501,19 +493,17 @@ class BaseSubscription(Generic[_Host]):
         Returns:
             False if frames are already available or the stream is closed.
         """
-        if self.backlog.closed or len(self.backlog) or self._available():
+        backlog = self.backlog
+        if backlog.closed or (backlog.queue and len(backlog)):
             return False
-        self.backlog.waiting = True
-        # Keep idle streams small. The next event rebuilds the cursor anyway.
-        self._text = None
-        if len(self._followers) == 1:
-            self._cursor = None
-        return True
-
-    def _available(self) -> bool:
         if not self._opened:
-            return self._has_joined
-        return bool(self._pulling) and any(follower.pullable for follower in self._pulling)
+            if self._has_joined:
+                return False
+        elif self._pulling and any(follower.pullable for follower in self._pulling):
+            return False
+        backlog.waiting = True
+        self._text = None  # keeps idle streams small; the next event rebuilds it anyway
+        return True
 
     def disarm(self) -> None:
         """Mark the writer as no longer waiting."""
@@ -623,9 +613,6 @@ class BaseSubscription(Generic[_Host]):
             self._close(frame)
 
     def _close(self, last: ControlFrame) -> None:
-        if self._has_joined:
-            # Build the cursor now: the followers leave before the backlog is drained.
-            self._writer()
         self.backlog.force(Entry(None, last, None))
         self._leave()
         self.backlog.close()
@@ -642,10 +629,10 @@ class BaseSubscription(Generic[_Host]):
 
     def _leave(self) -> None:
         self.add_subscribers(-self._sharing)
-        if len(self._followers) == 1 and self._followers[0].location is not None:
-            self._writer()  # the cursor must outlive its follower
+        if self._followers and self._followers[0].location is not None:
+            self._cursor = self._writer()  # the backlog is drained after the followers have left
         followers, self._followers = self._followers, ()
-        self._pulling = _NO_FOLLOWERS
+        self._pulling = ()
         self._parked = None
         for follower in followers:
             follower.end()

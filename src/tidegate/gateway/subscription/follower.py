@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 
 _position: Final = attrgetter("position")
+_size: Final = attrgetter("size")
 
 
 class StartMode(enum.Enum):
@@ -43,7 +44,7 @@ class StartMode(enum.Enum):
     INVALID = "invalid"
 
 
-class PendingRead(enum.Enum):
+class PendingRead(enum.StrEnum):  # a plain `Enum` hashes in Python, once per dict access
     """The read that a follower is waiting for."""
 
     FRESH = "fresh"
@@ -135,7 +136,6 @@ class ChannelFollower:
     __slots__ = (
         "_at_gap",
         "_candidates",
-        "_client_position",
         "_controls",
         "_decided",
         "_fallback",
@@ -190,7 +190,6 @@ class ChannelFollower:
         self._candidates = candidates
         self._decided = False
         self._seen: ChannelLocation | None = None
-        self._client_position = ""
         self._fresh = False
         self._at_gap = False
         self._controls: Sequence[Entry[ChannelFollower]] = ()
@@ -255,7 +254,7 @@ class ChannelFollower:
             # A stale ring cannot validate a cursor.
             self._request_read(PendingRead.FRESH)
             return
-        ours = next((p for e, p in self._candidates if e == channel.epoch_hash), None)
+        ours = dict(self._candidates[::-1]).get(channel.epoch_hash)
         if channel.unconfirmed and ours != channel.chain.head:
             # Replaying a lost event would cost the client a resync and a repeat.
             self._request_read(PendingRead.FRESH)
@@ -265,12 +264,8 @@ class ChannelFollower:
             self._request_read(PendingRead.FRESH)
             return
         if ours is None:
-            epoch_hash, self._client_position = self._candidates[0]
-            self._start_with_resync(
-                "epoch_reset", channel.foreign_location(epoch_hash, self._client_position)
-            )
+            self._start_with_resync("epoch_reset", channel.foreign_location(*self._candidates[0]))
             return
-        self._client_position = ours
         self._seen = channel.locate(ours)
         self.start = self.location = self._seen
         chain = channel.chain
@@ -334,7 +329,10 @@ class ChannelFollower:
 
     def pull(self) -> Entry[ChannelFollower] | None:
         """Return the next catch-up frame, or ``None`` if live or waiting for a read."""
-        while not self._controls and self.pullable:
+        # `pullable`, inlined because this runs for every replayed event.
+        while self._decided and not (
+            self._controls or self.live or self.pending_read or self._parked
+        ):
             frame = self._next()
             if frame is None:
                 continue
@@ -343,7 +341,8 @@ class ChannelFollower:
                 self._at_gap = True
                 self._resync("event_lost", frame.location, self._page, self._page_next)
                 continue
-            if self.subscription.wants(frame):
+            tags = self.subscription.tags
+            if tags is None or frame.matches(tags):
                 self._replayed += 1
                 # Only the initial catch-up is a replay; later ones are delivery lag.
                 kind = ReplayEntry if self._in_initial_replay else Entry
@@ -370,7 +369,8 @@ class ChannelFollower:
             self.catching_up = True
             self._seen = frame.location
             return frame
-        self._set_page((), 0)
+        if self._page:
+            self._set_page((), 0)
         chain = self.channel.chain
         ours = seen.epoch == chain.epoch
         behind = ours and seen.position < chain.base
@@ -585,9 +585,10 @@ class ChannelFollower:
         A parked follower requests the page again. Without the budget, a slow client with a hundred
         channels would hold a hundred pages.
         """
-        self.subscription.release_page(self._page_bytes)
-        size = sum(frame.size for frame in frames)
-        if self.subscription.claim_page(self, size):
+        if self._page_bytes:
+            self.subscription.release_page(self._page_bytes)
+        size = sum(map(_size, frames)) if frames else 0
+        if not size or self.subscription.claim_page(self, size):
             self._page, self._page_next, self._page_bytes = frames, index, size
         else:
             self._page, self._page_next, self._page_bytes = (), 0, 0

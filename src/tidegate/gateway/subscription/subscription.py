@@ -86,18 +86,16 @@ class Subscription(BaseSubscription[SubscriptionHost]):
     ) -> list[tuple[bytes, Entry[ChannelFollower]]]:
         """Dequeue available SSE frames with their entries, until either limit is reached."""
         taken: list[tuple[bytes, Entry[ChannelFollower]]] = []
-        size = 0
-        while size < max_bytes and (max_frames is None or len(taken) < max_frames):
-            entry = self.take_entry()
-            if entry is None:
-                break
+        size = count = 0
+        while size < max_bytes and count != max_frames and (entry := self.take_entry()):
             frame = entry.frame
             assert frame is not None  # noqa: S101 - guaranteed by `take_entry`
-            body = frame.raw if self.raw and isinstance(frame, EventFrame) else frame.sse
-            if isinstance(frame, EventFrame) or frame.moves_cursor:
-                body = b"id: %b\n%b" % (self.cursor.encode("ascii"), body)
+            body = frame.raw if self.raw and type(frame) is EventFrame else frame.sse
+            if frame.moves_cursor:
+                body = f"id: {self.cursor}\n".encode() + body
             taken.append((body, entry))
             size += len(body)
+            count += 1
         return taken
 
     @property
@@ -125,7 +123,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
 
     def written(self, batch: Sequence[tuple[bytes, Any]], streams: int, ago: float = 0.0) -> None:
         """See `WireFeed.written`."""
-        self.counts.written(batch, streams, ago)
+        self._node.counts.written(batch, streams, ago)
 
     # -- sharing between streams -----------------------------------------------------------
 
@@ -137,14 +135,14 @@ class Subscription(BaseSubscription[SubscriptionHost]):
             self._opened
             and not self._pulling
             and not self._moved
-            and not (len(backlog) or backlog.closed or backlog.warned)
+            and not ((backlog.queue and len(backlog)) or backlog.closed or backlog.warned)
         )
 
     def share_key(self) -> Hashable | None:
         """See `WireFeed.share_key`. Covers the channels in order, options and carried slots."""
         if not self.idle:
             return None
-        carried = tuple([slot.text for slot in self.carried])
+        carried = tuple([slot.text for slot in self.carried]) if self.carried else ()
         return build_share_key(self.channels, self.tags, self._caps, carried, raw=self.raw)
 
     def lead(self) -> None:
@@ -189,7 +187,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
         cursor = self._writer().copy()
         for entry in reversed(unsent):
             if entry.follower is not None and entry.before is not None:
-                cursor.replace(entry.follower.index, entry.before.slot)
+                cursor.replace(entry.follower.index, entry.before)
         if self._pulling:
             # During catch-up, the slower stream reads history for itself.
             names = [follower.channel.name for follower in self._followers]
@@ -208,7 +206,8 @@ class Subscription(BaseSubscription[SubscriptionHost]):
         """Copy the state of ``other``, rewound to before ``waiting``, and queue those entries."""
         self._opened = True
         self._decide()
-        self._cursor = cursor
+        if other._cursor is not None:
+            self._cursor = cursor
         followers = dict.fromkeys(other._followers)
         followers |= dict.fromkeys(
             entry.follower for entry in waiting if entry.follower is not None

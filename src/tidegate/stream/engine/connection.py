@@ -15,7 +15,13 @@ import socket
 from array import array
 from typing import TYPE_CHECKING, Final, Protocol
 
-from tidegate.stream.engine.framing import LAST_CHUNK, framed, framed_each, unsent_from
+from tidegate.stream.engine.framing import (
+    LAST_CHUNK,
+    framed,
+    framed_batch,
+    framed_each,
+    unsent_from,
+)
 from tidegate.stream.engine.group import Group, Member, Scheduler
 from tidegate.stream.engine.phases import Blocked, Ending, Timeouts
 from tidegate.stream.engine.writes import write_each
@@ -261,8 +267,7 @@ class Connection:
         self, feed: WireFeed, pieces: list[tuple[bytes, object]], head: bytes = b""
     ) -> None:
         """Write frames from the private feed, returning entirely unsent ones to the backlog."""
-        chunked = self.chunked
-        frames = [framed(frame, chunked=chunked) for frame, _ in pieces]
+        frames = framed_batch(pieces, chunked=self.chunked)
         data = head + b"".join(frames)
         self._write(data)
         if self.fd < 0:

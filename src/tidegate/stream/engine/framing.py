@@ -17,6 +17,11 @@ def framed(frame: bytes, *, chunked: bool) -> bytes:
     return b"%x\r\n%b\r\n" % (len(frame), frame) if chunked else frame
 
 
+def framed_batch(pieces: Iterable[tuple[bytes, object]], *, chunked: bool) -> list[bytes]:
+    """Apply `framed` to each frame of a `WireFeed.frames` batch."""
+    return [b"%x\r\n%b\r\n" % (len(frame), frame) if chunked else frame for frame, _ in pieces]
+
+
 def framed_each(frames: bytes, *, chunked: bool) -> bytes:
     """Apply `framed` to each of several concatenated SSE frames."""
     if not chunked:

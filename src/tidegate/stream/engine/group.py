@@ -11,7 +11,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
-from tidegate.stream.engine.framing import framed, unsent_from
+from tidegate.stream.engine.framing import framed_batch, unsent_from
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
@@ -309,7 +309,7 @@ class Group(Generic[M]):
             else:
                 self._admit()
             return False
-        frames = [framed(frame, chunked=bool(self.chunked)) for frame, _ in pieces]
+        frames = framed_batch(pieces, chunked=bool(self.chunked))
         self._pieces = pieces
         self._sizes = [len(frame) for frame in frames]
         self._data = b"".join(frames)
