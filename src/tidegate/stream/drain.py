@@ -199,9 +199,9 @@ class Drain:
     def _close(self, stream: DrainableStream, frame: bytes) -> None:
         _get_method(stream, "close_gracefully", "farewell")(frame, self._close_seconds)
 
-    def _closing_frame(self, place: float) -> bytes:
+    def _closing_frame(self, fraction: float) -> bytes:
         retry = reconnect_delay_ms(
-            place,
+            fraction,
             self._count,
             seconds=self._seconds,
             retry_ms=self._retry_ms,
@@ -235,7 +235,7 @@ def drain_of(scope: Mapping[str, Any]) -> Drain | None:
 
 
 def reconnect_delay_ms(
-    place: float, count: int, *, seconds: float, retry_ms: float, alone: bool
+    fraction: float, count: int, *, seconds: float, retry_ms: float, alone: bool
 ) -> float:
     """Return a reconnect delay that makes drained clients reconnect at an even rate.
 
@@ -245,7 +245,7 @@ def reconnect_delay_ms(
     which is uniform from a to a + D + b.
 
     Args:
-        place: p.
+        fraction: p.
         count: number of streams. b grows to keep reconnects within 1,000 per second.
         seconds: D.
         retry_ms: the normal reconnect delay. a is 80% of it, and b at least 40%.
@@ -253,4 +253,4 @@ def reconnect_delay_ms(
     """
     first = 0.8 * retry_ms + (1000 * seconds if alone else 0.0)
     spread = max(min(seconds, _MAX_SPREAD), count / _MAX_RATE - seconds)
-    return first + max(1000 * spread, 0.4 * retry_ms) * place
+    return first + max(1000 * spread, 0.4 * retry_ms) * fraction

@@ -48,11 +48,14 @@ class Hub:
         self._clock = clock
         self._options_of = options_of
         self._channels: dict[str, LocalChannel] = {}
+        # Channels without streams, oldest first, until `unsubscribe_idle` or a stream takes them.
         self._vacated: dict[LocalChannel, None] = {}
+        # Channels that the next `_flush` subscribes to.
         self._wanted: dict[str, LocalChannel] = {}
+        # Channels with an unsubscribe in flight. One that a stream joins is then subscribed again.
         self._unsubscribing: set[LocalChannel] = set()
-        self._flushing = False
-        self._closed = False
+        self._flushing = False  # set by `subscribe_soon`, cleared by `_flush`
+        self._closed = False  # set by `close`; a restarted node creates a new hub
 
     def __len__(self) -> int:
         return len(self._channels)

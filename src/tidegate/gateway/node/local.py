@@ -1,8 +1,28 @@
 """One channel on this node: its ring buffer, followers and history reader.
 
 All of a channel's events enter here. Continuity is checked once for all subscribers, and gaps are
-filled from history. Everything runs synchronously on the event loop, except the fetch tasks, which
-exist only while reads are pending and hold no locks.
+filled from history. Everything runs synchronously on the event loop, except the two tasks that read
+history and snapshots. They exist only while reads are pending, and hold no locks.
+
+The hub moves a channel through the `Phase` of its broker subscription. While it is subscribing,
+messages are set aside and followers wait. `ready` starts the ring at the broker's head, and then
+starts the followers. A ready channel is in one of two states:
+
+in step
+    Each message links to the ring's head. It is appended, and pushed to the live followers.
+stale
+    A message did not link, or a check found another head. The reader fetches the events after the
+    ring's head. If they link, the gap is healed and clients notice nothing. If not, the ring
+    restarts and the live followers receive a resync.
+
+Invariants:
+
+- The ring is contiguous and of one epoch. Only `_ingest_frame` appends to it, and pushes the event
+  in the same step, so a live follower is always at the ring's head.
+- A message that does not link is no proof of a loss: it may be late, or from an old primary. Only a
+  read of the history leads to a resync for it.
+- One history read is in flight at a time. It serves only followers that waited before it started,
+  because an older page cannot prove that a position is missing.
 """
 
 from __future__ import annotations
@@ -135,19 +155,36 @@ class LocalChannel:
         self.vacated_at = 0.0
         self._host = host
         self._monotonic = monotonic
+        # The start of a cursor slot: the hashes of the name and of ``_prefix_epoch``. A cache that
+        # `_prefix_of` maintains.
         self._prefix = name_hash(name)
         self._prefix_epoch: str | None = None
+
+        # Messages that did not link, or came before `ready`. `_offer_unlinked` retries them. A
+        # successful `_read_fresh` drops those from before its read, which covers them.
         self._unlinked: Sequence[Publication] = ()
+        # Set by `refresh`. `_read_fresh` clears it before reading, and sets it again unless it has
+        # reached the broker's head.
         self._stale = False
-        self._waiting: dict[PendingRead, dict[ChannelFollower, None]] = {}
-        self._turn = 0
-        self._oldest_first = False
-        self._reader: asyncio.Task[None] | None = None
-        self._last_read = float("-inf")
-        self._snapshots: asyncio.Task[None] | None = None
-        self._pages: PageCache | None = None
-        self._wake_reader: asyncio.Event | None = None
+        # Set by a `_read_fresh` that advanced but needs another page, cleared by the next one. That
+        # page is read without a pause.
         self._healing = False
+
+        # Followers by the read that they need, oldest first. See `wait` and `stop_waiting`.
+        self._waiting: dict[PendingRead, dict[ChannelFollower, None]] = {}
+        # The tasks that serve them. Each is started on demand, and clears its attribute as it ends.
+        self._reader: asyncio.Task[None] | None = None
+        self._snapshots: asyncio.Task[None] | None = None
+        # Counts the reads, so that `_next_job` rotates between their kinds.
+        self._turn = 0
+        # Alternated by `_read_page`: whether it reads from the oldest waiting position.
+        self._oldest_first = False
+        # When the last read started or ended. Pauses and the page cache's expiry count from it.
+        self._last_read = float("-inf")
+        # Exists while the reader pauses. `wait` sets it for a follower that is catching up.
+        self._wake_reader: asyncio.Event | None = None
+        # Recent pages, if several streams read them. Dropped when unused, and on a reset or trim.
+        self._pages: PageCache | None = None
 
     @property
     def retained_bytes(self) -> int:

@@ -101,25 +101,30 @@ class Node:
             wake=self.wake,
         )
         self._hub = self._create_hub()
-        self._caching: list[LocalChannel] = []
-        self._streams: dict[Subscription, None] = {}
-        self._sharing = 0
+        self._caching: list[LocalChannel] = []  # those with cached pages, until these expire
+        self._streams: dict[Subscription, None] = {}  # open subscriptions; see `forget`
+        self._sharing = 0  # further streams that share one of them
+        # Streams that owe their client a cursor frame. The housekeeper queues it, and the event
+        # makes it tick sooner.
         self._moved: dict[Subscription, None] = {}
         self._has_moved = asyncio.Event()
+        # Streams that wait for the broker, with the deadlines that `_expire_joins` enforces.
         self._joining: dict[Subscription, float] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._housekeeper: asyncio.Task[None] | None = None
+        # Whether `_check_in_batches` is running, and when it last started.
         self._checking = False
         self._probed = 0.0
+        # Cleared by a disconnect or a failed check, set by a reconnect or a successful one.
         self._available = False
-        self._stopped = False
-        self.standby: str | None = None
+        self._stopped = False  # set by `stop`, cleared by `start`
+        self.standby: str | None = None  # why streams are refused; see `stand_by`
         self.losses = LossMonitor(broker, namespaces, clock, monotonic)
         self._loss_check: asyncio.Task[None] | None = None
         self.counts = NodeCounts(clock)
         self.health = Health(self._find_problems)
         self._write_error = RecentError()
-        self._outage: str | None = None
+        self._outage: str | None = None  # the last failed check's error, until the broker responds
         self.activity = Activity(self.start_task)
 
     # -- lifecycle -------------------------------------------------------------------------

@@ -62,9 +62,11 @@ class StreamBacklog(Watermarks, Generic[C]):
 
     Attributes:
         queue: the entries, including dropped ones. Usually ``None`` when empty. Only read it.
-        waiting: a reader is waiting, so the next frame is exempt from the limits.
-        closed: no more frames are accepted.
-        returned: the number of leading entries that were put back and must be sent first.
+        waiting: a reader is waiting, so the next frame is exempt from the limits. The
+            subscription's ``arm`` sets it; that frame, a wakeup or ``disarm`` clears it.
+        closed: no more frames are accepted. Set by `close` and `abort`.
+        returned: the number of leading entries that were put back and must be sent first. `pop`
+            counts it down.
     """
 
     __slots__ = ("_dropped", "closed", "queue", "returned", "waiting")
@@ -73,7 +75,7 @@ class StreamBacklog(Watermarks, Generic[C]):
         super().__init__(max_frames, max_bytes)
         # Allocated on demand: an empty deque takes 760 bytes.
         self.queue: deque[Entry[C]] | None = None
-        self._dropped = 0
+        self._dropped = 0  # entries that `pop` will skip, because removing them would be O(n)
         self.returned = 0
         self.waiting = False
         self.closed = False

@@ -1,4 +1,30 @@
-"""Delivery to one multi-channel stream: joining, backlog, cursor and slow-client eviction."""
+"""Delivery to one multi-channel stream: joining, backlog, cursor and slow-client eviction.
+
+A stream has one `ChannelFollower` per channel; see `tidegate.gateway.subscription.follower` for
+how each one resumes. Live followers push events into the backlog through `offer`. The others are
+pulled from. `take_entry` merges both into the sequence that the writer sends.
+
+A subscription passes through these states:
+
+joining
+    Some follower has not resolved its start (``undecided``). No frame is available.
+joined
+    All have. The next frame is ``stream_open``. If joining fails instead, it is ``refused``.
+open
+    The writer takes frames until none is left, calls `arm`, and waits for ``on_ready``.
+closed
+    `fail` or an eviction has queued a last frame, or `abort` has discarded the backlog. The
+    followers have left their channels. It has ``ended`` once the backlog is empty.
+
+Invariants:
+
+- A channel's frames are dequeued in order: a follower is pulled from only when it has no entry in
+  the backlog, and is pushed to only after it has pulled everything.
+- The cursor is that of the last dequeued frame. `put_back` rewinds it.
+- Only pushed events count against the backlog's limits, so a long replay evicts nobody.
+- A writer is never left waiting: after `arm` succeeds, whatever makes a frame available or closes
+  the stream calls `wake`.
+"""
 
 from __future__ import annotations
 
@@ -153,27 +179,53 @@ class BaseSubscription(Generic[_Host]):
         self.carried: Sequence[Slot] = ()
         self.on_ready: Callable[[], None] | None = None
         self.evicted = False
-        self._request_honoured = True
+        # In cursor order. Set by `begin`, emptied by `_leave`.
         self._followers: Sequence[ChannelFollower] = ()
-        self._pulling: tuple[ChannelFollower, ...] = ()
-        self._pull_first = False
-        self._page_bytes = 0
-        self._parked: dict[ChannelFollower, None] | None = None
-        self._undecided = 0
-        self._opened = False
-        self._quiet = quiet
+        # How many further streams receive its frames through a group. See `add_subscribers`.
         self._sharing = 0
-        self._cursor: CursorWriter | None = None
-        self._text: str | None = None
-        self._opening: tuple[str, StreamOpening] | None = None
-        self._moved = False
-        self._join_waiters: tuple[asyncio.Future[None], ...] = ()
+
+        # The request's cursor names exactly the stream's channels. Set by `begin`.
+        self._request_honoured = True
+        # Followers that have not resolved their start. Set by `begin`, counted down by `decided`.
+        self._undecided = 0
+        # Their resume outcomes, which `decided` moves to the metrics once all are known.
+        self._resumes: tuple[str, ...] = ()
+        # Set once by `_decide`, when joining has succeeded, or has failed with ``_error``.
         self._is_decided = False
         self._error: Exception | None = None
+        # One per call that waits in `joined`, which also removes it.
+        self._join_waiters: tuple[asyncio.Future[None], ...] = ()
+        # Set by the first `take_entry` after joining. It returns ``stream_open``, unless the
+        # subscription is ``quiet`` because it continues a stream that is already open.
+        self._opened = False
+        self._quiet = quiet
+        # Set by `abort`.
         self._aborted = False
+
+        # Followers that are not live, or still have control frames. All start here, `_pull`
+        # removes them, and `start_pulling` returns them.
+        self._pulling: tuple[ChannelFollower, ...] = ()
+        # Alternated by `_next_entry` while there are frames both to pull and in the backlog.
+        self._pull_first = False
+        # The size of the followers' pages, and those that wait for room, oldest first. See
+        # `claim_page` and `release_page`.
+        self._page_bytes = 0
+        self._parked: dict[ChannelFollower, None] | None = None
+
+        # Set by `decided` if the cursor has several slots, and by `_leave`. Otherwise the only
+        # follower's location is the cursor, which keeps most streams small.
+        self._cursor: CursorWriter | None = None
+        # Caches the writer's text. Cleared by every move, and by `arm`.
+        self._text: str | None = None
+        # Set by `move`: the cursor has passed filtered events, and the client does not know yet.
+        # Cleared by dequeuing any frame that carries the cursor; `flush_cursor` ensures one.
+        self._moved = False
+        # The ``stream_open`` for streams that join its group, and the cursor that it is valid for.
+        self._opening: tuple[str, StreamOpening] | None = None
+
+        # For `statistics`.
         self._delivered = 0
         self._warned = 0
-        self._resumes: tuple[str, ...] = ()
 
     # -- joining ---------------------------------------------------------------------------
 
@@ -470,6 +522,7 @@ class BaseSubscription(Generic[_Host]):
         return self.backlog.pop() or self._pull()
 
     def _pull(self) -> Entry[ChannelFollower] | None:
+        """Return a frame from the first pulling follower that has one."""
         if self.backlog.closed:
             return None
         for follower in self._pulling:

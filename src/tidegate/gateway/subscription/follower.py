@@ -1,9 +1,47 @@
 """One stream's state in one channel: start, catch-up, live delivery and resync.
 
-While catching up, a follower is in pull mode: the stream requests a frame whenever its socket has
-room, and the follower reads the ring or a history page. It buffers no live events, so it holds one
-page however far behind it is. At the ring's head it switches to push mode, with no suspension
-between the check and the switch.
+A follower is in one of these states::
+
+    starting --> pulling <--> live
+                  ^   |
+                  |   v
+           waiting or parked
+
+starting
+    Its start location is unknown or unverified (``_decided`` is false). It may wait for reads. The
+    stream sends nothing until all its followers have left this state.
+pulling
+    The stream calls `pull` whenever its socket has room. The follower returns the next event from
+    its history page or from the channel's ring buffer. The channel does not push to it.
+waiting
+    It needs a read from the broker (``pending_read``). The channel makes one read for all waiting
+    followers, and calls their ``on_*`` methods.
+parked
+    The stream's other followers hold too many pages. It reads again when one is released.
+live
+    The channel pushes each new event into the stream's backlog. A burst, a gap mark or a wait for
+    a snapshot returns it to pulling.
+
+How a resume joins live delivery:
+
+1. The node subscribes to the channel at the broker and learns its head. From then on, every new
+   event enters the ring. Only then does the channel call `begin`.
+2. `_resume` looks for the client's position in the ring. If it is older, the follower waits for a
+   history page. That read starts after the subscription, so history and ring leave no gap.
+3. `_next` returns the page's events one by one, and advances ``_seen``. After the page it continues
+   in the ring, or requests another page if the ring does not reach back to ``_seen``.
+4. When ``_seen`` is the ring's head, `_go_live` sets ``live`` and queues ``replay_complete``.
+   Nothing suspends between that check and the switch. So each event was either in the ring before,
+   and has been pulled, or arrives afterwards, and is pushed.
+
+Invariants:
+
+- An event is returned only if its ``prev`` is ``_seen``, in the same epoch. Otherwise the client
+  first receives ``state_resync_required``. Tag filters, conflation and ``recovery="latest"`` skip
+  events on purpose.
+- A follower that is not live buffers no live events. It holds one page, however far behind it is.
+- ``location`` advances only when a frame is dequeued, or when a filter skips an event and nothing
+  is queued. The cursor therefore never passes an event that the client has yet to receive.
 """
 
 from __future__ import annotations
@@ -123,14 +161,6 @@ class ChannelFollower:
         start_mode: where to start.
         count: the tail length.
         candidates: the cursor's pairs of epoch hash and position for this channel.
-
-    Attributes:
-        queued: the number of its entries in the backlog; ``last_entry`` is the newest.
-        location: the position after the last dequeued frame.
-        start: the start position, until ``stream_open`` is sent.
-        recovered: the stream resumed without a gap.
-        live: it is in push mode.
-        catching_up: it has consumed events since its last read, so the next is not delayed.
     """
 
     __slots__ = (
@@ -177,30 +207,58 @@ class ChannelFollower:
         self.subscription = subscription
         self.channel = channel
         self.index = index
-        self.count = count
-        self.queued = 0
-        self.last_entry: Entry[ChannelFollower] | None = None
-        self.location: ChannelLocation | None = None
-        self.start: ChannelLocation | None = None
-        self.recovered = False
-        self.live = False
-        self.catching_up = False
-        self.pending_read: PendingRead | None = None
         self._start_mode = start_mode
         self._candidates = candidates
-        self._decided = False
+        # How many events a `PendingRead.TAIL` reads. ``recovery="latest"`` sets it to 1.
+        self.count = count
+
+        # The number of its entries in the backlog, and the newest. The backlog maintains both.
+        self.queued = 0
+        self.last_entry: Entry[ChannelFollower] | None = None
+        # The client's location: after the last dequeued frame. The stream advances it.
+        self.location: ChannelLocation | None = None
+        # The read location: after the last pulled event. Pushes do not advance it, so
+        # `_leave_live` sets it anew.
         self._seen: ChannelLocation | None = None
+
+        # What ``stream_open`` reports: the first location, which the stream then clears, and
+        # whether the client's cursor was resumed without a gap.
+        self.start: ChannelLocation | None = None
+        self.recovered = False
+        # Set once, by `_decide`, when those two are final.
+        self._decided = False
+        # Set once the ring has been refreshed for this follower. Only then does a cursor of another
+        # epoch prove a reset; before, the node may be the one that is behind.
         self._fresh = False
-        self._at_gap = False
+        # The first catch-up is under way. `_go_live` clears it, and reports how many events were
+        # pulled in ``replay_complete``.
+        self._in_initial_replay = start_mode is not StartMode.LIVE
+        self._replayed = 0
+
+        # The channel pushes events. Set by `_go_live`, cleared by `_leave_live`.
+        self.live = False
+        # Set by `_request_read`, cleared by `_finish_read`.
+        self.pending_read: PendingRead | None = None
+        # Set by pulling from a page or by a burst, cleared by `_finish_read`. The channel does not
+        # delay the read of such a follower to wait for others.
+        self.catching_up = False
+        # Control frames that `pull` returns before any further event.
         self._controls: Sequence[Entry[ChannelFollower]] = ()
+
+        # The history page, the index of its next event, and its claim on the stream's page budget.
         self._page: Sequence[EventFrame] = ()
         self._page_next = 0
         self._page_bytes = 0
+        # Set by `_set_page` if the budget refuses a page. The stream calls `unpark`.
         self._parked = False
+
+        # The resync to send with the oldest page. Set by `_start_over`, cleared by `on_first_page`.
         self._reason: ResyncReason | None = None
-        self._replayed = 0
-        self._in_initial_replay = start_mode is not StartMode.LIVE
-        # A snapshot to send if history links to it, and the state to restore if not.
+        # Set when `pull` meets a gap mark, cleared by `on_snapshot`. A snapshot from before the
+        # mark lacks the lost event, and is not sent.
+        self._at_gap = False
+        # A snapshot to send if history links to it, and the location and page to restore if not.
+        # Set by `on_snapshot`, cleared by `on_page`.
         self._snapshot: Snapshot | None = None
         self._fallback: tuple[ChannelLocation, Sequence[EventFrame], int] | None = None
 
@@ -249,6 +307,7 @@ class ChannelFollower:
             )
 
     def _resume(self) -> None:
+        """Start from the client's cursor: in the ring, in a cached page, or after a read."""
         channel = self.channel
         if channel.stale:
             # A stale ring cannot validate a cursor.
@@ -260,7 +319,7 @@ class ChannelFollower:
             self._request_read(PendingRead.FRESH)
             return
         if ours is None and not self._fresh:
-            # This node may not have seen the new epoch yet.
+            # The cursor is of another epoch, which this node may not have seen yet.
             self._request_read(PendingRead.FRESH)
             return
         if ours is None:
@@ -424,6 +483,7 @@ class ChannelFollower:
             self._request_read(PendingRead.PAGE)
 
     def _go_live(self) -> None:
+        """Switch to push mode. The caller has just found ``_seen`` to be the ring's head."""
         self.live = True
         if self._in_initial_replay:
             self._in_initial_replay = False
@@ -468,14 +528,14 @@ class ChannelFollower:
         chain, seen = self.channel.chain, self._seen
         self._finish_read()
         self._fresh = True
-        if seen is None:
+        if seen is None:  # the cursor has yet to be looked up
             self._resume()
-        elif self._decided:
+        elif self._decided:  # it was pulling, and got ahead of the ring
             if seen.epoch != chain.epoch:
                 self._request_read(PendingRead.PAGE)
             elif not chain.holds(seen.position):
                 self._request_more()
-        elif (
+        elif (  # the cursor was ahead of the ring
             seen.epoch == chain.epoch
             and chain.holds(seen.position)
             and chain.count_after(seen.position) <= self.channel.options.history_size
@@ -516,6 +576,7 @@ class ChannelFollower:
         self.subscription.wake()
 
     def _linked(self, frames: Sequence[EventFrame], index: int) -> None:
+        """Continue with a page whose event at ``index`` follows ``_seen``."""
         if self._snapshot is not None:
             self._queue_snapshot(self._snapshot)
             self._fallback = self._snapshot = None
@@ -601,6 +662,7 @@ class ChannelFollower:
     # -- resync ----------------------------------------------------------------------------
 
     def _start_over(self, reason: ResyncReason) -> None:
+        """Request the oldest page, because the resync frame has to name its first event."""
         self._reason = reason
         self._request_read(PendingRead.BEGINNING)
 

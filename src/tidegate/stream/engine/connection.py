@@ -1,9 +1,35 @@
 """Detached connections, and the groups that fan out to their sockets.
 
-A connection has four states. It is *grouped* while caught up and sharing a subscription with
-others, and then has no feed or buffer. It has a *private feed* while it replays, catches up or has
-a unique subscription. It is *blocked* while its send buffer is full, and its backlog then grows
-until eviction. It *lingers* after the last write, until the client has read everything.
+A connection is in one of these states::
+
+    grouped <--> private <--> blocked
+                    |            |
+                    v            v
+                 closing --> lingering --> closed
+
+private
+    It has a ``feed`` of its own, because it replays, catches up or has a unique subscription.
+grouped
+    It is caught up, and its ``group`` writes to it. It has no feed or buffer. If it falls behind or
+    is closed, it leaves the group, with a fork of the group's feed for any unsent frames.
+blocked
+    Its send buffer is full. The backlog grows until `writable` is called, or until an overflow or
+    the write timeout evicts the client.
+closing
+    ``ending`` is set. It writes its last frames, and takes no new events.
+lingering
+    Everything is written, and the write side is shut down. The stream counts as ended, but the
+    socket stays open until the client has read it or a deadline passes.
+closed
+    ``fd`` is -1. A disconnect leads here from any state.
+
+Invariants:
+
+- It never has both a feed and a group, and is never blocked while grouped.
+- Only a blocked connection has a partly written frame. Its remainder is ``blocked.rest``, which is
+  sent before anything else. So every other write starts at a frame boundary.
+- Frames that the socket did not take return to the backlog, where the limits apply to them.
+- `_over` runs the end callbacks once, however the stream ends.
 """
 
 from __future__ import annotations
@@ -70,18 +96,7 @@ class _SocketScheduler(Scheduler, Protocol):
 
 
 class Connection:
-    """One detached stream. Methods run on the engine's loop and neither block nor raise.
-
-    Attributes:
-        fd: socket descriptor. Set to -1 on close, so that a reused number is never written to.
-        feed: its private feed. ``None`` while grouped and after closing.
-        group: the group that writes to it.
-        at: its index in the group.
-        written_at: time of the last write, excluding fan-out passes.
-        blocked: set while the send buffer is full.
-        ending: set once the connection is closing and takes no new events.
-        due: time of the next tick. Earlier wheel entries are stale.
-    """
+    """One detached stream. Methods run on the engine's loop and neither block nor raise."""
 
     __slots__ = (
         "_discarded",
@@ -124,25 +139,39 @@ class Connection:
         on_end: Callable[[], None] | None,
     ) -> None:
         self.engine = engine
-        self.fd = fd
-        self.feed = feed
-        self.group: SocketGroup | None = None
-        self.key: int | None = None
-        self.chunked = chunked
         self.timeouts = timeouts
         self.name = name
+        # Set to -1 by `close`, so that a reused number is never written to.
+        self.fd = fd
+        # Whether frames are sent as chunks. `_finish` clears it, to write the last chunk only once.
+        self.chunked = chunked
+        # Its private feed. `Engine.share` takes it, a group's fork restores it, closing drops it.
+        self.feed = feed
+        # The group that writes to it, and its index there. The group sets and clears them.
+        self.group: SocketGroup | None = None
         self.at = 0
+        # Its hashed share key while it waits to be grouped. See `Engine.share` and `unshare`.
+        self.key: int | None = None
+        # It is in the work queue. The engine sets and clears it.
         self.queued = False
+        # Set by `block`. Cleared once the remainder is written.
         self.blocked: Blocked | None = None
+        # Set by `_expire_in` when closing starts, and never cleared.
         self.ending: Ending | None = None
+        # The last complete write, other than a fan-out pass. Heartbeats count from it.
         self.written_at = engine.now()
+        # Its next tick, set by `Engine.at`; 0 during a tick. Earlier wheel entries are stale.
         self.due = 0.0
+        # Bytes that the client has sent after its request.
         self._discarded = 0
-        self._drain = drain
-        self._slot = place
+        # When `tick` closes it gracefully, whether because its credentials expire, and the
+        # reconnect delay to send then.
         self._expires = expires
         self._with_token = with_token
         self._retry_ms = retry_ms
+        # Who is notified of its end. `_over` clears each before notifying it.
+        self._drain = drain
+        self._slot = place
         self._on_end = on_end
         if feed is not None:
             feed.on_ready = self.on_ready

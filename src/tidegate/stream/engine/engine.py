@@ -4,6 +4,25 @@ All sockets share one epoll set, which the loop watches as a single reader. Stre
 pending output enter one work queue, at most once each. The queue runs in 1.5 ms slices and yields
 to the loop between them. Heartbeats, write timeouts and deadlines share one timing wheel and one
 timer.
+
+The path of an event to a socket:
+
+1. A feed that was armed receives the event, and calls its ``on_ready``. That only enqueues the
+   feed's owner: a `Connection` with a private feed, or a `Group`.
+2. In the next loop iteration, `_run` calls the owner's ``work``. It takes a batch of frames and
+   writes it, so events that arrived together cost one write.
+3. If the feed is empty, the owner arms it again. A connection then offers itself to `share`, which
+   groups it with others that will receive the same bytes.
+
+The modules ``connection`` and ``group`` describe the states of each.
+
+Invariants:
+
+- A work item is in the queue, or waits for `enqueue_at`'s timer, exactly while ``queued`` is set.
+- A descriptor is in ``_records`` and in the epoll set from `add` until `closed`, which precedes
+  closing it. So a reused descriptor number never reaches an old connection.
+- Every open connection has an entry in the wheel, so none can miss its heartbeat or deadline.
+- An exception disconnects only the streams of the item that raised it.
 """
 
 from __future__ import annotations
@@ -97,16 +116,21 @@ class Engine:
         self.pressure: Pressure = Pressure(self)
         self.sweeps = 0
         self.writes = 0
-        self._records: dict[int, Connection] = {}
-        self._blocked = 0
+        self._records: dict[int, Connection] = {}  # by descriptor
+        self._blocked = 0  # how many of them are blocked
+        # By hashed share key: the group, or the one caught-up stream that waits for a second.
+        # `share` adds entries; `unshare` and `remove_group` delete them.
         self._shared: dict[int, Member | Group[Any]] = {}
         self._queue: deque[Work] = deque()
+        # `_run` is scheduled or running. Set by `enqueue`, cleared when the queue is empty.
         self._running = False
+        # Opened for the first connection, and closed with the last.
         self._epoll: select.epoll | None = None
         self._wheel: Wheel[Connection] = Wheel()
+        # The timer for the wheel's earliest bucket, and that bucket's time. See `_set_timer`.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()  # background tasks that no server awaits
         self.guard: AsyncGenerator[None, None] | None = None
         if not COMPILED:
             _log.debug(

@@ -4,6 +4,25 @@ The first member's feed becomes the group's feed. Each batch is encoded once and
 member in a time-sliced fan-out pass. Events that arrive during a pass are batched into the next. A
 member that cannot keep up leaves with a fork of the feed, which has its own backlog, and rejoins
 after catching up.
+
+A group is in one of these states:
+
+armed
+    Its feed is empty, and will call `on_ready`. A stream can join at once.
+sweeping
+    A pass is writing ``_data`` to the members, over as many time slices as it needs.
+resting
+    A long pass has ended, and the next waits briefly for more events.
+ended
+    Its last member has left, or its feed has ended.
+
+Invariants:
+
+- Between passes, every member has received every frame that the feed has returned. During a pass,
+  the members from ``_at`` up to ``_stop`` lack the current batch, and no others do.
+- A stream joins only while both its own feed and the group's are idle. They are then at the same
+  cursor, so the stream neither misses nor repeats a frame. Otherwise it waits as a candidate.
+- A member that leaves takes a fork with exactly the frames that it lacks.
 """
 
 from __future__ import annotations
@@ -168,17 +187,23 @@ class Group(Generic[M]):
         self.live = 0
         self.queued = False
         self.swept_at = 0.0
-        self._records: list[M | None] = []
+        self._records: list[M | None] = []  # members; `_vacate` leaves holes until `_compact`
+        # Caught-up streams that found the feed busy. `_admit` lets them try again.
         self._candidates: dict[M, None] = {}
+        # The current pass, set by `_begin`: the feed's batch, each frame's size on the wire, and
+        # the bytes to write. `work` empties ``_data`` when the pass is complete.
         self._pieces: list[tuple[bytes, object]] = []
         self._sizes: list[int] = []
         self._data = b""
+        # The index of the pass's next member, and the end of its range.
         self._at = 0
         self._stop = 0
-        self._ended = False
+        # The time and the number of complete writes of each slice, until `_notify` reports them.
         self._given: list[tuple[float, int]] = []
+        # When the last pass started, and until when `_rest` delays the next.
         self._began = 0.0
         self._rests_until = 0.0
+        self._ended = False  # set by the last `leave` or by `_end`, and never cleared
         feed.on_ready = self.on_ready
         feed.lead()
 

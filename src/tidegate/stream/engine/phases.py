@@ -52,6 +52,7 @@ class Ending:
         self.graceful = graceful
         self.may_finish_reading = False
         self.lingers = False
+        # The fewest unread bytes that `is_read` has seen, and when it first saw them.
         self._unread: float = math.inf
         self._moved_at = now
 

@@ -31,7 +31,8 @@ class SharedFeed:
     is still writing when its group has new data leaves with a private feed.
 
     Attributes:
-        waits: whether the reader is waiting for data. See `Member` for the other attributes.
+        waits: the reader is waiting for data. Set by `arm`; cleared by `give`, `disarm` and
+            `abort`. See `Member` for the other attributes.
     """
 
     __slots__ = (
@@ -58,8 +59,8 @@ class SharedFeed:
         self.at = 0
         self.queued = False
         self.waits = False
-        self._alone_until = 0.0
-        self._given = b""
+        self._alone_until = 0.0  # set by `block`; `arm` joins no group before this time
+        self._given = b""  # the group's batch, from `give` until the reader takes it
         self._on_ready: Callable[[], None] | None = None
         engine.pressure.add(self)
 
