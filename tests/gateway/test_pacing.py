@@ -91,3 +91,20 @@ async def test_calls_within_budget_do_not_wait(turns):
     for number in range(5):
         await turns.admit(pacer, number)
     assert len({number for _, number in turns.admitted}) == 1
+
+
+async def test_single_events_rarely_schedule_a_reset(monkeypatch):
+    pacer, resets = Pacer(), []
+    reset = pacer._next_turn
+    monkeypatch.setattr(pacer, "_next_turn", lambda: resets.append(reset()))
+    for _ in range(TURN_EVENTS):
+        assert pacer.try_admit(1, 200)
+        await asyncio.sleep(0)
+    assert len(resets) == 2
+
+
+async def test_full_chunk_is_admitted_after_single_events():
+    pacer = Pacer()
+    assert pacer.try_admit(1, 200)
+    await asyncio.wait_for(pacer.admit(TURN_EVENTS, 200), 20)
+    assert not pacer.try_admit(1, 200)
