@@ -87,19 +87,22 @@ class AsgiWriter:
         # One timeout scope covers the stream, and expiring it interrupts any await. A scope per
         # write would allocate two objects per event.
         self._scope = asyncio.timeout(None)
-        self._waiter: asyncio.Future[None] | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._waiter: asyncio.Future[None] | None = None  # while `_pump` waits for `_wake`
+        self._timer: asyncio.TimerHandle | None = None  # the next `_tick`
+        # Set by `_write` until the write succeeds. `_check_progress` advances it whenever the
+        # transport holds fewer bytes than ``_unsent``, which it saw last.
         self._writing_since: float | None = None
         self._unsent: int | None = None
         self._last_write = self._loop.time()
-        self._beat_due = False
-        self._deadline: float | None = None
-        self._closing_frame: bytes | None = None
-        self._evicted = False
-        self._complete = False
-        self._stopped = False
-        self._running = False
-        self._abandoned = False
+        self._beat_due = False  # set by `_tick`, cleared by any write
+        # The following are set once and never cleared.
+        self._running = False  # `run` has entered the scope, so `_interrupt` can expire it
+        self._closing_frame: bytes | None = None  # by `close_gracefully`
+        self._evicted = False  # the feed's eviction has been noticed
+        self._deadline: float | None = None  # after either, when to disconnect; only moves earlier
+        self._complete = False  # the last message is being written
+        self._stopped = False  # nothing more is taken from the feed
+        self._abandoned = False  # `disconnect` could not reset the socket, so `run` ends the body
 
     async def run(self, start: dict[str, Any] | None, first: bytes) -> None:
         """Write `start`, `first` and the feed until the stream ends or the client disconnects.
