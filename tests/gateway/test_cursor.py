@@ -209,7 +209,7 @@ def test_duplicate_slot_is_rejected():
         "1",
         ".",
         "1.",
-        module._head(0),
+        module.encode_cursor(0, ""),
         ONE[:HEAD],
         ONE[:-1],
         ONE + "0",

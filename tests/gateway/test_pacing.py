@@ -106,5 +106,6 @@ async def test_single_events_rarely_schedule_a_reset(monkeypatch):
 async def test_full_chunk_is_admitted_after_single_events():
     pacer = Pacer()
     assert pacer.try_admit(1, 200)
-    await asyncio.wait_for(pacer.admit(TURN_EVENTS, 200), 20)
+    async with asyncio.timeout(20):
+        await pacer.admit(TURN_EVENTS, 200)
     assert not pacer.try_admit(1, 200)
