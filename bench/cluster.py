@@ -13,12 +13,12 @@ from statistics import quantiles
 from typing import TYPE_CHECKING
 
 import uvloop
+from redis.asyncio import Redis
 
 from bench.harness import Benchmark, Goal, Options, Report, Summary, Table
 from tests.redis_servers import RedisServer, redis_server
 from tests.servers import ServedProcess, serve_process
 from tidegate import Gateway
-from tidegate.backends.redis.client import RedisUrl, create_client
 from tidegate.gateway.brokers import HistoryPolicy
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.brokers.redis.layout import encode_policy, load_script
@@ -61,7 +61,7 @@ async def _bare_rate(url: str, channels: int, events: int) -> float:
         calls.append(
             (keys, ["seed", plan, " ".join(names), *['["tick",null,null]', PAYLOAD] * BATCH])
         )
-    async with create_client(RedisUrl.parse(url)) as client:
+    async with Redis.from_url(url, protocol=2) as client:
         script = client.register_script(load_script("publish"))
         assert (await script(*calls[0]))[-1].startswith(b"stored")
         start = time.perf_counter()

@@ -19,7 +19,7 @@ _MODULES: Final = {
     "sqlite": (*_SQL, "aiosqlite"),
     "postgres": (*_SQL, "asyncpg"),
     "mysql": (*_SQL, "asyncmy"),
-    "redis": ("redis",),
+    "redis": ("redis", "hiredis"),
     "nats": ("nats",),
 }
 _SCHEMES: Final = {

@@ -1,4 +1,4 @@
-"""Redis URLs, the startup check and the shared client."""
+"""Redis URLs and the startup check."""
 
 import asyncio
 import subprocess
@@ -7,8 +7,8 @@ import traceback
 
 import pytest
 
-from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
-from tidegate.backends.redis.client import RedisUrl, check_server, create_client
+from tests.redis_servers import redis_sentinel, redis_server
+from tidegate.backends.redis.client import RedisUrl, check_server
 from tidegate.errors import BrokerUnavailable, ConfigError
 
 
@@ -105,17 +105,9 @@ async def test_sentinel_startup_errors():
         await assert_rejected(redis.url + "?sentinel_password=s3cret", "sentinel_password")
 
 
-@pytest.mark.backends
-@pytest.mark.parametrize("deploy", [redis_server, redis_sentinel, redis_cluster])
-async def test_client_runs_commands(deploy):
-    with deploy() as redis:
-        async with create_client(RedisUrl.parse(redis.url)) as client:
-            await client.set("key", "value")
-            assert await client.get("key") == b"value"
-
-
 @pytest.mark.slow
-def test_missing_library_names_the_extra():
-    code = "import sys, tidegate; sys.modules['redis'] = None; tidegate.Gateway('redis://host')"
+@pytest.mark.parametrize("module", ["redis", "hiredis"])
+def test_missing_library_names_the_extra(module):
+    code = f"import sys, tidegate; sys.modules['{module}'] = None; tidegate.Gateway('redis://host')"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)
     assert b"pip install 'tidegate[redis]'" in result.stderr

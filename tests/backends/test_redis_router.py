@@ -71,7 +71,7 @@ async def succeeds(write):
 
 
 @pytest.mark.parametrize("component", [broker, cluster_state, streams])
-async def test_a_read_only_server_is_named_and_replaced(proxy, component):
+async def test_read_only_server_is_reported_and_replaced(proxy, component):
     with redis_server() as successor:
         async with component(proxy.url) as write:
             await write()
@@ -99,7 +99,7 @@ async def test_broken_idle_connections_are_replaced(proxy, state):
 
 
 @pytest.mark.slow
-async def test_a_call_long_after_a_silence_waits_for_a_slow_handshake():
+async def test_fail_fast_mode_expires_after_a_timeout():
     with redis_server() as server, proxy_to(("127.0.0.1", server.port)) as proxy:
         router = RedisRouter(RedisUrl.parse(proxy.url.replace("http", "redis")), [0], timeout=2)
         try:
@@ -115,7 +115,7 @@ async def test_a_call_long_after_a_silence_waits_for_a_slow_handshake():
             await router.close()
 
 
-async def test_the_health_check_declares_a_key(proxy):
+async def test_health_check_script_declares_a_key(proxy):
     async with running(proxy.url) as started:
         proxy.traffic.clear()
         assert await started.heads([]) == {}
@@ -138,7 +138,7 @@ async def test_wait_replicas_acknowledges_only_replicated_events():
 
 
 @pytest.mark.slow
-async def test_a_node_that_starts_on_an_emptied_redis_voids_no_ticket():
+async def test_tickets_stay_valid_when_a_node_starts_after_flushall():
     async def authorize(request, channels):
         return Grant(user="ada", subscribe=("a",)) if "x-user" in request.headers else None
 

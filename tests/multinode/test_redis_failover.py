@@ -57,7 +57,7 @@ def locate(redis, channel):
     return next((s, key) for s in redis.primaries for key in s.command("KEYS", pattern))
 
 
-async def test_cluster_slot_migration_and_failover_go_unnoticed():
+async def test_cluster_slot_migration_and_failover_cause_no_resync():
     with redis_cluster() as redis, serve_node(redis.url) as node:
         async with Publisher(redis.url) as publisher, Follower("a").following(node) as client:
             await publisher.publish("a", "tick", 0)

@@ -29,7 +29,7 @@ MIB = 2**20
 
 
 @pytest.mark.parametrize("count", [0, 1200])
-async def test_the_checkpoint_is_rewound_with_the_entries(redis, count):
+async def test_restore_rewinds_checkpoint_and_entries_together(redis, count):
     async with make_bus(redis) as bus:
         target = bus.transports[redis.name]
         await bus.publish(item(1))
@@ -86,7 +86,7 @@ async def test_a_worker_misses_nothing_when_a_restore_rewinds_ids(redis, group_s
 
 
 @pytest.mark.backends
-async def test_a_worker_leaves_an_old_primary_that_still_accepts_writes():
+async def test_worker_disconnects_from_a_writable_old_primary():
     with redis_sentinel() as server:
         bus = make_bus(RedisBackend(server))
         seen = record(bus)
@@ -175,7 +175,7 @@ SOAK = pytest.param(
 
 
 @pytest.mark.parametrize(("megabytes", "seconds"), [(5, 0), SOAK])
-async def test_a_small_redis_carries_many_times_its_size(redis, megabytes, seconds):
+async def test_trimming_lets_throughput_exceed_maxmemory(redis, megabytes, seconds):
     redis.server.command("CONFIG", "SET", "maxmemory", megabytes * MIB)
     bus, handled, memory = make_bus(redis), asyncio.Queue(), []
 

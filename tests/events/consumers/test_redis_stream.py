@@ -33,7 +33,7 @@ def let_peer_die(redis, *ids):
     redis.server.command("XCLAIM", STREAM, "g", "peer", 0, *ids, "IDLE", 100_000, "JUSTID")
 
 
-async def test_a_dead_peer_blocks_only_its_keys_until_they_are_reclaimed(redis):
+async def test_dead_consumer_blocks_only_its_keys_until_reclaimed(redis):
     seen = []
 
     async def handler(data):
@@ -53,7 +53,9 @@ async def test_a_dead_peer_blocks_only_its_keys_until_they_are_reclaimed(redis):
         await until(lambda: seen == ["free", *range(8)])
 
 
-async def test_crash_suspects_run_alone_after_waiting_for_the_inbox(redis, sqlite_url, caplog):
+async def test_events_of_a_crashed_consumer_run_alone_after_the_inbox_wait(
+    redis, sqlite_url, caplog
+):
     under_suspicion = []
 
     async def handler():

@@ -14,6 +14,7 @@ from tests.certificates import make_certificate
 from tests.redis_servers import free_port, redis_cluster, redis_sentinel, redis_server
 from tests.servers import eventually
 from tidegate import Gateway
+from tidegate.backends.redis import connection
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.namespaces import Namespaces
@@ -231,6 +232,71 @@ async def test_timed_out_publish_is_not_resent(redis):
     assert len(events) in {1, 129}
 
 
+@pytest.fixture
+async def warm_broker(broker, monkeypatch):
+    """A broker whose write connection needs no check before use, however slow the machine is."""
+    monkeypatch.setattr(connection, "_VERIFY_AFTER", math.inf)
+    await publish(broker)
+    return broker
+
+
+def publish_without_task(broker, channel, done):
+    """Step a publish as the HTTP fast path does, and pass its result to ``done``."""
+
+    def resume():
+        with pytest.raises(StopIteration) as stopped:
+            running.send(None)
+        done(*stopped.value.value)
+
+    running = broker.publish(requests_for(channel, [1]))
+    running.send(None).resume = resume
+
+
+async def test_publish_is_written_at_once_and_resumed_outside_a_task(redis, warm_broker):
+    results, tasks = [], []
+
+    def publish_again(result):
+        results.append(result)
+        tasks.append(asyncio.current_task())
+        if len(results) < 3:
+            publish_without_task(warm_broker, "b", publish_again)
+
+    publish_without_task(warm_broker, "b", publish_again)
+    deadline = time.monotonic() + 30
+    while not redis.command("EXISTS", "tidegate:{0}:history:b"):  # The loop gets no turn.
+        assert time.monotonic() < deadline
+    await eventually(lambda: len(results) == 3)
+    assert_linked(stored(results), prev="")
+    assert tasks == [None] * 3
+
+
+@pytest.mark.parametrize(("channels", "written"), [(1, 1), (40, 25)])
+async def test_only_batches_of_different_channels_overlap(redis, warm_broker, channels, written):
+    results = []
+    redis.freeze()
+    for n in range(40):
+        publish_without_task(warm_broker, f"c{n % channels}", results.append)
+    redis.kill()
+    await eventually(lambda: len(results) == 40)
+    assert Counter(result.certain for result in results) == {False: written, True: 40 - written}
+
+
+async def test_unencodable_channel_does_not_block_later_calls(warm_broker):
+    (error,) = await warm_broker.publish(requests_for("\ud800", [1]))
+    assert error.certain
+    with pytest.raises(UnicodeEncodeError):
+        await warm_broker.history("\ud800")
+    last = await publish(warm_broker)
+    assert (await warm_broker.history("a")).head.position == last.position
+
+
+async def test_connection_error_omits_the_address(redis, broker):
+    redis.kill()
+    error = (await publish(broker)).error
+    assert error.endswith("Connection refused")
+    assert "127.0.0.1" not in error
+
+
 async def test_queue_is_bounded_and_stop_fails_waiting_publishes(redis, broker):
     redis.freeze()
     waiting = asyncio.create_task(broker.publish(requests_for("a", ["x" * 2**20]) * 200))
@@ -290,7 +356,7 @@ async def test_overlapping_batches_keep_each_channel_in_order(redis, broker):
 
 
 @pytest.mark.slow
-async def test_concurrent_reads_share_calls_but_not_failures(redis, broker):
+async def test_history_reads_are_batched_and_fail_independently(redis, broker):
     names = [f"c{n}" for n in range(100)]
     for n, name in enumerate(names):
         stored(await broker.publish(requests_for(name, ["x" * (900_000 if n < 12 else 1)])))
@@ -308,7 +374,7 @@ async def test_concurrent_reads_share_calls_but_not_failures(redis, broker):
     assert 3 <= int(calls[1]) <= 6
 
 
-async def test_the_change_log_names_changed_channels_or_else_all(redis, broker):
+async def test_read_changes_lists_changed_channels_and_falls_back_to_all(redis, broker):
     names = {"a", "b", "c", "d"}
     await broker.subscribe(names)
     assert set(await broker.read_changes()) == names
@@ -327,7 +393,7 @@ async def test_the_change_log_names_changed_channels_or_else_all(redis, broker):
 
 
 @pytest.mark.slow
-async def test_a_lost_last_notification_is_found_without_polling_every_channel(redis):
+async def test_change_log_detects_a_lost_last_notification(redis):
     polled = []
 
     class Counting(RedisBroker):

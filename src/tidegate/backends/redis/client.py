@@ -1,25 +1,28 @@
-"""Redis URLs, clients and the startup check, for standalone Redis, Sentinel and Cluster."""
+"""Redis URLs and the startup check, for standalone Redis, Sentinel and Cluster."""
 
 from __future__ import annotations
 
 import logging
 import re
 from dataclasses import dataclass, field
-from inspect import signature
-from typing import Any, Final, Literal, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra
+from tidegate.extras import is_installed
 
 try:
     from redis import exceptions
-    from redis.asyncio import Connection, Redis, SSLConnection, UnixDomainSocketConnection
-    from redis.asyncio.cluster import ClusterNode, RedisCluster
+    from redis.asyncio import Redis, SSLConnection
     from redis.asyncio.retry import Retry
-    from redis.asyncio.sentinel import Sentinel, SentinelConnectionPool
     from redis.backoff import NoBackoff
 except ImportError as error:
     raise MissingExtra("redis", "redis") from error
+if not is_installed("hiredis"):
+    raise MissingExtra("hiredis", "redis")
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
 
 
 Address = tuple[str, int]
@@ -62,21 +65,20 @@ _IGNORED_OPTIONS: Final = frozenset(
     )
 )
 _BOOLEANS: Final = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
-_ERROR_CODES: Final[dict[type, str]] = {  # redis-py removes them from the message
-    exceptions.BusyLoadingError: "LOADING ",
-    exceptions.ClusterDownError: "CLUSTERDOWN ",
-    exceptions.NoPermissionError: "NOPERM ",
-    exceptions.OutOfMemoryError: "OOM ",
-    exceptions.ReadOnlyError: "READONLY ",
+_ERROR_TYPES: Final[dict[str, type[Exception]]] = {
+    "ASK": exceptions.AskError,
+    "CLUSTERDOWN": exceptions.ClusterDownError,
+    "LOADING": exceptions.BusyLoadingError,
+    "MASTERDOWN": exceptions.MasterDownError,
+    "MOVED": exceptions.MovedError,
+    "NOAUTH": exceptions.AuthenticationError,
+    "NOPERM": exceptions.NoPermissionError,
+    "NOSCRIPT": exceptions.NoScriptError,
+    "OOM": exceptions.OutOfMemoryError,
+    "READONLY": exceptions.ReadOnlyError,
+    "TRYAGAIN": exceptions.TryAgainError,
 }
-# Skips CLIENT SETINFO, which some proxies reject. redis-py renamed these arguments.
-_NO_CLIENT_INFO: Final = (
-    {"driver_info": None}
-    if "driver_info" in signature(Redis.__init__).parameters
-    else {"lib_name": None, "lib_version": None}
-)
 _MIN_VERSION: Final = 7
-_MAX_CONNECTIONS: Final = 1000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -231,76 +233,24 @@ def _parse_tls(options: dict[str, str]) -> dict[str, Any]:
     }
 
 
-class _SentinelClient(Redis):
-    """A client that also closes its connections to the Sentinels."""
-
-    async def aclose(self, close_connection_pool: bool | None = None) -> None:
-        await super().aclose(close_connection_pool)
-        pool = cast("SentinelConnectionPool", self.connection_pool)
-        for sentinel in pool.sentinel_manager.sentinels:
-            await sentinel.aclose()
-
-
-def _client_options(url: RedisUrl, timeout: float) -> dict[str, Any]:
-    return {
-        **url.credentials,
-        **url.tls,
-        "protocol": 2,
-        "retry": Retry(NoBackoff(), 0),
-        "socket_timeout": timeout,
-        "socket_connect_timeout": timeout,
-        "max_connections": _MAX_CONNECTIONS,
-    }
-
-
-def _direct_client(address: Address, options: dict[str, Any]) -> Redis:
+def _create_client(url: RedisUrl, address: Address, timeout: float, **options: Any) -> Redis:
     host, port = address
-    return Redis(host=host, port=port, unix_socket_path=None if port else host, **options)
+    options |= {"socket_timeout": timeout, "socket_connect_timeout": timeout, **url.tls}
+    options |= {"host": host, "port": port} if port else {"unix_socket_path": host}
+    return Redis(protocol=2, retry=Retry(NoBackoff(), 0), **options)
 
 
-def create_client(url: RedisUrl, *, timeout: float = 5.0) -> Redis:
-    """Create a redis-py client for scripts and tools. Close it with ``await client.aclose()``.
-
-    The client uses RESP2, returns bytes, and follows failovers and Cluster redirects. It never
-    resends a command after a timeout or a lost connection, since the command may have run.
-    For Cluster it is a `RedisCluster`, which has the same command methods.
-
-    Args:
-        url: the deployment.
-        timeout: seconds allowed for each connect, write and read, blocking commands included.
-    """
-    options = _client_options(url, timeout)
-    if url.topology == "cluster":
-        nodes = [ClusterNode(*address) for address in url.addresses]
-        cluster = RedisCluster(startup_nodes=nodes, require_full_coverage=False, **options)
-        return cast("Redis", cluster)
-    options["db"] = url.db
-    if url.topology == "sentinel":
-        # One frozen Sentinel must leave time to ask the next.
-        discovery = _client_options(url, min(timeout, 2.0)) | url.sentinel_credentials
-        sentinel = Sentinel(url.addresses, sentinel_kwargs=discovery, **options)
-        return cast("Redis", sentinel.master_for(url.service, redis_class=_SentinelClient))
-    return _direct_client(url.addresses[0], options)
+def create_ssl_context(url: RedisUrl) -> SSLContext | None:
+    """Return the TLS context that redis-py derives from the URL's options; `None` without TLS."""
+    options = {name: value for name, value in url.tls.items() if name != "ssl"}
+    return SSLConnection(**options).ssl_context.get() if url.tls else None
 
 
-def create_connection(
-    url: RedisUrl, address: Address, *, sentinel: bool = False
-) -> Connection | UnixDomainSocketConnection:
-    """Create an unconnected RESP2 connection to one server. The caller enforces timeouts."""
-    host, port = address
-    options: dict[str, Any] = {
-        **(url.sentinel_credentials if sentinel else url.credentials),
-        **url.tls,
-        "db": 0 if sentinel else url.db,
-        "protocol": 2,
-        **_NO_CLIENT_INFO,
-        "socket_timeout": None,
-        "socket_connect_timeout": None,
-    }
-    if not port:
-        return UnixDomainSocketConnection(path=host, **options)
-    connection_class = SSLConnection if options.pop("ssl", False) else Connection
-    return connection_class(host=host, port=port, **options)
+def parse_error(message: str) -> Exception:
+    """Convert an error reply to redis-py's exception, whose message omits a known code."""
+    code, _, detail = message.partition(" ")
+    kind = _ERROR_TYPES.get(code)
+    return kind(detail) if kind else exceptions.ResponseError(message.removeprefix("ERR "))
 
 
 def is_permission_error(error: BaseException | None) -> bool:
@@ -321,14 +271,14 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
             ", ".join(url.ignored),
             url,
         )
-    options = _client_options(url, connect_timeout)
     failure: Exception | None = None
     for address in url.addresses:
         try:
             server = address
             if url.topology == "sentinel":
-                server = await _ask_sentinel(url, address, options | url.sentinel_credentials)
-            async with _direct_client(server, options | {"db": url.db}) as client:
+                server = await _ask_sentinel(url, address, connect_timeout)
+            client = _create_client(url, server, connect_timeout, db=url.db, **url.credentials)
+            async with client:
                 info: dict[str, Any] = await client.info()
         except exceptions.AuthenticationError:
             raise ConfigError(
@@ -351,9 +301,9 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
     )
 
 
-async def _ask_sentinel(url: RedisUrl, address: Address, options: dict[str, Any]) -> Address:
+async def _ask_sentinel(url: RedisUrl, address: Address, seconds: float) -> Address:
     try:
-        async with _direct_client(address, options) as sentinel:
+        async with _create_client(url, address, seconds, **url.sentinel_credentials) as sentinel:
             services: Any = await sentinel.sentinel_masters()
     except exceptions.AuthenticationError:
         raise ConfigError(
@@ -384,7 +334,8 @@ def _check_info(url: RedisUrl, info: dict[str, Any]) -> None:
 def describe_failure(url: RedisUrl, error: BaseException | None) -> str:
     """Return the server's reason, without passwords and the arguments that it echoes."""
     text = re.split(r" script: |, with args beginning", str(error))[0].rstrip(".")
-    text = _ERROR_CODES.get(type(error), "") + (text or type(error).__name__)
+    code = "".join(f"{code} " for code, kind in _ERROR_TYPES.items() if kind is type(error))
+    text = code + (text or type(error).__name__)
     for credentials in (url.credentials, url.sentinel_credentials):
         if password := credentials["password"]:
             text = text.replace(password, "***")

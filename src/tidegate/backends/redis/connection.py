@@ -1,25 +1,45 @@
-"""A pipelined connection shared by concurrent callers.
+"""A pipelined Redis connection, on `asyncio.Protocol` and hiredis.
 
 redis-py's pools open one connection per concurrent command, and do not report whether a failed
 command was sent. Tidegate needs few connections per node, and needs to know.
+
+A connection passes through three states and never reconnects:
+
+1. Connecting: `PipelinedConnection.run` opens the socket and sends ``AUTH``, ``SELECT`` and
+   ``PING``. No other command is written.
+2. Open: commands are written in call order. Replies and pushes are handled in ``data_received``,
+   without a task. While a listener pauses, they wait in the parser.
+3. Closed: ``error`` is set. Either of the other states can lead here.
+
+Invariants:
+
+- Each command that has a reply has one callback in ``_replies``, in the order of writing.
+- Each callback is called exactly once: with the reply, or with an exception as a value. It is
+  never called while its command is being submitted, and it may submit further commands.
+- A command that fails with `NotSentError` was not written. After any other `ConnectionError`, its
+  outcome is unknown.
+- A server that owes a reply and stays silent for the timeout is disconnected. An idle connection
+  sends ``PING``, so that it always finds out.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+import hiredis
 from redis import exceptions
 from redis.exceptions import ResponseError
 
-from tidegate.backends.redis.client import REDIS_ERRORS
+from tidegate.backends.redis.client import REDIS_ERRORS, create_ssl_context, parse_error
+from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterable
 
-    from redis.asyncio.connection import AbstractConnection
+    from tidegate.backends.redis.client import Address, RedisUrl
 
 
 Argument = bytes | str | int
@@ -31,13 +51,6 @@ _RECOVERY_WAIT: Final = 0.1
 _VERIFY_AFTER: Final = 1.0
 _KEEPALIVE_AFTER: Final = 5.0
 _REPLICATED_WRITE: Final = "#!lua flags=allow-oom\nredis.call('SET', KEYS[1], '', 'PX', 1000)"
-_CLUSTER_ERRORS: Final[dict[str, type[ResponseError]]] = {  # redis-py 5 leaves these unparsed
-    "ASK": exceptions.AskError,
-    "CLUSTERDOWN": exceptions.ClusterDownError,
-    "MASTERDOWN": exceptions.MasterDownError,
-    "MOVED": exceptions.MovedError,
-    "TRYAGAIN": exceptions.TryAgainError,
-}
 
 
 class NotSentError(ConnectionError):
@@ -47,51 +60,50 @@ class NotSentError(ConnectionError):
 class Listener(Protocol):
     """Receives what Redis pushes on a pub/sub connection."""
 
-    async def on_push(self, connection: PipelinedConnection, push: list[Any]) -> None:
-        """Handle a message or a subscription change. Reading pauses until this returns."""
+    def on_push(self, connection: PipelinedConnection, push: list[Any]) -> Iterable[None]:
+        """Handle a message or a subscription change.
+
+        Return ``()``, or a generator that does the work. Each ``yield`` pauses for one loop turn.
+        """
 
     def on_closed(self) -> None:
         """A pub/sub connection has closed."""
 
 
-class PipelinedConnection:
-    """Sends commands in call order and matches replies to them. It never reconnects.
+class PipelinedConnection(asyncio.Protocol):
+    """Sends commands to one server and matches replies to them.
 
     Args:
-        raw: not yet connected.
         timeout: closes the connection when an expected reply takes this many seconds.
         listener: makes this a pub/sub connection, on which only ``PING`` has a reply.
         recovering: the previous connection just timed out, so calls fail fast until this one works.
 
     Attributes:
-        error: why it closed; `None` while it is open.
+        error: why it closed; `None` until then.
         blocking_time: seconds added to the timeout, for a blocking command.
     """
 
     def __init__(
-        self,
-        raw: AbstractConnection,
-        timeout: float,
-        *,
-        listener: Listener | None = None,
-        recovering: bool = False,
+        self, timeout: float, *, listener: Listener | None = None, recovering: bool = False
     ) -> None:
         self.error: Exception | None = None
         self.blocking_time = 0.0
-        self._raw = raw
         self._timeout = timeout
         self._listener = listener
         self._recovering = recovering
         self._loop = asyncio.get_running_loop()
-        self._replies: deque[asyncio.Future[Any]] = deque()
-        self._unsent = bytearray()
-        self._has_unsent = asyncio.Event()
-        self._settled = asyncio.Event()
-        self._closed_at = 0.0
-        self._expecting = True
-        self._silent_ticks = 0
-        self._received_at = self._loop.time()
-        self._replication: asyncio.Future[Any] | None = None
+        self._parser = hiredis.Reader(exceptions.InvalidResponse, parse_error)
+        self._replies: deque[Callable[[Any], None]] = deque()
+        self._unsent = bytearray()  # this turn's commands, which `_flush` writes together
+        self._transport: Any = None  # from `connection_made` until `connection_lost`
+        self._open = False  # from the end of the handshake until `close`
+        self._settled = asyncio.Event()  # set once the connection is open or closed
+        self._closed = asyncio.Event()
+        self._paused = False  # from a listener's pause until the parser is empty again
+        self._expecting = True  # the handshake or a push is due; any reply or push clears it
+        self._silent_ticks = 0  # how often `_watch` found a reply overdue since the last one
+        self._closed_at = self._received_at = 0.0
+        self._replication: asyncio.Future[Any] | None = None  # the reply to the latest WAIT
 
     @property
     def just_timed_out(self) -> bool:
@@ -99,31 +111,29 @@ class PipelinedConnection:
         recent = self._loop.time() < self._closed_at + self._timeout
         return recent and isinstance(self.error, TimeoutError)
 
-    async def run(self) -> None:
-        """Connect, then transfer data until the connection fails or is closed."""
+    async def run(self, url: RedisUrl, address: Address, *, sentinel: bool = False) -> None:
+        """Connect, then enforce the timeout until the connection fails or is closed."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._read())
-                tasks.create_task(self._write())
+                tasks.create_task(self._connect(url, address, sentinel=sentinel))
                 tasks.create_task(self._watch())
         except* REDIS_ERRORS as errors:
             self.close(errors.exceptions[0])
         finally:
             self.close(ConnectionError("the connection was closed"))
-            with suppress(*REDIS_ERRORS):
-                await self._raw.disconnect(nowait=True)
 
     def close(self, error: Exception) -> None:
         """Fail all pending calls and make `run` return. Idempotent."""
         if self.error is not None:
             return
-        self.error, self._closed_at = error, self._loop.time()
+        self.error, self._closed_at, self._open = error, self._loop.time(), False
         self._settled.set()
+        self._closed.set()
         self._unsent.clear()
-        self._has_unsent.set()
+        if self._transport is not None:
+            self._transport.abort()
         while self._replies:
-            if not (reply := self._replies.popleft()).done():
-                reply.set_exception(ConnectionError(str(error)))
+            self._replies.popleft()(ConnectionError(str(error)))
         if self._listener is not None:
             self._listener.on_closed()
 
@@ -139,10 +149,11 @@ class PipelinedConnection:
             raise NotSentError(str(self.error))
 
     def send(self, *command: Argument) -> None:
-        """Queue a command that has no reply. Does nothing on a closed connection."""
+        """Queue a command that has no reply. Call `wait_connected` first; no effect once closed."""
         if self.error is None:
+            if not self._unsent:
+                self._loop.call_soon(self._flush)
             self._unsent += _encode_command(command)
-            self._has_unsent.set()
 
     async def call(self, *command: Argument) -> Any:
         """Run a command.
@@ -152,9 +163,22 @@ class PipelinedConnection:
             ConnectionError: the outcome is unknown, unless it is a `NotSentError`.
         """
         await self.wait_connected()
-        if len(self._replies) >= _MAX_PENDING or len(self._unsent) >= _MAX_UNSENT_BYTES:
+        if self._is_full():
             raise NotSentError("too many commands are waiting")
         return await self._request(*command)
+
+    def try_submit(self, command: tuple[Argument, ...], on_reply: Callable[[Any], None]) -> bool:
+        """Write a command now, or return false if `verify` or `call` would wait or refuse."""
+        if (
+            not self._open
+            or self._loop.time() - self._received_at > _VERIFY_AFTER
+            or (self._replies and self._is_full())
+        ):
+            return False
+        self._unsent += _encode_command(command)
+        self._replies.append(on_reply)
+        self._flush()
+        return True
 
     async def verify(self) -> None:
         """Raise `NotSentError` if the connection broke while idle, which may show only on use."""
@@ -171,8 +195,6 @@ class PipelinedConnection:
             ResponseError: too few replicas confirmed within half of the timeout.
             ConnectionError: the connection failed.
         """
-        if self.error is not None:
-            raise ConnectionError(str(self.error))
         # An unanswered WAIT was sent after every answered command, so callers can share it.
         if self._replication is None or self._replication.done():
             # WAIT covers only this connection's writes, and a duplicate publish writes nothing.
@@ -188,70 +210,116 @@ class PipelinedConnection:
                 f"{replication.result()} replicas confirmed the write, but wait_replicas is {count}"
             )
 
-    def _request(self, *command: Argument) -> asyncio.Future[Any]:
-        self.send(*command)
-        reply = self._loop.create_future()
-        self._replies.append(reply)
-        return reply
-
     def expect_push(self) -> None:
         """Close the connection unless something arrives within the timeout."""
         self._expecting = True
 
-    async def _read(self) -> None:
-        await self._raw.connect()  # type: ignore[no-untyped-call]
-        await self._raw.send_command("PING")
-        await self._raw.read_response()
-        self._settled.set()
-        while True:
-            self._expecting, self._silent_ticks = False, 0
-            self._received_at = self._loop.time()
-            try:
-                value = await self._raw.read_response(disconnect_on_error=False)
-            except ResponseError as error:
-                if self._listener is not None or not self._replies:
-                    raise
-                if not (reply := self._replies.popleft()).done():
-                    code, _, detail = str(error).partition(" ")
-                    kind = _CLUSTER_ERRORS.get(code)
-                    reply.set_exception(kind(detail) if kind else error)
-                continue
-            if self._listener is not None and isinstance(value, list) and value[0] != b"pong":
-                await self._listener.on_push(self, value)
-            elif self._replies and not (reply := self._replies.popleft()).done():
-                reply.set_result(value)
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keep the transport, unless the connection was closed meanwhile."""
+        self._transport = transport
+        if self.error is not None:
+            self._transport.abort()
 
-    async def _write(self) -> None:
-        while True:
-            await self._has_unsent.wait()
-            if self.error is not None:
-                raise ConnectionAbortedError  # Ends the other tasks of `run`.
-            self._has_unsent.clear()
-            data = bytes(self._unsent)
-            self._unsent.clear()
-            await self._raw.send_packed_command(data, check_health=False)
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Fail the pending calls."""
+        self._transport = None
+        self.close(ConnectionError(str(exc or "the server closed the connection")))
+
+    def data_received(self, data: bytes) -> None:
+        """Handle the complete replies and pushes."""
+        self._parser.feed(data)
+        if self._paused:
+            self._transport.pause_reading()
+        else:
+            self._dispatch()
+
+    def _dispatch(self, pauses: Iterable[None] = ()) -> None:
+        """Finish the push that ``pauses`` belongs to, then empty the parser."""
+        self._received_at = self._loop.time()
+        try:
+            while self.error is None:
+                for _ in pauses:
+                    self._paused = True
+                    self._loop.call_soon(self._dispatch, pauses)
+                    return
+                if (value := self._parser.gets()) is False:
+                    if self._paused:
+                        self._paused = False
+                        self._transport.resume_reading()
+                    return
+                self._expecting, self._silent_ticks = False, 0
+                if self._listener is not None and type(value) is list and value[0] != b"pong":
+                    pauses = self._listener.on_push(self, value)
+                elif isinstance(value, Exception) and (
+                    # Such as LOADING, or an error that may belong to a command without a callback.
+                    not isinstance(value, ResponseError) or self._listener or not self._replies
+                ):
+                    self.close(value)
+                elif self._replies:
+                    self._replies.popleft()(value)
+        except exceptions.InvalidResponse as error:
+            self.close(error)
+        except Exception:  # A callback failed. The loop logs it.
+            self.close(ConnectionError("a reply could not be handled"))
+            raise
+
+    def _is_full(self) -> bool:
+        unsent = len(self._unsent) + self._transport.get_write_buffer_size()
+        return len(self._replies) >= _MAX_PENDING or unsent >= _MAX_UNSENT_BYTES
+
+    def _request(self, *command: Argument) -> asyncio.Future[Any]:
+        if self.error is not None:
+            raise ConnectionError(str(self.error))
+        self.send(*command)
+        reply = self._loop.create_future()
+        self._replies.append(partial(_settle, reply))
+        return reply
+
+    def _flush(self) -> None:
+        if self._unsent:
+            data, self._unsent = self._unsent, bytearray()  # The transport may keep it.
+            self._transport.write(data)
+
+    async def _connect(self, url: RedisUrl, address: Address, *, sentinel: bool) -> None:
+        host, port = address
+        if port:
+            tls = create_ssl_context(url)
+            await self._loop.create_connection(lambda: self, host, port, ssl=tls)
+        else:
+            await self._loop.create_unix_connection(lambda: self, host)
+        credentials = url.sentinel_credentials if sentinel else url.credentials
+        username, password = credentials["username"], credentials["password"] or ""
+        if username or password:
+            await self._request("AUTH", *([username] if username else []), password)
+        if url.db and not sentinel:
+            await self._request("SELECT", url.db)
+        await self._request("PING")
+        self._open = self.error is None
+        self._settled.set()
 
     async def _watch(self) -> None:
         # Counting ticks keeps a pause of this process from looking like a silent server.
         tick = self._timeout / _TICKS
-        while self._silent_ticks <= _TICKS + self.blocking_time / tick and self.error is None:
-            await asyncio.sleep(tick)
+        while self._silent_ticks <= _TICKS + self.blocking_time / tick:
+            if await wait_for_event(self._closed, tick):
+                raise ConnectionAbortedError  # Cancels `_connect`.
             if self._replies or self._expecting:
                 self._silent_ticks += 1
-            elif self._loop.time() - self._received_at > _KEEPALIVE_AFTER:
+            elif self._open and self._loop.time() - self._received_at > _KEEPALIVE_AFTER:
                 self._request("PING").cancel()
         raise TimeoutError(f"no response within {self._timeout:g} s")
 
 
-def _encode_command(command: Sequence[Argument]) -> bytes:
-    """Encode a command as RESP, in a third of the time that redis-py takes."""
-    values = [one if isinstance(one, bytes) else _encode_argument(one) for one in command]
-    parts = [b"$%d\r\n%b\r\n" % (len(value), value) for value in values]
-    return b"*%d\r\n%b" % (len(values), b"".join(parts))
+def _settle(future: asyncio.Future[Any], reply: object) -> None:
+    if not future.done():
+        future.set_exception(reply) if isinstance(reply, Exception) else future.set_result(reply)
 
 
-def _encode_argument(value: str | float | memoryview) -> bytes:
-    # str() would turn a string enum into its name, and a buffer into its repr.
-    if isinstance(value, str):
-        return value.encode()
-    return str(value).encode() if isinstance(value, (int, float)) else bytes(value)
+def _encode_command(command: tuple[Any, ...]) -> bytes:
+    try:
+        data: bytes = hiredis.pack_command(command)
+    except TypeError:  # hiredis takes neither a bytearray nor a subclass of int.
+        values = (int(one) if isinstance(one, int) else one for one in command)
+        command = tuple(bytes(one) if isinstance(one, bytearray) else one for one in values)
+        data = hiredis.pack_command(command)
+    return data

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 from redis import exceptions
 from redis.crc import key_slot
 
-from tidegate.backends.redis.client import REDIS_ERRORS, create_connection, describe_failure
+from tidegate.backends.redis.client import REDIS_ERRORS, describe_failure
 from tidegate.backends.redis.connection import NotSentError, PipelinedConnection
 from tidegate.errors import BrokerUnavailable
 from tidegate.tasks import TaskOwner
@@ -47,6 +47,7 @@ _NOT_EXECUTED: Final = (
     NotSentError,
     exceptions.AskError,
     exceptions.ClusterDownError,
+    exceptions.NoScriptError,
     exceptions.OutOfMemoryError,
     exceptions.ReadOnlyError,
     exceptions.TryAgainError,
@@ -156,6 +157,54 @@ class RedisRouter(TaskOwner):
 
         return await self.execute(slot_of(first), "write" if write else "read", run)
 
+    def submit(
+        self,
+        slot: int,
+        source: str,
+        keys: Sequence[str | bytes],
+        args: Sequence[Argument],
+        done: Callable[[Any], None],
+        *,
+        write: bool = False,
+    ) -> None:
+        """Start a script, and later call ``done`` once with its reply or a `BrokerUnavailable`.
+
+        This needs no task unless it must wait: for a connection, a retry or, with ``write``, the
+        URL's ``wait_replicas``. Such a script can be overtaken by later ones.
+        """
+        address = self._primaries[slot]
+
+        def evaluate() -> None:
+            work = self.evaluate(source, keys, *args, write=write, replicate=write)
+            self.spawn(work).add_done_callback(on_task_done)
+
+        def on_task_done(task: asyncio.Task[Any]) -> None:
+            outcome = BrokerUnavailable("the call to Redis was interrupted")
+            try:
+                with suppress(asyncio.CancelledError):
+                    outcome = task.result()
+            except BrokerUnavailable as error:
+                outcome = error
+            finally:  # The loop logs any other error.
+                done(outcome)
+
+        def on_reply(reply: object) -> None:
+            if not isinstance(reply, Exception):
+                done(reply)
+            elif not self._closed and (isinstance(reply, _NOT_EXECUTED) or not write):
+                evaluate()  # It handles the error, if that persists.
+            else:
+                if isinstance(reply, ConnectionError):
+                    self._handle_failure(address, reply)
+                done(self._wrap_error(address, reply))
+
+        connection = self._connections.get((address, "write" if write else "read"))
+        if connection is not None and not (write and self._url.wait_replicas):
+            command = ("EVALSHA", _digest(source), len(keys), *keys, *args)
+            if connection.try_submit(command, on_reply):
+                return
+        evaluate()
+
     async def execute(
         self,
         slot: int,
@@ -187,7 +236,8 @@ class RedisRouter(TaskOwner):
                 if isinstance(error, exceptions.MovedError):
                     self._primaries[slot] = (error.host or address[0], error.port)
                 elif isinstance(error, (ConnectionError, *_DEMOTED)):
-                    await self._handle_failure(address, error)
+                    if discovery := self._handle_failure(address, error):
+                        await asyncio.wait([discovery], timeout=_DISCOVERY_WAIT)
                     safe = purpose != "write" or isinstance(error, _NOT_EXECUTED)
                     retry, reconnected = retry and safe and not reconnected, True
                 # Scripts cannot run while their keys are split between two servers, so ASK is
@@ -195,8 +245,7 @@ class RedisRouter(TaskOwner):
                 elif not isinstance(error, exceptions.AskError | exceptions.TryAgainError):
                     retry = False
                 if not retry:
-                    reason = self._explain(address, error)
-                    raise BrokerUnavailable(f"Redis is unavailable: {reason}") from error
+                    raise self._wrap_error(address, error) from error
             await asyncio.sleep(pause)
             pause = min(2 * pause, 0.1)
 
@@ -211,20 +260,20 @@ class RedisRouter(TaskOwner):
         self.generation += purpose == "read"
         sentinel = purpose == "discovery" and self._url.topology == "sentinel"
         connection = self._connections[address, purpose] = PipelinedConnection(
-            create_connection(self._url, address, sentinel=sentinel),
             # One frozen seed must leave time to ask the next.
             min(self._timeout, _DISCOVERY_TIMEOUT) if purpose == "discovery" else self._timeout,
             listener=listener,
             recovering=old is not None and old.just_timed_out,
         )
-        self.spawn(connection.run())
+        self.spawn(connection.run(self._url, address, sentinel=sentinel))
         return connection
 
     def _disconnect(self, address: Address, reason: str = "the primary has changed") -> None:
         for key in [key for key in self._connections if key[0] == address]:
             self._connections.pop(key).close(ConnectionError(reason))
 
-    async def _handle_failure(self, address: Address, error: Exception) -> None:
+    def _handle_failure(self, address: Address, error: Exception) -> asyncio.Task[None] | None:
+        """React to a lost or demoted primary, and return the search for its successor, if any."""
         reason = describe_failure(self._url, error)
         if (now := time.monotonic()) >= self._next_warning and not self._closed:
             self._next_warning = now + _WARNING_INTERVAL
@@ -232,8 +281,9 @@ class RedisRouter(TaskOwner):
         if isinstance(error, _DEMOTED):
             # Managed services fail over by changing DNS, which only a new connection sees.
             self._disconnect(address, reason)
-        if self._url.topology != "standalone" and not self._closed:
-            await asyncio.wait([self._start_discovery(next_seed=True)], timeout=_DISCOVERY_WAIT)
+        if self._url.topology == "standalone" or self._closed:
+            return None
+        return self._start_discovery(next_seed=True)
 
     async def _poll(self) -> None:
         # A replaced primary can keep accepting writes, so errors alone do not reveal a failover.
@@ -281,15 +331,18 @@ class RedisRouter(TaskOwner):
             _log.warning("Redis at %s:%d is no longer a primary", *address)
             self._disconnect(address)
 
-    def _explain(self, address: Address, error: Exception) -> str:
+    def _wrap_error(self, address: Address, error: Exception) -> BrokerUnavailable:
         """Describe a failure without server addresses, because clients see the text."""
-        if isinstance(error, exceptions.AskError | exceptions.TryAgainError):
-            return "the hash slot is being migrated"
         reason = describe_failure(self._url, error)
-        if isinstance(error, exceptions.ResponseError) or address[0] not in reason:
-            return reason
-        code = re.match(r"Error (\d{2,3}) ", reason)
-        return os.strerror(int(code[1])) if code else "the connection failed or timed out"
+        if isinstance(error, exceptions.AskError | exceptions.TryAgainError):
+            reason = "the hash slot is being migrated"
+        elif code := re.search(r"\[Errno (\d+)\] Connect call failed", reason):
+            reason = os.strerror(int(code[1]))
+        elif address[0] in reason and not isinstance(error, exceptions.ResponseError):
+            reason = "the connection failed or timed out"
+        failure = BrokerUnavailable(f"Redis is unavailable: {reason}")
+        failure.__cause__ = error
+        return failure
 
 
 @lru_cache(maxsize=128)

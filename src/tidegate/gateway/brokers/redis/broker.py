@@ -74,6 +74,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
     """
 
     capabilities: Final = BrokerCapabilities(durable=True, shared=True)
+    taskless: Final = True  # `publish` can run outside a task, and awaits only a `Completion`
 
     def __init__(self, url: str, *, timeout: float = 5.0) -> None:
         if not timeout > 0:
@@ -143,8 +144,6 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         """Close all connections and fail pending calls. Idempotent."""
         state, self._state = self._state, None
         if state is not None:
-            state.publisher.close()
-            state.reader.close()
             await state.router.close()
 
     def open_cluster_stores(self) -> AbstractAsyncContextManager[ClusterStores]:

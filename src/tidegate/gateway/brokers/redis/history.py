@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import deque
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head, HistoryPage
-from tidegate.gateway.brokers.redis.layout import decode_entry, to_position, to_stream_id
+from tidegate.gateway.brokers.redis.layout import (
+    decode_entry,
+    load_script,
+    to_position,
+    to_stream_id,
+)
 from tidegate.gateway.position import ZERO
 
 if TYPE_CHECKING:
@@ -21,8 +28,8 @@ _BATCH_READS: Final = 64
 
 
 class _Read(NamedTuple):
-    keys: tuple[str, str]
-    args: tuple[bytes, bytes, bytes, int]
+    keys: list[bytes]
+    args: tuple[bytes, bytes, bytes, bytes]
     reply: asyncio.Future[Any]
 
 
@@ -32,7 +39,7 @@ class HistoryReader:
     def __init__(self, router: Router) -> None:
         self._router = router
         self._loop = asyncio.get_running_loop()
-        self._queues: dict[Partition, deque[_Read]] = {}
+        self._queues: dict[Partition, deque[_Read]] = {}  # only while a batch is in flight
 
     async def read(
         self, channel: str, after: str | None, limit: int, *, newest_first: bool
@@ -44,14 +51,18 @@ class HistoryReader:
         if after is not None:
             start = b"(" + to_stream_id(after) if after > ZERO else b"-"
         partition = self._router.layout.locate(channel)
-        queue = self._queues.get(partition)
-        if queue is None:
-            queue = self._queues[partition] = deque()
-            self._router.spawn(self._drain(partition, queue))
         reply = self._loop.create_future()
-        args = (command, start, end, max(limit, 0))
-        queue.append(_Read(partition.channel_keys(channel), args, reply))
+        # Encode here, so that an invalid argument fails this read alone.
+        keys = [key.encode() for key in partition.channel_keys(channel)]
+        read = _Read(keys, (command, start, end, b"%d" % max(limit, 0)), reply)
+        if partition in self._queues:
+            self._queues[partition].append(read)
+        else:
+            self._queues[partition] = deque([read])
+            self._send(partition, [read])
         page = await reply
+        if isinstance(page, BrokerUnavailable):  # a copy, because the batch shares the error
+            raise BrokerUnavailable(str(page)) from page.__cause__
         if isinstance(page, Exception):
             raise BrokerUnavailable(f"Redis is unavailable: {page}")
         epoch = page[0].decode()
@@ -61,35 +72,24 @@ class HistoryReader:
             complete=bool(page[2]),
         )
 
-    def close(self) -> None:
-        """Fail the waiting reads."""
-        for queue in self._queues.values():
-            _fail(queue, BrokerUnavailable("the broker has stopped"))
+    def _send(self, partition: Partition, batch: list[_Read]) -> None:
+        keys = [key for one in batch for key in one.keys]
+        args = (os.urandom(16), b"%d" % PAGE_BYTES, *[arg for one in batch for arg in one.args])
+        done = partial(self._finish, partition, batch)
+        self._router.submit(partition.slot, load_script("history"), keys, args, done)
 
-    async def _drain(self, partition: Partition, queue: deque[_Read]) -> None:
-        error = BrokerUnavailable("the read was interrupted")
-        try:
-            await asyncio.sleep(0)  # An eager task starts before the first read is queued.
-            while queue:
-                if queue[0].reply.done():
-                    queue.popleft()
-                    continue
-                batch = [one for one in islice(queue, _BATCH_READS) if not one.reply.done()]
-                keys = [key for one in batch for key in one.keys]
-                args = [arg for one in batch for arg in one.args]
-                pages = await self._router.run_script("history", keys, PAGE_BYTES, *args)
-                for one, page in zip(batch, pages, strict=False):  # The rest are sent again.
-                    if not one.reply.done():
-                        one.reply.set_result(page)
-        except BrokerUnavailable as failure:
-            error = failure
-        finally:
-            _fail(self._queues.pop(partition), error)
-
-
-def _fail(queue: deque[_Read], error: BrokerUnavailable) -> None:
-    for one in queue:
-        if not one.reply.done():
-            failure = BrokerUnavailable(str(error))
-            failure.__cause__ = error.__cause__
-            one.reply.set_exception(failure)
+    def _finish(self, partition: Partition, batch: list[_Read], pages: Any) -> None:
+        queue = self._queues.pop(partition)
+        if isinstance(pages, BrokerUnavailable):
+            for one in queue:
+                if not one.reply.done():
+                    one.reply.set_result(pages)
+            return
+        for one, page in zip(batch, pages, strict=False):  # The rest are sent again.
+            if not one.reply.done():
+                one.reply.set_result(page)
+        while queue and queue[0].reply.done():
+            queue.popleft()
+        if queue:
+            self._queues[partition] = queue
+            self._send(partition, [r for r in islice(queue, _BATCH_READS) if not r.reply.done()])

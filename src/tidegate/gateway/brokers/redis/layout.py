@@ -82,11 +82,11 @@ class Layout:
             if len(by_range) == count:
                 break
         self.partitions = list(by_range.values())
+        self._count = count
 
     def locate(self, channel: str) -> Partition:
         """Return a channel's partition."""
-        partitions = self.partitions
-        return partitions[crc32(channel.encode()) % len(partitions) if len(partitions) > 1 else 0]
+        return self.partitions[crc32(channel.encode()) % self._count if self._count > 1 else 0]
 
     def group(self, channels: Iterable[str]) -> dict[Partition, list[str]]:
         """Group channels by partition."""

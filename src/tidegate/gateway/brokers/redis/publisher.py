@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import defaultdict, deque
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -12,9 +13,10 @@ import msgspec
 from tidegate.backends.redis.limits import SAFE_BYTES, describe_oversize
 from tidegate.backends.redis.router import was_not_executed
 from tidegate.checkpoints import Checkpoint
+from tidegate.completion import Completion
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
-from tidegate.gateway.brokers.redis.layout import encode_policy, to_position
+from tidegate.gateway.brokers.redis.layout import encode_policy, load_script, to_position
 from tidegate.gateway.brokers.redis.router import gather_all
 
 if TYPE_CHECKING:
@@ -28,8 +30,9 @@ if TYPE_CHECKING:
 
 _BATCH_EVENTS: Final = 128
 _BATCH_BYTES: Final = 512 * 1024
-_OVERLAP_EVENTS: Final = 64
-"""The queue length at which a second batch is sent. Smaller batches cost more than they gain."""
+_MAX_BATCHES: Final = 4  # in flight per partition
+_OVERLAP_EVENTS: Final = 8
+"""How many events justify a batch while another is in flight. Fewer cost more than they gain."""
 
 _MAX_QUEUED_BYTES: Final = 128 * 1024 * 1024
 _EVENT_OVERHEAD: Final = 512
@@ -44,22 +47,19 @@ _encode: Final = msgspec.json.Encoder().encode
 unavailable: Final = build_error  # its name in earlier releases
 
 
-class _Call:
+class _Call(msgspec.Struct):
     """Collects the results of one caller's events."""
 
-    __slots__ = ("done", "missing", "results")
-
-    def __init__(self, count: int, done: asyncio.Future[None]) -> None:
-        self.results: list[Any] = [None] * count
-        self.missing = count
-        self.done = done
+    results: list[Any]
+    missing: int  # how many results are still `None`
+    done: Completion[list[PublishResult | PublishError]] | None = None
 
     def set_result(self, index: int, result: PublishResult | PublishError) -> None:
         if self.results[index] is None:
             self.results[index] = result
             self.missing -= 1
-            if not self.missing and not self.done.done():
-                self.done.set_result(None)
+            if not self.missing and self.done is not None:
+                self.done.complete(self.results)
 
 
 class _Event(msgspec.Struct, gc=False):
@@ -72,31 +72,42 @@ class _Event(msgspec.Struct, gc=False):
 
 
 class _Queue:
-    """A partition's unsent events, and the channels that have a batch in flight."""
+    """A partition's unsent events, and what it has in flight."""
 
     def __init__(self) -> None:
         self.events: deque[_Event] = deque()
-        self.in_flight: set[str] = set()
-        self.senders = 0
+        self.sendable = 0  # an upper estimate of the events whose channel is not in flight
+        self.in_flight: set[str] = set()  # the channels of the batches
+        self.batches = 0
 
 
 class BatchPublisher:
     """Keeps at most one batch per channel in flight, so a retry cannot reorder its events.
 
-    Under load a partition has two batches in flight, so that Redis works while the node does.
+    An event is written at once if its partition is idle. Otherwise it waits for the replies, or
+    until a further batch is worthwhile, so that Redis works while the node does. Queued events
+    thus always have a batch in flight, and fail with it, also when the router closes.
+
+    Setting a result can resume its caller, which may publish again. The queues must therefore be
+    consistent before that.
     """
 
     def __init__(self, router: Router) -> None:
         self._router = router
         self._loop = asyncio.get_running_loop()
+        self._script = load_script("publish")
         self._queues: defaultdict[Partition, _Queue] = defaultdict(_Queue)
         self._queued_bytes = 0
 
-    async def publish(
+    def publish(
         self, requests: Sequence[PublishRequest]
-    ) -> list[PublishResult | PublishError]:
-        """Queue events and wait for their results."""
-        call = _Call(len(requests), self._loop.create_future())
+    ) -> Completion[list[PublishResult | PublishError]]:
+        """Queue events, and return the future of their results."""
+        done: Completion[list[PublishResult | PublishError]] = Completion(loop=self._loop)
+        count = len(requests)
+        if not count:
+            done.complete([])
+        call = _Call([None] * count, count, done)
         locate, queues = self._router.layout.locate, {}
         for index, request in enumerate(requests):
             if self._queued_bytes >= _MAX_QUEUED_BYTES:
@@ -110,14 +121,11 @@ class BatchPublisher:
                 continue
             queue = queues[partition] = self._queues[partition]
             queue.events.append(event)
+            queue.sendable += request.channel not in queue.in_flight
             self._queued_bytes += event.size
         for partition, queue in queues.items():
-            if not queue.senders or (queue.senders == 1 and len(queue.events) >= _OVERLAP_EVENTS):
-                queue.senders += 1
-                self._router.spawn(self._drain(partition, queue))
-        if call.missing:
-            await call.done
-        return call.results
+            self._send(partition, queue)
+        return done
 
     async def append(
         self, source: str, append: Append[PublishRequest]
@@ -133,7 +141,7 @@ class BatchPublisher:
                 groups.setdefault(layout.partitions[append.partition], [])
             if not exists or len(groups) > 1:  # The writer assumes other partitions.
                 return [build_error(request, _MISMATCH) for request in append.items]
-        call = _Call(len(append.items), self._loop.create_future())
+        call = _Call([None] * len(append.items), len(append.items))
         await gather_all(self._append_to(source, append, *group, call) for group in groups.items())
         return call.results
 
@@ -203,60 +211,72 @@ class BatchPublisher:
         self, partition: Partition, events: list[_Event], fence: list[str]
     ) -> str:
         """Resolve the events' results. If the whole batch fails, return the reason."""
-        runs = _group_runs(events)
-        keys, args = _build_arguments(partition, runs)
+        events, keys, args = _build_arguments(partition, events)
         keys.append(partition.checkpoints)
         args.append(_encode(fence))
         try:
-            replies = await self._router.run_script("publish", keys, *args, write=True)
+            replies = await self._router.evaluate(
+                self._script, keys, *args, write=True, replicate=True
+            )
         except BrokerUnavailable as error:
             _fail(events, str(error), certain=was_not_executed(error))
             return str(error)
         if replies is None:
             _fail(events, _MISMATCH, certain=True)
             return _MISMATCH
-        _resolve([event for run in runs for event in run], replies)
+        _resolve(events, replies)
         return ""
 
-    def close(self) -> None:
-        """Fail the events that have not been sent."""
-        for queue in self._queues.values():
-            self._fail_queued(queue, "the broker has stopped")
+    def _send(self, partition: Partition, queue: _Queue) -> None:
+        """Send the batches that are due."""
+        while queue.events and (
+            not queue.batches
+            or (queue.sendable >= _OVERLAP_EVENTS and queue.batches < _MAX_BATCHES)
+        ):
+            batch = _take_batch(queue.events, queue.in_flight)
+            if not batch:
+                queue.sendable = 0
+                return
+            channels = set()
+            for event in batch:
+                channels.add(event.request.channel)
+                self._queued_bytes -= event.size
+                queue.sendable -= 1
+            try:
+                batch, keys, args = _build_arguments(partition, batch)
+            except (TypeError, ValueError) as error:  # an invalid channel name or policy
+                _fail(batch, f"the batch cannot be encoded: {error}", certain=True)
+                continue
+            queue.in_flight |= channels
+            queue.batches += 1
+            done = partial(self._finish, partition, queue, batch, channels)
+            self._router.submit(partition.slot, self._script, keys, args, done, write=True)
 
-    async def _drain(self, partition: Partition, queue: _Queue) -> None:
-        batch: list[_Event] = []
-        channels: set[str] = set()
-        try:
-            # If the other sender's channels block the queue, that sender continues alone.
-            while runs := _group_runs(_take_batch(queue.events, queue.in_flight)):
-                batch = [event for run in runs for event in run]
-                self._queued_bytes -= sum([event.size for event in batch])
-                channels = {run[0].request.channel for run in runs}
-                queue.in_flight |= channels
-                keys, args = _build_arguments(partition, runs)
-                replies = await self._router.run_script("publish", keys, *args, write=True)
-                if queue.events:  # Redis works on the next batch while these callers run.
-                    self._loop.call_soon(_resolve, batch, replies)
-                else:
-                    _resolve(batch, replies)
-                queue.in_flight -= channels
-                batch, channels = [], set()
-        except BrokerUnavailable as error:
-            _fail(batch, str(error), certain=was_not_executed(error))
+    def _finish(
+        self,
+        partition: Partition,
+        queue: _Queue,
+        batch: list[_Event],
+        channels: set[str],
+        replies: Any,
+    ) -> None:
+        queue.in_flight -= channels
+        queue.batches -= 1
+        if isinstance(replies, BrokerUnavailable):
             # Otherwise each queued batch would wait for a timeout of its own.
-            self._fail_queued(queue, str(error))
-        except BaseException:
-            _fail(batch, "the publish was interrupted", certain=False)
-            self._fail_queued(queue, "the publish was interrupted")
+            unsent, queue.events, queue.sendable = queue.events, deque(), 0
+            self._queued_bytes -= sum(event.size for event in unsent)
+            _fail(batch, str(replies), certain=was_not_executed(replies))
+            _fail(unsent, str(replies), certain=True)
+            return
+        queue.sendable = len(queue.events)
+        if queue.sendable:  # Redis works on the next batch while these callers run.
+            self._send(partition, queue)
+        try:
+            _resolve(batch, replies)
+        except Exception:
+            _fail(batch, "Redis sent an invalid reply", certain=False)
             raise
-        finally:
-            queue.in_flight -= channels
-            queue.senders -= 1
-
-    def _fail_queued(self, queue: _Queue, problem: str) -> None:
-        _fail(queue.events, problem, certain=True)
-        self._queued_bytes -= sum(event.size for event in queue.events)
-        queue.events.clear()
 
 
 def _prepare(partition: Partition, request: PublishRequest, call: _Call, index: int) -> _Event:
@@ -276,56 +296,59 @@ def _take_batch(queue: deque[_Event], blocked: Container[str] = ()) -> list[_Eve
     """Remove the next events from the queue. Those of `blocked` channels stay, in order."""
     batch: list[_Event] = []
     skipped: list[_Event] = []
-    size = 0
-    while queue and len(batch) < _BATCH_EVENTS > len(skipped) and size < _BATCH_BYTES:
+    count = size = 0
+    while queue and count < _BATCH_EVENTS and size < _BATCH_BYTES:
         event = queue.popleft()
-        if event.request.channel in blocked:
-            skipped.append(event)
-        else:
+        if event.request.channel not in blocked:
             batch.append(event)
-            size += event.size
-    queue.extendleft(reversed(skipped))
+            count, size = count + 1, size + event.size
+        else:
+            skipped.append(event)
+            if len(skipped) == _BATCH_EVENTS:
+                break
+    if skipped:
+        queue.extendleft(reversed(skipped))
     return batch
 
 
-def _group_runs(events: Iterable[_Event]) -> list[list[_Event]]:
-    """Group events into runs with the same channel and policy."""
-    runs: list[list[_Event]] = []
+def _build_arguments(
+    partition: Partition, events: Sequence[_Event]
+) -> tuple[list[_Event], list[str | bytes], list[bytes]]:
+    """Return the events in the order of ``publish.lua``'s replies, and its keys and arguments."""
+    runs: list[list[_Event]] = []  # The events of a run have the same channel and policy.
     latest: dict[str, list[_Event]] = {}
     for event in events:
-        run = latest.get(event.request.channel)
-        if run is None or run[0].request.policy != event.request.policy:
-            run = latest[event.request.channel] = []
+        channel = event.request.channel
+        if channel in latest and latest[channel][0].request.policy == event.request.policy:
+            latest[channel].append(event)
+        else:
+            run = latest[channel] = [event]
             runs.append(run)
-        run.append(event)
-    return runs
-
-
-def _build_arguments(
-    partition: Partition, runs: Sequence[Sequence[_Event]]
-) -> tuple[list[str | bytes], list[bytes]]:
-    """Build the keys and arguments of ``publish.lua``."""
-    random_parts = iter(memoryview(os.urandom(4 * sum(map(len, runs)))).cast("I"))
+    random = os.urandom(16 + 4 * len(events))  # the seed, then 4 bytes for each event's ID
+    random_parts, at = memoryview(random).cast("I"), 4
+    ordered: list[_Event] = []
     keys: list[str | bytes] = [partition.changes]
     bodies: list[bytes] = []
     policies: list[msgspec.Raw] = []
     steps: list[object] = []
-    policy = None
+    policy, policy_number = None, 0
     for run in runs:
+        ordered += run
         first = run[0].request
         keys += partition.channel_keys(first.channel)
         if first.policy is not policy:
-            policy = first.policy
+            policy, policy_number = first.policy, policy_number + 1
             policies.append(msgspec.Raw(encode_policy(policy)))
-        steps += (partition.topic_prefix + first.channel, len(policies), len(run))
+        steps += (partition.topic_prefix + first.channel, policy_number, len(run))
         for event in run:
             version, key = event.request.version, event.idempotency_key
-            steps += (f"-{next(random_parts)}", version is not None and str(version), bool(key))
+            steps += (f"-{random_parts[at]}", version is not None and str(version), bool(key))
             bodies += (event.attributes, event.request.payload)
+            at += 1
             if key:
                 keys.append(key)
-    channels = " ".join([run[0].request.channel for run in runs]).encode()
-    return keys, [_encode((policies, steps)), channels, *bodies]
+    channels = " ".join(latest).encode()
+    return ordered, keys, [random[:16], _encode((policies, steps)), channels, *bodies]
 
 
 def _resolve(batch: Sequence[_Event], replies: Sequence[bytes | Exception | None]) -> None:

@@ -18,7 +18,11 @@ if TYPE_CHECKING:
 
 async def gather_all(calls: Iterable[Awaitable[object]]) -> None:
     """Run calls concurrently, and raise the first error only after all have finished."""
-    for result in await asyncio.gather(*calls, return_exceptions=True):
+    pending = list(calls)
+    if len(pending) == 1:  # the usual case outside Cluster, which needs no task
+        await pending[0]
+        return
+    for result in await asyncio.gather(*pending, return_exceptions=True):
         if isinstance(result, BaseException):
             raise result
 

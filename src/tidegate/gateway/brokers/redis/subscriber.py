@@ -16,7 +16,7 @@ from tidegate.gateway.position import NONE
 from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from tidegate.backends.redis.connection import PipelinedConnection
     from tidegate.gateway.brokers.base import BrokerSink
@@ -50,7 +50,7 @@ class Subscriber:
         self._change_cursors: dict[Partition, list[Any]] = {}
         self._generation = 0
         self._interrupted = asyncio.Event()
-        self._turn_events = self._turn_bytes = 0
+        self._turn_events = self._turn_bytes = 0  # delivered since the last pause
 
     async def subscribe(self, channels: Iterable[str]) -> None:
         """Subscribe, and wait until Redis has confirmed it."""
@@ -111,23 +111,24 @@ class Subscriber:
                 connected = True
             await asyncio.sleep(_RETRY_PAUSE)
 
-    async def on_push(self, connection: PipelinedConnection, push: list[Any]) -> None:
+    def on_push(self, connection: PipelinedConnection, push: list[Any]) -> Iterable[None]:
         """Deliver a message, or note that a slot has moved."""
         kind, topic = push[0], push[1].decode()
         tag, _, name = topic.partition("}:")
         partition = self._by_tag[tag]
         if name != self._probe_name:
             if kind == b"smessage":
-                await self._deliver(topic.removeprefix(partition.topic_prefix), push[2])
+                return self._deliver(topic.removeprefix(partition.topic_prefix), push[2])
         elif kind == b"sunsubscribe" and self._connections.get(partition) is connection:
             del self._connections[partition]
             self._interrupted.set()
+        return ()
 
     def on_closed(self) -> None:
         """Start restoring the subscriptions of a closed connection."""
         self._interrupted.set()
 
-    async def _deliver(self, channel: str, message: bytes) -> None:
+    def _deliver(self, channel: str, message: bytes) -> Iterator[None]:
         decoded = decode_message(message)
         if decoded is None:
             _log.warning("channel %s: ignored a pub/sub message in an unknown format", channel)
@@ -144,7 +145,7 @@ class Subscriber:
             if self._turn_events >= TURN_EVENTS // 2 or self._turn_bytes >= TURN_BYTES // 2:
                 # Let streams write, or a burst would overflow the backlog of even a fast client.
                 self._turn_events = self._turn_bytes = 0
-                await asyncio.sleep(0)
+                yield
 
     def _get_connection(self, partition: Partition) -> PipelinedConnection | None:
         connection = self._connections.get(partition)
