@@ -42,7 +42,7 @@ def test_unserializable_payload_has_the_type():
     assert payload.type == "odd"
 
 
-PLACE = gateway_frames.ChannelPosition("NNNNEEEE", "e1", "p" * 16)
+LOCATION = gateway_frames.ChannelLocation("NNNNEEEE", "e1", "p" * 16)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ PLACE = gateway_frames.ChannelPosition("NNNNEEEE", "e1", "p" * 16)
             denied={"b": "access_denied"},
         ),
         gateway_frames.state_resync_required(
-            0, channel="a", reason="history_rewound", last="o", earliest="q", start=PLACE
+            0, channel="a", reason="history_rewound", last="o", earliest="q", start=LOCATION
         ),
         gateway_frames.replay_complete(0, channel="a", replayed=2, last="p"),
         gateway_frames.stream_cursor(0),
