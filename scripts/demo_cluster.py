@@ -50,10 +50,8 @@ http {
         location = /kill/node-1 { proxy_pass http://127.0.0.1:$first; }
         location = /kill/node-2 { proxy_pass http://127.0.0.1:$second; }
 
-        # EventSource stops reconnecting after any status but 200.
         location @unavailable {
-            default_type text/event-stream;
-            if ($http_accept = text/event-stream) { return 200 "retry: 500\n\n"; }
+            default_type text/plain;
             return 502 "The node is restarting.";
         }
     }

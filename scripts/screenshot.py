@@ -1,6 +1,7 @@
 """Drive the demo in Chromium and save the README's screenshots."""
 
 import argparse
+import re
 import sys
 from pathlib import Path
 
@@ -15,12 +16,16 @@ def stage(page: Page) -> None:
     a, b, c = (page.locator(".pane").nth(index) for index in range(3))
     for pane in (b, c):
         expect(pane).to_contain_text("3 of 3")
+        expect(pane).to_contain_text("live on")
         pane.get_by_text("Drop connection").click()
     for total, button in enumerate(["Commit an order"] * 3 + ["kill -9"], start=4):
         page.get_by_role("button", name=button).click()
         expect(a).to_contain_text(f"{total} of {total}")
     b.get_by_text("Reconnect").click()
     expect(b).to_contain_text("7 of 7")
+    for pane in (a, b):
+        expect(pane).to_contain_text("live on")
+        expect(pane).to_contain_text(re.compile(r"[4-7]\sevents"))
     page.mouse.click(0, 0)
 
 

@@ -185,6 +185,15 @@ async def test_a_dead_letter_can_be_inspected_and_requeued(dashboard, config):
         await eventually(lambda: calls == [LARGE] * 2)
 
 
+async def test_a_backlog_without_a_relay_is_not_an_error(dashboard):
+    status = {"enabled": True, "backlog": 2, "oldest_seconds": 5, "relays": []}
+    status |= dict.fromkeys(("failed", "blocked", "delayed", "dead"), 0)
+    await dashboard.route("**/v1/events/outbox", lambda route: route.fulfill(json=status))
+    await activate(dashboard, "link", "Event bus")
+    await wait_for_text(dashboard, "#outbox", "Live or Django application sleeps")
+    await expect(dashboard.locator("#outbox .error")).to_be_empty()
+
+
 async def test_login_needs_an_admin_and_ends_on_revocation(page, nodes):
     await page.goto(f"{nodes[0]}/dashboard")
     await log_in(page, make_token())

@@ -1,5 +1,6 @@
 """``tidegate demo`` and ``make demo-cluster``, driven through the page's buttons."""
 
+import asyncio
 import json
 import re
 import signal
@@ -36,8 +37,10 @@ async def shows(locator, text):
     await expect(locator).to_contain_text(text, timeout=TIMEOUT * 1000)
 
 
-async def shows_tallies(page, total, received=None):
-    lines = [f"^{n} of {total} received, 0 gaps, 0 duplicates$" for n in received or [total] * 3]
+async def shows_tallies(page, total, shown=None):
+    """The number of events varies: a new client may also receive those of earlier orders."""
+    faults = r"0\sgaps, 0\sduplicates"
+    lines = [rf"^{n} of {total} orders \d+\sevents?, {faults}$" for n in shown or [total] * 3]
     await shows(page.locator(".pane .tally"), list(map(re.compile, lines)))
 
 
@@ -45,6 +48,7 @@ async def open_demo(page, url):
     page.set_default_timeout(TIMEOUT * 1000)
     total = len((await (await page.request.get(f"{url}/orders/after/0")).json())["orders"])
     await page.goto(url)
+    await shows(page.locator(".pane .status"), ["live on"] * 3)
     await shows_tallies(page, total)
     return total
 
@@ -77,13 +81,44 @@ async def test_only_committed_orders_appear(page, demo):
 async def test_clients_resume_after_a_dropped_connection_and_a_kill(page, demo):
     total, start = await open_demo(page, demo), len(demo.output)
     await page.get_by_role("button", name="Drop connection").last.click()
-    await press(page, "Commit")
-    await press(page, "kill -9")
+    missed = [await press(page, "Commit"), await press(page, "kill -9")]
+    await asyncio.to_thread(wait_until, lambda: "node-1 was killed" in demo.output[start:], TIMEOUT)
     await shows_tallies(page, total + 2, [total + 2, total + 2, total])
-    assert "node-1 was killed with SIGKILL" in demo.output[start:]
+    # A load can show an order before its event arrives, so wait for the events too.
+    with_event = page.locator(".pane li:not([data-event=none])")
+    await shows(with_event, missed[::-1] * 2)
     await page.get_by_role("button", name="Reconnect").click()
     await shows_tallies(page, total + 2)
-    assert await page.locator(".pane").last.get_by_text("replayed").count() == 2
+    for reference in missed:
+        await shows(page.locator(".pane").last.locator("li", has_text=reference), "replayed")
+
+
+async def test_the_dashboard_shows_the_application(page, demo):
+    await open_demo(page, demo)
+    reference = await press(page, "Commit")
+    async with page.expect_popup() as opened:
+        await page.get_by_role("link", name="dashboard").click()
+    dashboard = await opened.value
+    dashboard.set_default_timeout(TIMEOUT * 1000)
+    await shows(dashboard.locator("#nodes"), "node-1")
+    await dashboard.get_by_role("link", name="Channels").click()
+    await dashboard.locator("tr", has_text="shop:orders").get_by_text("Inspect").first.click()
+    await shows(dashboard.locator("#inspector"), reference)
+    await dashboard.get_by_placeholder("room:1").fill("room:1")
+    await dashboard.get_by_role("button", name="Publish").click()
+    await dashboard.get_by_role("button", name="Tail").click()
+    await shows(dashboard.locator("#inspector tbody"), "hello")
+    await dashboard.get_by_role("link", name="Event bus").click()
+    await shows(dashboard.locator("#outbox tbody"), "0")
+    await shows(dashboard.locator("#letters"), "No dead letters")
+
+
+async def test_concurrent_orders_get_consecutive_ids(demo):
+    async with httpx.AsyncClient(base_url=str(demo), timeout=TIMEOUT, trust_env=False) as http:
+        responses = await asyncio.gather(*map(http.post, ["/commit", "/rollback"] * 4))
+        orders = (await http.get("/orders/after/0")).json()["orders"]
+    assert [order["id"] for order in orders] == list(range(1, len(orders) + 1))
+    assert [response.json() in orders for response in responses] == [True, False] * 4
 
 
 @pytest.mark.parametrize("connection", ["keep-alive", "close"])
@@ -109,14 +144,13 @@ async def test_a_second_tab_works_at_phone_width(page, demo):
 async def test_the_tally_reports_faulty_delivery(page, demo):
     rows = (await (await page.request.get(f"{demo}/orders/after/0")).json())["orders"]
     events = [rows[0], rows[2], rows[2], rows[1] | {"reference": "rolled back"}]
-    frames = [f"event: demo.order_placed\ndata: {json.dumps({'data': e})}\n\n" for e in events]
-    body = "retry: 600000\n\n" + "".join(frames)
+    envelopes = [{"v": 1, "id": "1", "type": "order.created", "data": data} for data in events]
+    body = "retry: 600000\n\n" + "".join(f"data: {json.dumps(one)}\n\n" for one in envelopes)
     await page.route(
-        "**/v1/stream?*", lambda route: route.fulfill(body=body, content_type="text/event-stream")
+        "**/live?*", lambda route: route.fulfill(body=body, content_type="text/event-stream")
     )
     await page.goto(demo)
-    tally = f"2 of {len(rows)} received, 1 gaps, 1 duplicates, 1 uncommitted"
-    await shows(page.locator(".pane").first, tally)
+    await shows(page.locator(".pane").first, "2 events, 1 gap, 1 duplicate, 1 uncommitted")
 
 
 def test_other_sites_cannot_use_it(demo):
@@ -128,7 +162,7 @@ def test_other_sites_cannot_use_it(demo):
         ):
             assert http.post("/kill/node-1", headers=headers).status_code == 403
         assert http.get("/kill/node-1").status_code == 404
-        event = {"channel": "shop:orders", "type": "demo.order_placed"}
+        event = {"channel": "shop:orders", "type": "order.created"}
         assert "access_denied" in http.post("/live/v1/publish", json=event).text
         assert "frame-ancestors 'none'" in http.get("/").headers["content-security-policy"]
 

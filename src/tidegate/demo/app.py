@@ -1,4 +1,4 @@
-"""One demo node: the page, the order routes, the outbox relay and the gateway."""
+"""One demo node: a Starlette application with `Live`, the order routes and the dashboard."""
 
 from __future__ import annotations
 
@@ -8,21 +8,20 @@ import signal
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 from starlette.applications import Starlette
 from starlette.background import BackgroundTask
 from starlette.datastructures import Headers
 from starlette.middleware import Middleware
 from starlette.responses import JSONResponse, PlainTextResponse, Response
-from starlette.routing import Mount, Route
+from starlette.routing import Route
 from starlette.staticfiles import StaticFiles
 
 from tidegate.backends.sql.database import Database
-from tidegate.demo.orders import CHANNEL, MAX_ORDERS, Orders
+from tidegate.demo.orders import MAX_ORDERS, Order, Orders
 from tidegate.errors import DatabaseUnavailable
-from tidegate.events import EventBus
-from tidegate.events.transports import LiveTransport, OutboxTransport
-from tidegate.gateway import Gateway, Grant, Namespace
+from tidegate.gateway import Grant, Namespace
+from tidegate.live.live import Live
+from tidegate.server.dashboard import Dashboard
 from tidegate.server.hosts import host_of, is_loopback, same_host
 from tidegate.stream.transport import transport_of
 
@@ -42,29 +41,29 @@ _FLUSH_SECONDS: Final = 1.0
 
 def create_app(settings: Settings, node: str) -> Starlette:
     """Create the application of the node with this name."""
-    gateway = Gateway(
-        settings.broker,
+    database = Database(
+        settings.database, execution_options={"schema_translate_map": {None: settings.schema}}
+    )
+    orders = Orders(database)
+    live = Live(
+        database.engine,
+        url=settings.database,
+        broker=settings.broker,
         node=node,
+        # With every order in the history, a client can stay offline for as long as it likes.
         namespaces=[Namespace(name="shop", history_size=MAX_ORDERS, history_ttl=_HISTORY_TTL)],
-        authorize=_allow_reading,
-        retry_ms=500,
-        drain_seconds=0,
+        authorize=_authorize_dashboard,
     )
-    outbox = OutboxTransport(settings.database, schema=settings.schema)
-    bus = EventBus(
-        routes=[{"pattern": "demo.*", "transports": ["outbox", "live"]}],
-        transports=[outbox, LiveTransport(gateway)],
-    )
-    database = Database(settings.database, settings.schema)
-    orders = Orders(database, bus)
+    live.watch(Order, channel="shop:orders", fields=["reference", "item", "quantity"])
+    dashboard = Dashboard(live.gateway, bus=live.bus)
 
     @asynccontextmanager
     async def lifespan(_: Starlette) -> AsyncIterator[None]:
         try:
-            async with gateway, bus:
-                if node == settings.nodes[0] and not await orders.read():
-                    for _order in range(_SAMPLE_ORDERS):
-                        await orders.place()
+            if node == settings.nodes[0] and not await orders.read():
+                for _order in range(_SAMPLE_ORDERS):
+                    await orders.place()
+            async with dashboard.run():
                 yield
         finally:
             await database.close()
@@ -72,37 +71,45 @@ def create_app(settings: Settings, node: str) -> Starlette:
     async def read_orders(request: Request) -> Response:
         rows = await orders.read(min(request.path_params["after"], MAX_ORDERS))
         setup = {"run": settings.run, "nodes": settings.nodes, "database": database.dialect}
-        return JSONResponse({**setup, "orders": msgspec.to_builtins(rows)})
+        return JSONResponse({**setup, "orders": rows})
 
     async def commit(_: Request) -> Response:
-        return JSONResponse(msgspec.to_builtins(await orders.place()))
+        return JSONResponse(await orders.place())
 
     async def rollback(_: Request) -> Response:
-        return JSONResponse(msgspec.to_builtins(await orders.place(commit=False)))
+        return JSONResponse(await orders.place(commit=False))
 
     async def kill(request: Request) -> Response:
         # Commit first, so that the process dies with an event in flight.
-        order = msgspec.to_builtins(await orders.place())
+        order = await orders.place()
         background = BackgroundTask(_kill_self, request.scope)
         return JSONResponse({**order, "pid": os.getpid()}, background=background)
 
-    return Starlette(
+    app = Starlette(
         routes=[
             Route("/orders/after/{after:int}", read_orders),
             Route("/commit", commit, methods=["POST"]),
             Route("/rollback", rollback, methods=["POST"]),
             Route(f"/kill/{node}", kill, methods=["POST"]),
-            Mount("/live", gateway),
-            Mount("/", StaticFiles(packages=[("tidegate.demo", "page")], html=True)),
         ],
         middleware=[Middleware(_require_same_origin, loopback=is_loopback(settings.host))],
         exception_handlers={DatabaseUnavailable: _report_unavailable},
         lifespan=lifespan,
     )
 
+    @live.channels(app, "/live")
+    def choose_channels(_: Request) -> list[str]:
+        return ["shop:orders"]
 
-async def _allow_reading(_request: Request, _channels: object) -> Grant:
-    return Grant(subscribe=(CHANNEL,))
+    # Last, because a mount takes every path below it.
+    app.mount("/live", dashboard)
+    app.mount("/", StaticFiles(packages=[("tidegate.demo", "page")], html=True))
+    return app
+
+
+async def _authorize_dashboard(_request: Request, _channels: object) -> Grant:
+    """Admit everyone. Test events go to rooms, so that only commits reach the orders' channel."""
+    return Grant(admin=True, subscribe=("shop:orders", "room:*"), publish=("room:*",))
 
 
 async def _kill_self(scope: Scope) -> None:

@@ -1,83 +1,98 @@
-"""The orders table, and the transaction that writes an order together with its event."""
+"""The order model and its queries. They publish nothing: `Live` watches the model."""
 
 from __future__ import annotations
 
 import secrets
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
-from msgspec import Struct
-from msgspec.structs import asdict
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from starlette.exceptions import HTTPException
 
 from tidegate.backends.sql.database import Database
-from tidegate.events import event
 from tidegate.events.sql import upgrade
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from tidegate.events import EventBus
 
-
-CHANNEL: Final = "shop:orders"
 MAX_ORDERS: Final = 10_000
-"""Also the channel's history size, so that a new page can replay every order."""
 
 _ITEMS: Final = ("Anchor", "Compass", "Fender", "Lantern", "Life vest", "Rope", "Tide chart")
+_WRITE_LOCKS: Final = {
+    "postgresql": "SELECT pg_advisory_xact_lock(hashtext('tidegate demo'))",
+    "sqlite": "BEGIN IMMEDIATE",
+}
 
 
-@event("demo.order_placed", channel=CHANNEL)
-class OrderPlaced(Struct):
+class _Base(DeclarativeBase):
+    pass
+
+
+class Order(_Base):
     """An order. A rollback frees its ``id`` for the next order, but not its ``reference``."""
 
-    id: int
-    reference: str
-    item: str
-    quantity: int
+    __tablename__ = "orders"
+
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    reference: Mapped[str]
+    item: Mapped[str]
+    quantity: Mapped[int]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the columns by name."""
+        return {name: getattr(self, name) for name in ("id", "reference", "item", "quantity")}
 
 
 class Orders:
     """Writes and reads orders."""
 
-    def __init__(self, database: Database, bus: EventBus) -> None:
+    def __init__(self, database: Database) -> None:
         self._database = database
-        self._bus = bus
-        self._table = _define_table(database.schema)
 
-    async def place(self, *, commit: bool = True) -> OrderPlaced:
-        """Insert a random order and publish its event in one transaction."""
-        async with self._database.begin() as tx:
-            if self._database.dialect == "postgresql":
-                # The page detects gaps by id, so ids must be consecutive and in commit order.
-                await tx.exec_driver_sql(f"LOCK TABLE {self._table.fullname} IN EXCLUSIVE MODE")
-            last = await tx.scalar(sa.select(sa.func.max(self._table.c.id))) or 0
+    async def place(self, *, commit: bool = True) -> dict[str, Any]:
+        """Insert a random order, then commit or roll back."""
+        async with self._open_session() as session:
+            # The page detects gaps by id, so ids must be consecutive and in commit order.
+            await session.execute(sa.text(_WRITE_LOCKS[self._database.dialect]))
+            last = await session.scalar(sa.select(sa.func.max(Order.id))) or 0
             if last >= MAX_ORDERS:
                 raise HTTPException(409, f"The demo holds {MAX_ORDERS:,} orders. Restart it.")
-            order = OrderPlaced(
+            order = Order(
                 id=last + 1,
                 reference=secrets.token_hex(3).upper(),
                 item=secrets.choice(_ITEMS),
                 quantity=1 + secrets.randbelow(5),
             )
-            await tx.execute(self._table.insert().values(asdict(order)))
-            await self._bus.publish(order, tx=tx, key=CHANNEL)
-            if not commit:
-                await tx.rollback()
-        return order
+            placed = order.to_dict()
+            session.add(order)
+            if commit:
+                await session.commit()
+            else:
+                await session.flush()  # so that there is something to roll back
+                await session.rollback()
+        return placed
 
-    async def read(self, after: int = 0) -> list[OrderPlaced]:
+    async def read(self, after: int = 0) -> list[dict[str, Any]]:
         """Return the committed orders with an id above ``after``."""
-        query = self._table.select().where(self._table.c.id > after).order_by(self._table.c.id)
-        async with self._database.connect() as connection:
-            return [OrderPlaced(*row) for row in await connection.execute(query)]
+        query = sa.select(Order).where(Order.id > after).order_by(Order.id)
+        async with self._open_session() as session:
+            return [order.to_dict() for order in await session.scalars(query)]
+
+    @asynccontextmanager
+    async def _open_session(self) -> AsyncIterator[AsyncSession]:
+        """`Database.connect` adds a timeout, and raises `DatabaseUnavailable` for any driver."""
+        async with self._database.connect() as connection, AsyncSession(connection) as session:
+            yield session
 
 
 async def create_tables(url: str, schema: str | None) -> None:
-    """Create Tidegate's tables and the orders table."""
+    """Create Tidegate's tables and the orders table, once for all nodes."""
     await upgrade(url, schema=schema)
-    await _execute(url, sa.schema.CreateTable(_define_table(schema)))
+    table = _Base.metadata.tables["orders"].to_metadata(sa.MetaData(schema=schema))
+    await _execute(url, sa.schema.CreateTable(table))
 
 
 @asynccontextmanager
@@ -101,14 +116,3 @@ async def _execute(url: str, statement: sa.Executable) -> None:
             await connection.execute(statement)
     finally:
         await database.close()
-
-
-def _define_table(schema: str | None) -> sa.Table:
-    return sa.Table(
-        "orders",
-        sa.MetaData(schema=schema),
-        sa.Column("id", sa.Integer, primary_key=True, autoincrement=False),
-        sa.Column("reference", sa.Text, nullable=False),
-        sa.Column("item", sa.Text, nullable=False),
-        sa.Column("quantity", sa.Integer, nullable=False),
-    )

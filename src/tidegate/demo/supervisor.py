@@ -26,7 +26,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """What all nodes share. There is one node per port."""
 
     database: str
-    broker: str
+    broker: str | None
+    """``None`` selects the default of `Live`."""
     ports: list[int]
     host: str = "127.0.0.1"
     schema: str | None = None

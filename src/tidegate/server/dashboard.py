@@ -17,6 +17,7 @@ from tidegate.channel import Channel
 from tidegate.errors import AccessDenied, BrokerUnavailable
 from tidegate.gateway.access.policy import AccessPolicy, denial_response
 from tidegate.gateway.cluster.stats import TOP_CHANNELS
+from tidegate.server.event_routes import build_event_routes
 from tidegate.server.health_report import list_faults
 from tidegate.stream import EventStream
 from tidegate.stream.deliveries import DELIVERY_SECONDS
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
     from starlette.types import Receive, Scope, Send
 
+    from tidegate.events import EventBus
     from tidegate.gateway import Gateway
     from tidegate.gateway.access.access import Access
     from tidegate.gateway.cluster.stats import NodeStats
@@ -46,17 +48,26 @@ class Dashboard:
     """Samples the cluster once for all open dashboards, and only while there are any.
 
     Mounted in an application in place of its gateway, it serves the gateway's routes too.
+
+    Args:
+        gateway: the gateway to show.
+        access: decides who is an admin; by default the gateway's.
+        bus: the bus whose outbox and dead letters it shows, such as ``live.bus``.
     """
 
-    def __init__(self, gateway: Gateway, access: Access | None = None) -> None:
+    def __init__(
+        self, gateway: Gateway, access: Access | None = None, *, bus: EventBus | None = None
+    ) -> None:
+        access = access or gateway.access
         self._gateway = gateway
-        self._policy = AccessPolicy(access or gateway.access, gateway.namespaces)
+        self._policy = AccessPolicy(access, gateway.namespaces)
         self._samples = Channel("dashboard", ring_size=1)
         self._requested = False
         self._sampler: asyncio.Task[None] | None = None
         self.routes = [
             *build_client_routes(),
             *build_page_routes(),
+            *([] if bus is None else build_event_routes(bus, access, gateway)),
             Route("/dashboard/login-hint", self._login_hint, methods=["GET"]),
             Route("/v1/dashboard/stream", self._stream, methods=["GET"]),
         ]

@@ -6,17 +6,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.util
 import tempfile
 from typing import Annotated, Final
 
 import typer
 
 from tidegate.cli.console import CommandFailed, complain, write_line
-from tidegate.errors import MissingExtra
+from tidegate.extras import require_modules
 
 _DEFAULT_PORT: Final = 8700
-_PACKAGES: Final = ("uvicorn", "httptools", "starlette", "sqlalchemy", "aiosqlite", "uuid_utils")
+_PACKAGES: Final = (
+    "uvicorn",
+    "httptools",
+    "starlette",
+    "sqlalchemy",
+    "greenlet",
+    "aiosqlite",
+    "uuid_utils",
+)
 
 
 def demo(
@@ -34,9 +41,7 @@ def demo(
 
     It uses SQLite by default, and deletes its data on exit.
     """
-    for package in _PACKAGES:
-        if importlib.util.find_spec(package) is None:
-            raise MissingExtra(package, "all")
+    require_modules("all", *_PACKAGES)
     if database is not None and not database.startswith("postgres"):
         raise CommandFailed(
             "--database takes postgresql://USER:PASSWORD@HOST/NAME. Omit it to use SQLite.", 2
@@ -70,7 +75,8 @@ async def _run(directory: str, database: str | None, host: str, port: int) -> No
         settings = Settings(
             database=database or f"sqlite:///{directory}/orders.db",
             schema=schema,
-            broker=f"sqlite:///{directory}/history.db",
+            # On SQLite the default history is in memory. A file survives the kill button.
+            broker=None if database else f"sqlite:///{directory}/history.db",
             host=host,
             ports=[port],
         )

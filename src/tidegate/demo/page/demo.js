@@ -1,6 +1,6 @@
 // The buttons, and the copy of the orders table that the panes are checked against.
 
-import { Pane, element, showOrder, showStatus } from "./pane.js";
+import { Pane, element, request, showOrder, showStatus } from "./pane.js";
 
 const $ = (selector) => document.querySelector(selector);
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
@@ -10,12 +10,6 @@ const table = [];
 let run = null;
 let refresh = () => {};
 const panes = ["A", "B", "C"].map((name) => new Pane(`Client ${name}`, () => refresh()));
-
-async function request(path, method = "GET") {
-  const response = await fetch(path, { method, signal: AbortSignal.timeout(30_000) });
-  if (!response.ok) throw new Error(await response.text());
-  return response.json();
-}
 
 async function act(path, describe) {
   try {
@@ -72,16 +66,7 @@ async function keepOrdering() {
 
 $("#commit").onclick = () => act("commit", ({ reference }) => `Committed ${reference}.`);
 $("#rollback").onclick = () =>
-  act("rollback", ({ reference }) => `Published ${reference}, then rolled back. No client receives it.`);
-
-// A browser shares six HTTP/1.1 connections per server among its tabs. Two full tabs would use
-// them all and block the buttons.
-const tabs = new BroadcastChannel("tidegate-demo");
-tabs.onmessage = () => {
-  panes.slice(document.hidden ? 0 : 1).forEach((pane) => pane.disconnect());
-  notify("Dropped connections to make room for another tab: browsers allow six per server.");
-};
-tabs.postMessage("opened");
+  act("rollback", ({ reference }) => `Inserted ${reference}, then rolled back. No client receives it.`);
 
 pollTable();
 keepOrdering();

@@ -2,6 +2,11 @@
 import { keepDigits, pageQuery, request } from "./api.js";
 import { button, byId, formatDuration, Table } from "./dom.js";
 
+// Not an error: a sleeping process is not listed, and nothing shows whether there is one.
+const NO_RELAY =
+  "No relay is active. An idle Live or Django application sleeps, and sends these events when it " +
+  'wakes. Otherwise, start a relay with "tidegate relay".';
+
 const outbox = new Table(
   "outbox",
   { Backlog: "", Oldest: "", Retrying: "", Blocked: "", Delayed: "", Dead: "", Relays: "" },
@@ -15,8 +20,7 @@ const outbox = new Table(
     const oldest = backlog ? formatDuration(status.oldest_seconds) : null;
     return {
       rows: [["outbox", backlog, oldest, failed, blocked, delayed, dead, relays.length]],
-      error:
-        backlog && !relays.length ? 'No relay is running. Start one with "tidegate relay".' : "",
+      caption: backlog && !relays.length ? NO_RELAY : "",
     };
   },
 );
