@@ -6,8 +6,7 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from tidegate.channel import (
     Channel,
@@ -17,6 +16,7 @@ from tidegate.channel import (
     SubscriptionStatistics,
 )
 from tidegate.errors import TidegateError
+from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
     from tidegate.client import (
@@ -80,9 +80,4 @@ _LAZY_EXPORTS: Final = {
     "event": "tidegate.events",
 }
 
-
-def __getattr__(name: str) -> Any:
-    module = _LAZY_EXPORTS.get(name)
-    if module is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(module), name)
+__getattr__ = build_lazy_getattr(__name__, _LAZY_EXPORTS)

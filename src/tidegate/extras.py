@@ -1,13 +1,18 @@
-"""Reports missing packages with one command that installs all that a feature needs."""
+"""Optional dependencies: lazy exports, and errors that name the extras to install."""
 
 from __future__ import annotations
 
 import re
 import sys
+from contextlib import contextmanager
+from importlib import import_module
 from importlib.util import find_spec
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.errors import MissingExtra
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
 
 _SQL: Final = ("sqlalchemy", "greenlet")
 # The modules that show whether an extra is installed.
@@ -29,6 +34,29 @@ _SCHEMES: Final = {
     "redis": "rediss?|valkeys?|unix",
     "nats": "nats|tls",
 }
+
+
+def build_lazy_getattr(package: str, modules: Mapping[str, str]) -> Callable[[str], Any]:
+    """Return a package's ``__getattr__``, which imports each name from its module on use."""
+
+    def import_name(name: str) -> Any:
+        if name not in modules:
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return getattr(import_module(modules[name]), name)
+
+    return import_name
+
+
+@contextmanager
+def needs_extra(extra: str, package: str | None = None) -> Iterator[None]:
+    """Raise `MissingExtra` if an import in the block fails.
+
+    The error names ``package``, or else the module that is missing.
+    """
+    try:
+        yield
+    except ImportError as error:
+        raise MissingExtra(package or error.name or extra, extra) from error
 
 
 def require_modules(extra: str, *modules: str) -> None:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final, Literal, get_args
 import msgspec
 
 from tidegate.channel.frames import EvictionReason, ResyncReason
-from tidegate.errors import MissingExtra
+from tidegate.extras import needs_extra
 from tidegate.stream.deliveries import DELIVERY_SECONDS, Histogram
 
-try:
+with needs_extra("server", "prometheus-client"):
     from prometheus_client import CollectorRegistry, ProcessCollector
     from prometheus_client.exposition import choose_encoder
     from prometheus_client.metrics_core import (
@@ -24,8 +24,6 @@ try:
         GaugeMetricFamily,
         HistogramMetricFamily,
     )
-except ImportError as error:
-    raise MissingExtra("prometheus-client", "server") from error
 from starlette.responses import Response
 
 if TYPE_CHECKING:

@@ -4,12 +4,10 @@ Every ``manage.py`` command imports the app, its URLs and its template tag. So t
 SQLAlchemy, the bus and the gateway only inside the functions that need them.
 """
 
-from tidegate.errors import MissingExtra
+from tidegate.extras import needs_extra
 
-try:
+with needs_extra("django"):
     import django as _django
-except ImportError as error:
-    raise MissingExtra("django", "django") from error
 
 from tidegate.django.broadcasting import broadcasts
 from tidegate.django.publishing import publish

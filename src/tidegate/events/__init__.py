@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 from tidegate.config.events import Route
@@ -45,6 +44,7 @@ from tidegate.events.middleware import Delivery, MetricsRecorder, Middleware
 from tidegate.events.publisher import SendResult
 from tidegate.events.reporting import ErrorSink
 from tidegate.events.retry import Retry
+from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
     from tidegate.events.sql import outbox_metadata as outbox_metadata
@@ -95,10 +95,5 @@ __all__ = [
     "event",
 ]
 
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        """Import `outbox_metadata` on first use, because it needs SQLAlchemy."""
-        if name != "outbox_metadata":
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return import_module("tidegate.events.sql").outbox_metadata
+if not TYPE_CHECKING:  # imported on first use, because it needs SQLAlchemy
+    __getattr__ = build_lazy_getattr(__name__, {"outbox_metadata": "tidegate.events.sql"})

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
-from tidegate.errors import EventBusError, MissingExtra, TxRequired
+from tidegate.errors import EventBusError, TxRequired
 from tidegate.events.correlation import correlation_id as ambient_correlation_id
 from tidegate.events.correlation import sanitize_id
 from tidegate.events.declaration import RawEvent, declaration_of
@@ -22,6 +22,7 @@ from tidegate.events.envelope import MAX_KEY_BYTES, Envelope, check_body, check_
 from tidegate.events.middleware.base import Answers, fitting, overriding, send_through
 from tidegate.events.transports.base import Frame
 from tidegate.events.transports.memory import MemoryTransport
+from tidegate.extras import needs_extra
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -254,10 +255,8 @@ class Preparer:
     """
 
     def __init__(self, source: str, middlewares: Sequence[Middleware]) -> None:
-        try:
+        with needs_extra("events", "uuid-utils"):
             from uuid_utils import uuid7  # noqa: PLC0415 - the rest of the package needs no extra
-        except ImportError as error:
-            raise MissingExtra("uuid-utils", "events") from error
         self._uuid7 = uuid7
         self._source = source
         self._hooks = [

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.extras import require_modules
+from tidegate.extras import build_lazy_getattr, require_modules
 
 if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant
@@ -37,13 +36,11 @@ _HOMES: Final = {
     "Published": "tidegate.gateway.publishing",
     "StreamLimits": "tidegate.gateway.limits",
 }
+# Lazy, so that brokers can be imported without the server's dependencies.
+_import_name: Final = build_lazy_getattr(__name__, _HOMES)
 
 
 def __getattr__(name: str) -> Any:
-    # Lazy, so that brokers can be imported without the server's dependencies.
-    home = _HOMES.get(name)
-    if home is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "Gateway":
         require_modules("server", "starlette")
-    return getattr(import_module(home), name)
+    return _import_name(name)

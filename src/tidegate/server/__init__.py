@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from tidegate.errors import MissingExtra
+from tidegate.extras import needs_extra
 
-try:
+with needs_extra("server"):
     import starlette as _starlette
     import uvicorn as _uvicorn
-except ImportError as error:
-    raise MissingExtra(error.name or "uvicorn", "server") from error
 
 from tidegate.server.app import create_app
 from tidegate.server.run import serve

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import uvicorn
 
-from tidegate.errors import MissingExtra, ServeError, TidegateError
+from tidegate.errors import ServeError, TidegateError
+from tidegate.extras import needs_extra
 from tidegate.gateway.addresses import LOOPBACK
 from tidegate.pid_file import held_pid_file
 from tidegate.server.app import create_app
@@ -70,10 +71,8 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
         ServeError: the address cannot be bound, or the PID file cannot be written.
         MissingExtra: uvloop or an HTTP/2 dependency is not installed.
     """
-    try:
+    with needs_extra("server"):
         import uvloop  # noqa: F401, PLC0415 - fail with a clear error if it is missing
-    except ImportError as error:
-        raise MissingExtra("uvloop", "server") from error
     raise_limit()
     can_detach(DetachProtocol)  # warns at startup; workers inherit the cached result
     application = create_app(settings)

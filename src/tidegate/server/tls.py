@@ -5,7 +5,8 @@ from __future__ import annotations
 import ssl
 from typing import TYPE_CHECKING, Any
 
-from tidegate.errors import MissingExtra, ServeError
+from tidegate.errors import ServeError
+from tidegate.extras import needs_extra
 
 if TYPE_CHECKING:
     from tidegate.server.settings import ServerSettings
@@ -35,9 +36,7 @@ def tls_options(settings: ServerSettings) -> dict[str, Any]:
         "ssl_keyfile": settings.tls_key,
     }
     if settings.http2:
-        try:
+        with needs_extra("http2", "zttp"):
             from tidegate.stream._uvicorn.http2 import TlsProtocol  # noqa: PLC0415 - optional extra
-        except ModuleNotFoundError as error:
-            raise MissingExtra("zttp", "http2") from error
         options["http"] = TlsProtocol
     return options

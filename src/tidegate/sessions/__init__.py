@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from tidegate.errors import MissingExtra
+from tidegate.extras import needs_extra
 
-try:
+with needs_extra("server"):
     import starlette as _starlette
-except ImportError as error:
-    raise MissingExtra("starlette", "server") from error
 
 from tidegate.sessions.app import Sessions
 from tidegate.sessions.registry import SnapshotProvider

@@ -7,12 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from tidegate.errors import MissingExtra
+from tidegate.extras import needs_extra
 
-try:
+with needs_extra("server"):
     import starlette as _starlette
-except ImportError as error:
-    raise MissingExtra("starlette", "server") from error
 
 from tidegate.stream.drain import STATE_KEY, Drain
 from tidegate.stream.event_stream import EXPOSED_HEADERS, EventStream
@@ -39,15 +37,11 @@ del _starlette
 def __getattr__(name: str) -> Any:
     # Imported lazily: streams work under any ASGI server, even without uvicorn installed.
     if name == "DetachProtocol":
-        try:
+        with needs_extra("server", "uvicorn with httptools"):
             from tidegate.stream._uvicorn.protocol import DetachProtocol  # noqa: PLC0415
-        except ImportError as error:
-            raise MissingExtra("uvicorn with httptools", "server") from error
         return DetachProtocol
     if name == "GunicornWorker":  # not in __all__, so that `import *` works without gunicorn
-        try:
+        with needs_extra("gunicorn", "uvicorn-worker"):
             from tidegate.stream.gunicorn import GunicornWorker  # noqa: PLC0415
-        except ImportError as error:
-            raise MissingExtra("uvicorn-worker", "gunicorn") from error
         return GunicornWorker
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -6,8 +6,9 @@ each needs only its own extra.
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
+
+from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
     from tidegate.live.recording import capture_published
@@ -82,9 +83,4 @@ _MODULES: Final = {
     "run_simulated": "tidegate.testing.simulation",
 }
 
-
-def __getattr__(name: str) -> Any:
-    home = _MODULES.get(name)
-    if home is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(home), name)
+__getattr__ = build_lazy_getattr(__name__, _MODULES)

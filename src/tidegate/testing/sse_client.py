@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from tidegate.errors import MissingExtra, NotAnEventStream, StreamRefused
+from tidegate.errors import NotAnEventStream, StreamRefused
+from tidegate.extras import needs_extra
 from tidegate.sse import Decoder
 
 if TYPE_CHECKING:
@@ -319,10 +320,8 @@ class _UrlResponse:
 
 @asynccontextmanager
 async def _open_url(url: str, headers: Mapping[str, str]) -> AsyncIterator[_UrlResponse]:
-    try:
+    with needs_extra("client"):
         import httpx  # noqa: PLC0415 - optional dependency
-    except ImportError as error:
-        raise MissingExtra("httpx", "client") from error
     limits = httpx.Timeout(5.0, read=None)
     async with (
         httpx.AsyncClient(timeout=limits, trust_env=False) as client,

@@ -8,8 +8,8 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 from weakref import WeakKeyDictionary
 
-from tidegate.errors import MissingExtra
 from tidegate.events.middleware.base import Middleware
+from tidegate.extras import needs_extra
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -109,10 +109,8 @@ class PrometheusRecorder:
     """
 
     def __init__(self, registry: Any = None) -> None:
-        try:
+        with needs_extra("server", "prometheus-client"):
             import prometheus_client  # noqa: PLC0415 - optional dependency
-        except ImportError as error:
-            raise MissingExtra("prometheus-client", "server") from error
         registry = prometheus_client.REGISTRY if registry is None else registry
         if registry not in _FAMILIES:
             published = prometheus_client.Histogram(
@@ -154,10 +152,8 @@ class OpenTelemetryRecorder:
 
     def __init__(self, meter: Any = None) -> None:
         if meter is None:
-            try:
+            with needs_extra("otel", "opentelemetry-api"):
                 from opentelemetry import metrics  # noqa: PLC0415 - optional dependency
-            except ImportError as error:
-                raise MissingExtra("opentelemetry-api", "otel") from error
             meter = metrics.get_meter("tidegate.events")
         self._published = meter.create_histogram(
             "messaging.client.operation.duration",

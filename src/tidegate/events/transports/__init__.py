@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 from tidegate.events.transports.base import (
@@ -20,6 +19,7 @@ from tidegate.events.transports.base import (
     TxTransport,
 )
 from tidegate.events.transports.memory import FullPolicy, MemoryTransport
+from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
     from tidegate.events.transports.jetstream import JetStreamTransport as JetStreamTransport
@@ -50,15 +50,11 @@ GaveUp = OnFailure
 
 # These need extras, so they are imported on first use and left out of __all__.
 _MODULES = {
-    "JetStreamTransport": "jetstream",
-    "LiveTransport": "live",
-    "OutboxTransport": "outbox",
-    "RedisStreamTransport": "redis_stream",
+    "JetStreamTransport": "tidegate.events.transports.jetstream",
+    "LiveTransport": "tidegate.events.transports.live",
+    "OutboxTransport": "tidegate.events.transports.outbox",
+    "RedisStreamTransport": "tidegate.events.transports.redis_stream",
 }
 
 if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        if name not in _MODULES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+    __getattr__ = build_lazy_getattr(__name__, _MODULES)

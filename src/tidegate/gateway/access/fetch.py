@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 from urllib.request import proxy_bypass
 
-from tidegate.errors import MissingExtra
+from tidegate.extras import needs_extra
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -39,10 +39,8 @@ class Fetcher:
     """
 
     def __init__(self, url: str, *, seconds: float, max_bytes: int = _MAX_BYTES) -> None:
-        try:
+        with needs_extra("client"):
             import httpx  # noqa: PLC0415 - optional dependency
-        except ImportError as error:
-            raise MissingExtra("httpx", "client") from error
         self._url = url
         self._seconds = seconds
         self._max_bytes = max_bytes

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
     from tidegate.gateway.subscription.delivery import SubscriptionStatistics
@@ -12,9 +13,5 @@ if TYPE_CHECKING:
 
 __all__ = ["StreamRequest", "Subscription", "SubscriptionStatistics"]
 
-
-def __getattr__(name: str) -> Any:
-    # Lazy, so that `GatewayEvent` can be imported without the server's dependencies.
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.subscription"), name)
+# Lazy, so that `GatewayEvent` can be imported without the server's dependencies.
+__getattr__ = build_lazy_getattr(__name__, dict.fromkeys(__all__, f"{__name__}.subscription"))
