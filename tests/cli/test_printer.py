@@ -2,7 +2,7 @@
 
 import pytest
 
-from tidegate.cli.commands.printer import Printer
+from tidegate.cli.commands.tail import Printer
 from tidegate.client import StreamEvent
 from tidegate.client.state import StreamState
 

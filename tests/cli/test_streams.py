@@ -10,7 +10,7 @@ from tests.cli.commands import environment
 
 REPORT = """
 import os, sys
-from tidegate.cli.streams import prepare_standard_streams
+from tidegate.cli import prepare_standard_streams
 prepare_standard_streams()
 next_one = os.open("/", os.O_RDONLY)
 print("lost")
@@ -56,7 +56,7 @@ def test_json_survives_a_limited_output_encoding(encoding):
     text = "\xe9 \u20ac \U0001f30a"
     source = (
         "import json\n"
-        "from tidegate.cli.streams import prepare_standard_streams\n"
+        "from tidegate.cli import prepare_standard_streams\n"
         "prepare_standard_streams()\n"
         f"print(json.dumps({text!a}, ensure_ascii=False))"
     )

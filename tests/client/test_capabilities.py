@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tidegate.client.capabilities import negotiated_max_queued
+from tidegate.client.core import negotiated_max_queued
 
 KNOWN = {"v": 1, "features": ["slow_client_warning"], "limits": {"maxQueued": [16, 2048]}}
 

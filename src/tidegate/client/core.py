@@ -11,9 +11,10 @@ import math
 import random as random_module
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.client.capabilities import negotiated_max_queued
+import msgspec
+
 from tidegate.client.chain import Chains
 from tidegate.client.cursor import Cursor, parse_epoch
 from tidegate.client.events import MalformedFrame, StreamEvent, parse_frame, plain_frame
@@ -46,6 +47,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("tidegate.client")
 
+_MAX_QUEUED_FEATURE: Final = "slow_client_warning"
+"""Advertised by servers that support ``?maxQueued``. Others silently ignore the parameter."""
 _PREVIEW_CHARS: Final = 80
 _NO_ID: Final = "\0"
 """No server can send this id, so "no id yet" differs from an empty ``id:`` line."""
@@ -509,6 +512,46 @@ def _target(url: str, selection: Selection | None, plain: bool) -> Target:
     if selection is None and (plain or target.channels is None):
         return target
     return Target.of_channels(url, selection or Selection())
+
+
+def negotiated_max_queued(max_queued: int, status: int, body: bytes) -> int | None:
+    """Return `max_queued` if the server supports it; otherwise log a warning and return ``None``.
+
+    The expected body is ``{"features": […], "limits": {"maxQueued": [low, high]}}``.
+
+    Raises:
+        ValueError: `max_queued` is outside the server's range.
+    """
+    payload = _json(body) if status == 200 else None
+    features, limits = _get(payload, "features"), _get(payload, "limits")
+    if not isinstance(features, list) or _MAX_QUEUED_FEATURE not in features:
+        why = (
+            f"the server does not list {_MAX_QUEUED_FEATURE} among its capabilities "
+            f"(status {status})"
+        )
+    else:
+        match _get(limits, "maxQueued"):
+            case [int(low), int(high)]:
+                if not low <= max_queued <= high:
+                    raise ValueError(
+                        f"max_queued must be {low} to {high} on this server, not {max_queued}"
+                    )
+                return max_queued
+            case _:
+                why = "the server advertises no limits for it"
+    _log.warning("max_queued=%d is not sent: %s", max_queued, why)
+    return None
+
+
+def _json(body: bytes) -> object:
+    try:
+        return msgspec.json.decode(body)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return None
+
+
+def _get(value: object, key: str) -> Any:
+    return value.get(key) if isinstance(value, dict) else None
 
 
 class BaseStream:

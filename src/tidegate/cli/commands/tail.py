@@ -6,15 +6,25 @@ import asyncio
 import contextlib
 import logging
 import random
+import sys
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidegate.cli.causes import explain_unauthorized
-from tidegate.cli.commands.printer import Printer
-from tidegate.cli.console import BROKEN_PIPE, CommandFailed, as_usage_error, when_stdout_is_gone
+from tidegate.cli.causes import explain_unauthorized, explain_unreachable
+from tidegate.cli.console import (
+    BROKEN_PIPE,
+    CommandFailed,
+    as_usage_error,
+    bold,
+    dim,
+    print_status,
+    styled,
+    when_stdout_is_gone,
+    write_line,
+)
 from tidegate.cli.interrupts import run_command
 from tidegate.cli.names import ChannelTarget, SessionTarget
 from tidegate.cli.options import (
@@ -31,7 +41,7 @@ from tidegate.cli.publishing.publisher import (
     SessionTargetPublisher,
     retry_delay,
 )
-from tidegate.cli.render import printable
+from tidegate.cli.render import compact, format_timestamp, printable
 from tidegate.client import connect
 from tidegate.client.cursor import Cursor
 from tidegate.errors import StreamRefused
@@ -40,7 +50,7 @@ from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 
-    from tidegate.client import ClientStream, StreamEvent
+    from tidegate.client import ClientStream, StreamEvent, StreamState
 
 
 _MAX_CHANNELS = 100
@@ -394,3 +404,46 @@ async def follow_across_restarts(
 def _separate_epoch(stream: ClientStream) -> str | None:
     """Return the epoch only if the cursor is a bare number."""
     return stream.epoch if (stream.cursor or "").isdigit() else None
+
+
+class Printer:
+    """Prints events on stdout, as text or JSON envelopes, and connection status on stderr."""
+
+    def __init__(self, as_json: bool, url: str) -> None:
+        self._url = url
+        self._as_json = as_json
+        self._styled = styled(sys.stdout)
+
+    def event(self, event: StreamEvent) -> None:
+        """Print an event. Raises the errors of `write_line`."""
+        if self._as_json:
+            line = compact(event.envelope)
+        else:
+            place = f"{event.id!s:>6} {format_timestamp(event.meta)}"
+            if event.channel is not None:
+                place += f" {event.channel}"
+            kind = bold(printable(event.type), self._styled)
+            line = f"{dim(printable(place), self._styled)} {kind} {compact(event.data)}"
+        write_line(line)
+
+    def control(self, event: StreamEvent) -> None:
+        """Print a control frame, summarizing ``stream_open``."""
+        match event.type, event.data:
+            case "stream_cursor", _:
+                pass  # only advances the cursor
+            case "stream_open", {"channels": dict(channels), "denied": dict(denied)}:
+                self.print_status(f"open: {', '.join(map(str, channels))}")
+                for name, code in denied.items():
+                    self.print_status(f"subscription denied: {name}, {code}")
+            case type_, data:
+                self.print_status(f"{type_} {compact(data)}")
+
+    def state(self, state: StreamState) -> None:
+        """Print the delay and reason of a reconnect."""
+        if state.phase == "waiting":
+            cause = explain_unreachable(state.cause, self._url) or state.cause
+            self.print_status(f"retrying in {state.delay:.1f} s: {cause}")
+
+    def print_status(self, text: str) -> None:
+        """Print a status line."""
+        print_status(text)
