@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.cli.publishing.feed import OutputQueue
+from tidegate.cli.publishing.output import OutputQueue
 
 LAST = {"type": "exit", "data": {"code": 0}}
 

@@ -28,8 +28,8 @@ from tidegate.cli.options import (
     parse_target_argument,
 )
 from tidegate.cli.publishing.child import Child, Echo
-from tidegate.cli.publishing.feed import Feed, OutputQueue
 from tidegate.cli.publishing.lines import Line, LineSplitter
+from tidegate.cli.publishing.output import OutputQueue, OutputSender
 from tidegate.cli.publishing.publisher import RejectedError, RetryableError, build_publisher
 from tidegate.cli.publishing.waits import print_retry
 
@@ -147,7 +147,7 @@ class _Run:
         self._settings = settings
         self._meta = meta
         self._queue = OutputQueue()
-        self._feed = Feed(
+        self._sender = OutputSender(
             self._queue,
             publisher.publish,
             patience=settings.patience,
@@ -168,19 +168,19 @@ class _Run:
     async def run(self) -> int:
         try:
             with self._forwarded_signals():
-                # With a task group, a failed feed terminates the command instead of blocking it.
+                # With a task group, a failed sender terminates the command instead of blocking it.
                 async with asyncio.TaskGroup() as group:
-                    feeding = group.create_task(self._feed.run(), name="tidegate-pipe-feed")
+                    sending = group.create_task(self._sender.run(), name="tidegate-pipe-sender")
                     status, last = await self._command()
                     for number, splitter in self._splitters.items():
                         self._publish(number, splitter.close())
-                    self._feed.finish(last)
+                    self._sender.finish(last)
                 if self._echo is not None:
                     await self._unless_interrupted(self._echo.drain())
         finally:
             if self._echo is not None:
                 self._echo.close()
-        return self._report(status, complete=feeding.result())
+        return self._report(status, complete=sending.result())
 
     async def _command(self) -> tuple[int, dict[str, Any]]:
         """Run the command to the end of its output; return its status and the last event."""
@@ -193,7 +193,7 @@ class _Run:
                 code = await child.wait()
                 # A command that survives SIGHUP was asked to reload, not to stop.
                 if self._forwarded - {signal.SIGHUP} or -code in self._forwarded:
-                    asyncio.get_running_loop().call_later(_STOP_SECONDS, self._feed.abandon)
+                    asyncio.get_running_loop().call_later(_STOP_SECONDS, self._sender.abandon)
                 await self._unless_interrupted(child.drain(_SILENT_SECONDS, _GRACE_SECONDS))
                 self._running = False
         except FileNotFoundError:
@@ -224,13 +224,13 @@ class _Run:
             if line.partial:
                 data["partial"] = True
             event = {"type": "output", "data": data, "meta": {"seq": self._seq, **self._meta}}
-            self._feed.put(event, len(msgspec.json.encode(event)))
+            self._sender.put(event, len(msgspec.json.encode(event)))
 
     def _apply_backpressure(self) -> None:
         """Pause reading while the publish queue or the echo is full."""
         if not self._running:
             return
-        if self._feed.full or (self._echo is not None and self._echo.full):
+        if self._sender.full or (self._echo is not None and self._echo.full):
             self._child.pause()
         else:
             self._child.resume()
@@ -262,7 +262,7 @@ class _Run:
         if not self._running or self._child.exited:
             # The command has exited, so stop waiting for the server and remaining output.
             self._interrupted.set()
-            self._feed.abandon()
+            self._sender.abandon()
 
     def _forward_early_signals(self) -> None:
         """Handle the signals received during startup."""

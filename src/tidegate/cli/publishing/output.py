@@ -142,7 +142,7 @@ class OutputQueue:
         self._bytes = 0
 
 
-class Feed:
+class OutputSender:
     """Publishes a queue in batches. Use it from one event loop.
 
     After an outage of `patience` seconds, backpressure ends: the queue drops lines while `run`

@@ -1,11 +1,11 @@
-"""The feed publishes what waits, and what happens when the server does not take it."""
+"""The sender publishes what waits, and what happens when the server does not take it."""
 
 import asyncio
 
 import pytest
 
 from tests.cli.commands import eventually
-from tidegate.cli.publishing.feed import Feed, OutputQueue
+from tidegate.cli.publishing.output import OutputQueue, OutputSender
 from tidegate.cli.publishing.publisher import RejectedError, RetryableError
 
 LAST = {"type": "exit", "data": {"code": 0}}
@@ -17,7 +17,7 @@ def line(number):
 
 
 class Rig:
-    """A feed, the server at its other end, and a clock that only the waits move."""
+    """A sender, the server at its other end, and a clock that only the waits move."""
 
     def __init__(self, *answers, patience=10.0, **bounds):
         self.answers = list(answers)  # an exception, or None for success; then success for ever
@@ -28,7 +28,7 @@ class Rig:
         self.now = 0.0
         self.queue = OutputQueue(**bounds)
         self.asked = asyncio.Event()
-        self.feed = Feed(
+        self.sender = OutputSender(
             self.queue,
             self.send,
             patience=patience,
@@ -58,17 +58,17 @@ class Rig:
 
     def lines(self, *numbers):
         for number in numbers:
-            self.feed.put(line(number), 10)
+            self.sender.put(line(number), 10)
 
     async def run(self):
         async with asyncio.timeout(20):
-            return await self.feed.run()
+            return await self.sender.run()
 
 
 async def test_queued_lines_and_final_event_share_batch():
     rig = Rig()
     rig.lines(1, 2, 3)
-    rig.feed.finish(LAST)
+    rig.sender.finish(LAST)
     assert await rig.run() is True
     assert rig.published == [line(1), line(2), line(3), LAST]
     assert rig.told == []
@@ -77,17 +77,17 @@ async def test_queued_lines_and_final_event_share_batch():
 async def test_publish_frees_queue_space():
     rig = Rig(max_events=2)
     rig.lines(1, 2)
-    assert rig.feed.full
-    rig.feed.finish(LAST)
+    assert rig.sender.full
+    rig.sender.finish(LAST)
     await rig.run()
-    assert not rig.feed.full
+    assert not rig.sender.full
     assert rig.rooms == 1
 
 
 async def test_batch_is_retried_until_accepted():
     rig = Rig(AWAY, AWAY)
     rig.lines(1, 2)
-    rig.feed.finish(LAST)
+    rig.sender.finish(LAST)
     assert await rig.run() is True
     assert rig.waits == [(1, 0.125, "connection refused"), (2, 0.25, "connection refused")]
     assert rig.published == [line(1), line(2), LAST]
@@ -97,7 +97,7 @@ async def test_batch_is_retried_until_accepted():
 async def test_success_resets_the_timeout():
     rig = Rig(AWAY, None, AWAY, None, patience=1.5, batch_events=1)
     rig.lines(1, 2)
-    rig.feed.finish(LAST)
+    rig.sender.finish(LAST)
     assert await rig.run() is True
     assert rig.queue.lost == 0
 
@@ -107,12 +107,12 @@ async def test_timeout_drops_lines_and_reports_loss():
     rig.lines(1, 2)
     running = asyncio.create_task(rig.run())
     await eventually(lambda: rig.queue.dropping)
-    assert not rig.feed.full
+    assert not rig.sender.full
     assert rig.rooms == 1
     rig.lines(3)
     await eventually(lambda: not rig.queue.dropping)
     rig.lines(4)
-    rig.feed.finish(LAST)
+    rig.sender.finish(LAST)
     assert await running is True
     assert rig.published == [{"type": "output_lost", "data": {"lines": 3}}, line(4), LAST]
     assert rig.told == ["connection refused"]
@@ -122,7 +122,7 @@ async def test_timeout_drops_lines_and_reports_loss():
 async def test_gives_up_on_outage_after_source_ends():
     rig = Rig(*[AWAY] * 100, patience=0.5)
     rig.lines(1, 2)
-    rig.feed.finish(LAST)
+    rig.sender.finish(LAST)
     assert await rig.run() is False
     assert rig.published == []
     assert rig.queue.lost == 2
@@ -134,7 +134,7 @@ async def test_end_of_source_retries_immediately():
     rig.lines(1)
     running = asyncio.create_task(rig.run())
     await rig.asked.wait()
-    rig.feed.finish(LAST)
+    rig.sender.finish(LAST)
     assert await running is True
     assert rig.published == [line(1), LAST]
 
@@ -144,7 +144,7 @@ async def test_abandon_ends_the_retry_wait():
     rig.lines(1)
     running = asyncio.create_task(rig.run())
     await rig.asked.wait()
-    rig.feed.abandon()
+    rig.sender.abandon()
     assert await running is False
     rig.lines(2)
     assert rig.queue.lost == 2
@@ -162,7 +162,7 @@ async def test_abandon_waits_for_in_flight_request():
     rig.lines(1)
     running = asyncio.create_task(rig.run())
     await rig.asked.wait()
-    rig.feed.abandon()
+    rig.sender.abandon()
     answer.set()
     assert await running is False
     assert rig.answers == []
@@ -170,9 +170,9 @@ async def test_abandon_waits_for_in_flight_request():
 
 async def test_abandon_keeps_successful_publishing():
     rig = Rig()
-    rig.feed.abandon()
+    rig.sender.abandon()
     rig.lines(1)
-    rig.feed.finish(LAST)
+    rig.sender.finish(LAST)
     assert await rig.run() is True
     assert rig.published == [line(1), LAST]
 
@@ -183,7 +183,7 @@ async def test_rejection_stops_retries_and_counts_losses():
     running = asyncio.create_task(rig.run())
     await eventually(lambda: rig.told)
     rig.lines(3)
-    rig.feed.finish(LAST)
+    rig.sender.finish(LAST)
     assert await running is False
     assert rig.told == ["no"]
     assert rig.queue.lost == 3
