@@ -6,7 +6,7 @@ import pytest
 from tests.servers import eventually
 from tidegate.channel import Channel
 from tidegate.errors import RunCancelled
-from tidegate.sessions.run import Run, Runs, event_of
+from tidegate.sessions.run import Run, RunTasks, event_of
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ class Source:
 
 @pytest.fixture
 async def runs():
-    async with Runs() as runs:
+    async with RunTasks() as runs:
         yield runs
 
 
@@ -212,7 +212,7 @@ async def test_a_generator_that_fails_while_it_is_closed_has_failed(runs, channe
 
 async def test_exit_cancels_and_awaits_runs(channel):
     source = Source()
-    async with Runs() as runs:
+    async with RunTasks() as runs:
         run = runs.start("s", channel, source.numbers())
         await asyncio.sleep(0)
     assert run.done
@@ -230,7 +230,7 @@ async def test_stuck_run_is_abandoned_with_a_warning(channel, caplog, monkeypatc
             await release.wait()
         yield 1
 
-    async with Runs() as runs:
+    async with RunTasks() as runs:
         run = runs.start("s", channel, stubborn())
         await asyncio.sleep(0)
     assert "1 runs did not stop" in caplog.text
@@ -239,7 +239,7 @@ async def test_stuck_run_is_abandoned_with_a_warning(channel, caplog, monkeypatc
 
 
 async def test_runs_start_only_within_the_context():
-    runs = Runs()
+    runs = RunTasks()
     with pytest.raises(RuntimeError, match="async with sessions"):
         runs.check_open()
     async with runs:
@@ -267,7 +267,7 @@ async def test_base_exceptions_are_reported_as_failures(error, caplog):
         raise error
 
     channel = Channel()
-    async with Runs() as runs, channel.subscribe() as subscription:
+    async with RunTasks() as runs, channel.subscribe() as subscription:
         run = runs.start("a", channel, source())
         with pytest.raises(type(error)):
             await run.wait()
@@ -283,7 +283,7 @@ async def test_a_generator_that_ignores_cancellation_does_not_outlive_its_sessio
             yield 1
 
     channel = Channel()
-    async with Runs() as runs:
+    async with RunTasks() as runs:
         run = runs.start("a", channel, source())
         async with asyncio.timeout(20):
             while run.published < 3:  # noqa: ASYNC110 - a turn of the loop each

@@ -14,7 +14,7 @@ from tidegate.channel.names import SESSION_CLOSED
 from tidegate.channel.options import checked_integer
 from tidegate.errors import InvalidSessionId, SessionLimitExceeded, SessionNotFound
 from tidegate.sessions.counts import SessionCounts
-from tidegate.sessions.run import Run, Runs
+from tidegate.sessions.run import Run, RunTasks
 from tidegate.sessions.session import Loaded, Session, Snapshot, is_session_id, load
 from tidegate.tasks import Jobs
 from tidegate.workers import warn_if_several_workers
@@ -72,7 +72,7 @@ class SessionRegistry:
         self._new_id = new_id
         self._sessions: dict[str, Session] = {}
         self._counts = SessionCounts()
-        self._runs = Runs()
+        self._runs = RunTasks()
         self._stack: AsyncExitStack | None = None
         self._closed = False
 

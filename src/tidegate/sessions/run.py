@@ -106,7 +106,7 @@ class Run:
             await asyncio.sleep(0)
 
 
-class Runs:
+class RunTasks:
     """Owns the tasks of all runs, and cancels and awaits them on exit."""
 
     def __init__(self) -> None:
