@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import msgspec
 
 from tidegate.gateway.brokers.base import Publication
-from tidegate.gateway.frames import EventFrame
+from tidegate.gateway.frames import build_frames
 from tidegate.gateway.position import make_position
 from tidegate.gateway.subscription.backlog import Entry, ReplayEntry, StreamBacklog
 
@@ -25,7 +25,7 @@ def event(data=""):
         type="m",
         payload=msgspec.json.encode({"data": data}),
     )
-    return EventFrame("a", "0" * 8, publication)
+    return build_frames("a", "0" * 8, [publication])[0]
 
 
 SIZE = len(event().sse)

@@ -2,7 +2,7 @@ import msgspec
 import pytest
 
 from tidegate.gateway.brokers.base import Publication, PublishError, PublishResult
-from tidegate.gateway.frames import ControlFrame, EventFrame
+from tidegate.gateway.frames import ControlFrame, build_frames
 from tidegate.gateway.subscription.backlog import Entry, ReplayEntry
 from tidegate.gateway.subscription.counts import NodeCounts
 
@@ -11,9 +11,8 @@ MS = 1_800_000_000_000
 
 def event(meta):
     payload = msgspec.json.encode({"data": {"serverTimestamp": 7}, "_meta": meta, "version": 1})
-    return EventFrame(
-        "a", "", Publication(position="1", prev="", epoch="e", type="m", payload=payload)
-    )
+    publication = Publication(position="1", prev="", epoch="e", type="m", payload=payload)
+    return build_frames("a", "", [publication])[0]
 
 
 def result(**options):

@@ -181,7 +181,7 @@ def test_200_slots_are_read_and_201_are_not():
 
 def unchecked(slots):
     """A cursor with a right check, of slots that no writer would take."""
-    text = module.encode_cursor(sum(slot.check for slot in slots) % module._PRIME, "")
+    text = module.encode_cursor(sum(slot.check for slot in slots) % module.PRIME, "")
     return text + "".join(slot.text for slot in slots)
 
 

@@ -6,9 +6,9 @@ from hypothesis import strategies as st
 from tidegate.gateway.brokers.base import Publication, Snapshot
 from tidegate.gateway.cursor import epoch_hash, name_hash
 from tidegate.gateway.frames import (
-    ChannelLocation,
-    EventFrame,
     StreamOpening,
+    build_frames,
+    build_location,
     channel_snapshot,
     replay_complete,
     state_resync_required,
@@ -25,18 +25,15 @@ POSITION = make_position(5, b"abcd")
 
 def frame(data=None, **options):
     payload = {"data": data, "_meta": {"serverTimestamp": 1}}
-    return EventFrame(
-        "room:1",
-        PREFIX,
-        Publication(
-            position=POSITION,
-            prev="",
-            epoch="e",
-            type="message",
-            payload=msgspec.json.encode(payload),
-            **options,
-        ),
+    publication = Publication(
+        position=POSITION,
+        prev="",
+        epoch="e",
+        type="message",
+        payload=msgspec.json.encode(payload),
+        **options,
     )
+    return build_frames("room:1", PREFIX, [publication])[0]
 
 
 def decoded(sse):
@@ -90,7 +87,7 @@ def test_tag_filter_requires_all_tags(asked, matches):
 
 
 def test_control_frames_have_no_id_and_name_their_channel():
-    start = ChannelLocation(PREFIX + POSITION, epoch="e", position=POSITION)
+    start = build_location(PREFIX, "e", POSITION)
     resync = state_resync_required(
         7, channel="room:1", reason="epoch_reset", last="", earliest=None, start=start
     )

@@ -38,7 +38,7 @@ SLOT_LENGTH: Final = 24
 _VERSION: Final = "1"
 _HASH_BYTES: Final = 3
 HASH_LENGTH: Final = 4
-_PRIME: Final = 2**30 - 35
+PRIME: Final = 2**30 - 35
 """The largest prime that 5 characters hold."""
 _HEAD_LENGTH: Final = 7
 _MAX_LENGTH: Final = _HEAD_LENGTH + MAX_SLOTS * SLOT_LENGTH
@@ -57,11 +57,7 @@ class Slot(msgspec.Struct, eq=False, gc=False):
     """
 
     text: str
-    check: int = 0
-
-    def __post_init__(self) -> None:
-        crc = crc32(self.text.encode())
-        self.check = crc * crc % _PRIME
+    check: int
 
     def __repr__(self) -> str:
         return f"Slot({self.text!r})"
@@ -82,7 +78,13 @@ def epoch_hash(epoch: str) -> str:
 
 def make_slot(prefix: str, epoch_text: str, position: str) -> Slot:
     """Build a slot from a `name_hash`, an `epoch_hash` and the last position ("" if none)."""
-    return Slot(prefix + epoch_text + (position or ZERO))
+    text = prefix + epoch_text + (position or ZERO)
+    return Slot(text, checksum(text))
+
+
+def checksum(text: str) -> int:
+    """Return a slot's contribution to the checksum."""
+    return crc32(text.encode()) ** 2 % PRIME
 
 
 class CursorWriter:
@@ -94,7 +96,7 @@ class CursorWriter:
         if not 1 <= len(slots) <= MAX_SLOTS:
             raise ValueError(f"a cursor must have 1 to {MAX_SLOTS} slots, not {len(slots)}")
         self._slots = list(slots)
-        self._sum = sum([slot.check for slot in slots]) % _PRIME
+        self._sum = sum([slot.check for slot in slots]) % PRIME
 
     def copy(self) -> CursorWriter:
         """Return an independent copy."""
@@ -103,7 +105,7 @@ class CursorWriter:
     def replace(self, index: int, slot: Slot) -> None:
         """Replace one channel's slot and update the checksum in O(1)."""
         slots = self._slots
-        self._sum = (self._sum + slot.check - slots[index].check) % _PRIME
+        self._sum = (self._sum + slot.check - slots[index].check) % PRIME
         slots[index] = slot
 
     def text(self) -> str:
@@ -138,8 +140,8 @@ def parse_cursor(text: object) -> ParsedCursor | None:
         if location in (others := locations.setdefault(name, {})):
             return None
         others[location] = None
-        check += Slot(slot).check
-    if encode_cursor(check % _PRIME, "") != text[:_HEAD_LENGTH]:
+        check += checksum(slot)
+    if encode_cursor(check % PRIME, "") != text[:_HEAD_LENGTH]:
         return None
     return ParsedCursor((end - _HEAD_LENGTH) // SLOT_LENGTH, locations)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Final
+from zlib import crc32
 
 import msgspec
 
@@ -18,12 +19,13 @@ from tidegate.channel.names import (
     STREAM_OPEN,
 )
 from tidegate.gateway.brokers.base import ENVELOPE_BYTES
-from tidegate.gateway.cursor import Slot
+from tidegate.gateway.cursor import PRIME, Slot, checksum
+from tidegate.gateway.position import ZERO
 from tidegate.serialization import dump_json
 from tidegate.sse.raw import encode_raw
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from tidegate.channel.frames import ResyncReason
     from tidegate.gateway.brokers.base import Publication, Snapshot
@@ -35,8 +37,6 @@ _STAMP_DIGITS: Final = 13
 """The length of a Unix time in milliseconds, from 2001 to 2286."""
 _NO_ID: Final = "\0"
 _NO_TIME: Final = -1
-_UNSET: Final[Any] = None
-"""The default of fields that ``__post_init__`` computes."""
 
 
 class ChannelLocation(Slot, eq=False, gc=False):
@@ -47,11 +47,17 @@ class ChannelLocation(Slot, eq=False, gc=False):
         position: the position in that epoch.
     """
 
-    epoch: str = ""
-    position: str = ""
+    epoch: str
+    position: str
 
     def __repr__(self) -> str:
         return f"ChannelLocation({self.epoch!r}, {self.position!r})"
+
+
+def build_location(prefix: str, epoch: str, position: str) -> ChannelLocation:
+    """Build a location. ``prefix`` holds the hashes of the channel name and the epoch."""
+    text = prefix + (position or ZERO)
+    return ChannelLocation(text, checksum(text), epoch, position)
 
 
 @lru_cache(maxsize=256)
@@ -59,53 +65,46 @@ def _quote(text: str) -> str:
     return msgspec.json.encode(text).decode()
 
 
-def event_envelope(channel: str, event: Publication, before: str = "") -> bytes:
-    """Encode an event's envelope as one line of compact JSON, preceded by ``before``."""
-    # Splice instead of re-encoding: names, types and positions need no escaping.
-    envelope = (
-        f'{before}{{"id":"{event.position}","v":1,"type":"{event.type}",'
-        f'"channel":"{channel}","epoch":{_quote(event.epoch)},"prev":"{event.prev}",'
-    )
-    return envelope.encode() + event.payload[1:]
-
-
 class EventFrame(msgspec.Struct, eq=False, gc=False):
     """An event shared by all streams of a node and encoded at most once per format.
 
-    ``prefix`` holds the hashes of the channel name and the epoch. ``location`` is a stream's
-    location after this event, and ``size`` is `Publication.size`.
-    Rings hold millions of frames, so the garbage collector must not track them or their parts.
+    Create frames with `build_frames`. Rings hold millions, so the garbage collector must not track
+    them or their parts.
+
+    Attributes:
+        position: copied from the publication, as are ``prev``, ``epoch`` and ``size``.
+        location: a stream's location after this event.
     """
 
     channel: str
-    prefix: str
     publication: Publication
-    position: str = _UNSET
-    prev: str = _UNSET
-    epoch: str = _UNSET
-    size: int = _UNSET
-    location: ChannelLocation = _UNSET
+    position: str
+    prev: str
+    epoch: str
+    size: int
+    location: ChannelLocation
     _sse: bytes | None = None
     _raw: bytes | None = None
 
     moves_cursor: ClassVar[bool] = True
 
-    def __post_init__(self) -> None:
-        publication = self.publication
-        position = self.position = publication.position
-        self.prev = publication.prev
-        self.epoch = publication.epoch
-        self.size = len(publication.payload) + ENVELOPE_BYTES
-        self.location = ChannelLocation(self.prefix + position, 0, publication.epoch, position)
-
     @property
     def sse(self) -> bytes:
         """The SSE frame without the ``id:`` line, which differs per stream."""
         if self._sse is None:
-            event = self.publication
-            before = f"event: {event.type}\ndata: "
-            self._sse = event_envelope(self.channel, event, before) + b"\n\n"
+            # Splice instead of re-encoding: names, types and positions need no escaping.
+            kind, payload = self.publication.type, self.publication.payload
+            start = (
+                f'event: {kind}\ndata: {{"id":"{self.position}","v":1,"type":"{kind}",'
+                f'"channel":"{self.channel}","epoch":{_quote(self.epoch)},"prev":"{self.prev}",'
+            )
+            self._sse = b"%b%b\n\n" % (start.encode(), payload[1:])
         return self._sse
+
+    @property
+    def envelope(self) -> bytes:
+        """The event as one line of compact JSON."""
+        return self.sse.partition(b"\ndata: ")[2][:-2]
 
     @property
     def raw(self) -> bytes:
@@ -129,6 +128,28 @@ class EventFrame(msgspec.Struct, eq=False, gc=False):
         """Return whether the event has all of ``tags``."""
         own = self.publication.tags
         return own is not None and all(own.get(key) == value for key, value in tags.items())
+
+
+def build_frames(channel: str, prefix: str, events: Iterable[Publication]) -> list[EventFrame]:
+    """Wrap events of one epoch. ``prefix`` is as in `build_location`."""
+    return [
+        EventFrame(
+            channel,
+            event,
+            event.position,
+            event.prev,
+            event.epoch,
+            len(event.payload) + ENVELOPE_BYTES,
+            # `build_location`, inlined because it runs for every event.
+            ChannelLocation(
+                text := prefix + event.position,
+                crc32(text.encode()) ** 2 % PRIME,
+                event.epoch,
+                event.position,
+            ),
+        )
+        for event in events
+    ]
 
 
 class ControlFrame:

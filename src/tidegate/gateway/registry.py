@@ -137,7 +137,7 @@ class StreamRegistry:
             OpeningDenied: the credentials are revoked.
             OpeningRefused: a limit is reached. Existing streams are never closed to make room.
         """
-        if self._is_revoked(stream):
+        if self._revocations.covers(stream.token_id, stream.user):
             raise OpeningDenied(403, REVOKED, _REVOKED_MESSAGE)
         reached = self._limits.take(
             stream.user, stream.address, self._now(), self.user_limit_reached
@@ -151,7 +151,7 @@ class StreamRegistry:
         self._streams[stream.id] = stream
         if self.on_change is not None:
             self.on_change(stream, True)
-        if self._is_revoked(stream):
+        if self._revocations.covers(stream.token_id, stream.user):
             # Revoked while joining. Defer the close until the stream is fully set up.
             asyncio.get_running_loop().call_soon(self._dismiss, stream)
 
@@ -230,9 +230,6 @@ class StreamRegistry:
     def _dismiss(self, stream: OpenStream) -> None:
         if stream.stream is not None:
             stream.stream.close_gracefully(self._revoked_frame(), _CLOSE_SECONDS)
-
-    def _is_revoked(self, stream: OpenStream) -> bool:
-        return self._revocations.covers(stream.token_id, stream.user)
 
     def _reconnect_frame(self) -> bytes:
         return retry_bytes(jittered(0.8 * self._retry_ms, 1.2 * self._retry_ms, self._rng))

@@ -172,7 +172,7 @@ class EventStream(Response):
             self.init_headers({**theirs, **SSE_HEADERS, **own})
         else:
             # Equivalent to init_headers(), but 8 µs faster.
-            self.raw_headers = [*_SSE_HEADERS, *_encoded(own)]
+            self.raw_headers = [*_SSE_HEADERS, *_encoded(own)] if own else [*_SSE_HEADERS]
         if _GZIP_HOLDS_EVENTS:
             self.headers.setdefault("content-encoding", "identity")
         if isinstance(self._opener, ChannelOpener):
@@ -547,7 +547,7 @@ def _opener(
         if from_beginning:
             raise ValueError("for a gateway subscription, pass from_beginning to subscribe()")
         # Other wire sources encode their own frames.
-        wire = cast("WireSource", source.as_raw() if raw and hasattr(source, "as_raw") else source)
+        wire: Any = source.as_raw() if raw and hasattr(source, "as_raw") else source
         # A source built from this request has already parsed the cursor.
         known = getattr(source, "knows_cursor", False)
         return WireOpener(wire, None if known else raw_cursor_of(request), max_queued)

@@ -10,7 +10,7 @@ from tidegate.stream.cursor import is_epoch
 from tidegate.stream.feed import ChannelFeed
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Awaitable, Mapping, Sequence
 
     from tidegate.channel import Channel
     from tidegate.channel.frames import StreamErrorKind
@@ -131,7 +131,7 @@ class Opener(Protocol):
     headers: Mapping[str, str]
     drain: Drain | None
 
-    async def open(self) -> Opened:
+    def open(self) -> Awaitable[Opened]:
         """Subscribe the client. Raises the same errors as `WireSource.open_wire`."""
 
     def open_now(self) -> Opened | None:
@@ -216,9 +216,9 @@ class WireOpener:
         self.headers: Mapping[str, str] = {}
         self.drain = source.drain
 
-    async def open(self) -> Opened:
+    def open(self) -> Awaitable[Opened]:
         """Subscribe the client; raises what `WireSource.open_wire` raises."""
-        return await self._source.open_wire(self._cursor, max_queued=self._max_queued)
+        return self._source.open_wire(self._cursor, max_queued=self._max_queued)
 
     def open_now(self) -> Opened | None:
         """Subscribe the client without waiting, if its source can do that."""

@@ -110,8 +110,8 @@ def header_of(scope: Mapping[str, Any], name: bytes) -> str | None:
 
 def raw_header(scope: Mapping[str, Any], name: bytes) -> bytes | None:
     """Like `header_of`, but without decoding."""
-    first: Mapping[bytes, bytes] | None = scope.get(FIRST)
-    if first is not None:
+    if FIRST in scope:
+        first: Mapping[bytes, bytes] = scope[FIRST]
         return first.get(name)
     # Headers(scope=scope).get() takes 3 µs for a missing header.
     for given, value in scope["headers"]:

@@ -25,7 +25,7 @@ from tidegate.gateway.access.grant import EVERYTHING
 from tidegate.gateway.access.policy import denial_response
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.cluster.presence import JOIN, LEAVE
-from tidegate.gateway.frames import event_envelope
+from tidegate.gateway.frames import build_frames
 from tidegate.gateway.gaps import precedes_gap
 from tidegate.gateway.http.admin_routes import AdminRoutes
 from tidegate.gateway.http.openapi import document
@@ -362,9 +362,10 @@ class GatewayRoutes:
         name = await self._authorize_read(request, unfiltered=True)
         after, limit = parse_history_query(request.query_params)
         page = await self._gateway.history(name, after=after, limit=limit)
+        frames = build_frames(name, "", page.publications)
         return json_response(
             {
-                "events": [msgspec.Raw(event_envelope(name, one)) for one in page.publications],
+                "events": [msgspec.Raw(frame.envelope) for frame in frames],
                 "epoch": page.head.epoch,
                 "position": page.head.position,
                 "complete": page.complete,

@@ -48,6 +48,7 @@ class Hub:
         self._clock = clock
         self._options_of = options_of
         self._channels: dict[str, LocalChannel] = {}
+        self.get = self._channels.get  # returns a channel if it is active on this node
         # Channels without streams, oldest first, until `unsubscribe_idle` or a stream takes them.
         self._vacated: dict[LocalChannel, None] = {}
         # Channels that the next `_flush` subscribes to.
@@ -66,10 +67,6 @@ class Hub:
     def names(self) -> list[str]:
         """Return the names of the active channels."""
         return list(self._channels)
-
-    def get(self, name: str) -> LocalChannel | None:
-        """Return a channel if it is active on this node."""
-        return self._channels.get(name)
 
     def channel(self, name: str) -> LocalChannel:
         """Get or create a channel. Call `subscribe_soon` afterwards.

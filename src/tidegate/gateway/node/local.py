@@ -38,10 +38,9 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.continuity import Chain, Link, classify_gap
 from tidegate.gateway.cursor import HASH_LENGTH, epoch_hash, name_hash
-from tidegate.gateway.frames import ChannelLocation, EventFrame
+from tidegate.gateway.frames import ChannelLocation, EventFrame, build_frames, build_location
 from tidegate.gateway.gaps import GAP
 from tidegate.gateway.node.page_cache import PageCache
-from tidegate.gateway.position import ZERO
 from tidegate.gateway.subscription.follower import PendingRead
 
 if TYPE_CHECKING:
@@ -218,7 +217,7 @@ class LocalChannel:
         """Build a position, by default in the current epoch."""
         if epoch is None:
             epoch = self.chain.epoch
-        return ChannelLocation(self._prefix_of(epoch) + (position or ZERO), 0, epoch, position)
+        return build_location(self._prefix_of(epoch), epoch, position)
 
     def head_location(self) -> ChannelLocation:
         """Return the position of the ring's head."""
@@ -226,8 +225,7 @@ class LocalChannel:
 
     def foreign_location(self, epoch_hash: str, position: str) -> ChannelLocation:
         """Build a position in an epoch known only by its hash."""
-        text = self._prefix[:HASH_LENGTH] + epoch_hash + (position or ZERO)
-        return ChannelLocation(text, 0, "", position)
+        return build_location(self._prefix[:HASH_LENGTH] + epoch_hash, "", position)
 
     def unknown_location(self) -> ChannelLocation:
         """Build a position that causes a resync when a client resumes from it."""
@@ -363,7 +361,7 @@ class LocalChannel:
 
     def _ingest(self, publication: Publication) -> bool:
         """Append and broadcast an event if it is new. Return false if it does not link."""
-        frame = EventFrame(self.name, self._prefix_of(publication.epoch), publication)
+        (frame,) = build_frames(self.name, self._prefix_of(publication.epoch), (publication,))
         return self._ingest_frame(frame) is not Link.UNLINKED
 
     def _ingest_frame(self, frame: EventFrame) -> Link:
@@ -464,7 +462,7 @@ class LocalChannel:
                 del self._waiting[pending_read]
 
     def _waiting_for(self, pending_read: PendingRead) -> list[ChannelFollower]:
-        return list(self._waiting.get(pending_read, ()))
+        return list(self._waiting[pending_read]) if pending_read in self._waiting else []
 
     def _start_reader(self) -> None:
         if self._reader is None:
@@ -525,17 +523,11 @@ class LocalChannel:
         if self.phase is not Phase.READY:
             return None
         waiting = self._waiting
-        if not (waiting or self._stale):
-            return None
-        jobs = [
-            job
-            for needed, job in (
-                (self._stale or PendingRead.FRESH in waiting, self._read_fresh),
-                (PendingRead.TAIL in waiting, self._read_tail),
-                (PendingRead.PAGE in waiting or PendingRead.BEGINNING in waiting, self._read_page),
-            )
-            if needed
-        ]
+        jobs = [self._read_fresh] if self._stale or PendingRead.FRESH in waiting else []
+        if PendingRead.TAIL in waiting:
+            jobs += [self._read_tail]
+        if PendingRead.PAGE in waiting or PendingRead.BEGINNING in waiting:
+            jobs += [self._read_page]
         return jobs[self._turn % len(jobs)] if jobs else None
 
     # -- history reads ---------------------------------------------------------------------
@@ -717,7 +709,7 @@ class LocalChannel:
         self, *, after: str | None = None, limit: int = READ_LIMIT, newest_first: bool = False
     ) -> HistoryPage:
         self._last_read = self._monotonic()
-        self.counts.history_reads += 1
+        self._host.counts.history_reads += 1
         try:
             async with asyncio.timeout(CALL_SECONDS):
                 return await self._host.broker.history(
@@ -740,8 +732,7 @@ class LocalChannel:
                     self._ingest_frame(frame)
 
     def _frames(self, page: HistoryPage) -> list[EventFrame]:
-        name, prefix = self.name, self._prefix_of(page.head.epoch)
-        return [EventFrame(name, prefix, publication) for publication in page.publications]
+        return build_frames(self.name, self._prefix_of(page.head.epoch), page.publications)
 
     # -- snapshots -------------------------------------------------------------------------------
 

@@ -333,7 +333,7 @@ class Node:
             )
             known += has_slot
             followers.append(follower)
-        if request.cursor is not None:
+        if request.cursor is not None and stream.denied:
             stream.carried = _carry_denied_slots(stream.denied, followers, cursor)
         honoured = cursor is not None and known == len(followers) == cursor.count
         self._streams[stream] = None

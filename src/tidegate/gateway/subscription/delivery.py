@@ -293,7 +293,7 @@ class BaseSubscription(Generic[_Host]):
             finally:
                 timer.cancel()
                 self._join_waiters = tuple(one for one in self._join_waiters if one is not waiter)
-        if self.undecided:
+        if not self._is_decided:
             raise TimeoutError
         if self._error is not None:
             raise self._error
@@ -477,10 +477,10 @@ class BaseSubscription(Generic[_Host]):
             self._opened = True
             if not self._quiet:
                 return Entry(None, self._open(), None)
-        if self.backlog.queue:
-            entry = self._next_entry() if self._pulling else self.backlog.pop()
+        if not self._pulling:
+            entry = self.backlog.pop() if self.backlog.queue else None
         else:
-            entry = self._pull() if self._pulling else None
+            entry = self._next_entry() if self.backlog.queue else self._pull()
         if entry is None:
             return None
         follower = entry.follower
@@ -505,7 +505,7 @@ class BaseSubscription(Generic[_Host]):
             channels[one.channel.name] = describe_start(one, one.start, recovered=one.recovered)
             one.start = None  # so that the location can be freed after the first event
         return stream_open(
-            self.now_ms(),
+            self._node.now_ms(),
             stream_id=self.stream_id,
             node=self._node.name,
             channels=channels,

@@ -173,6 +173,7 @@ class ChannelFollower:
         "_in_initial_replay",
         "_page",
         "_page_bytes",
+        "_page_end",
         "_page_next",
         "_parked",
         "_reason",
@@ -245,9 +246,9 @@ class ChannelFollower:
         # Control frames that `pull` returns before any further event.
         self._controls: Sequence[Entry[ChannelFollower]] = ()
 
-        # The history page, the index of its next event, and its claim on the stream's page budget.
+        # The history page, the range of its unread events, and its claim on the page budget.
         self._page: Sequence[EventFrame] = ()
-        self._page_next = 0
+        self._page_next = self._page_end = 0
         self._page_bytes = 0
         # Set by `_set_page` if the budget refuses a page. The stream calls `unpark`.
         self._parked = False
@@ -339,7 +340,7 @@ class ChannelFollower:
         elif ours < chain.base and (cached := self._find_cached_replay(ours)):
             self._start_in_ring(self._seen)
             self._set_page(*cached)
-        elif chain.holds(ours) or ours < chain.base:
+        elif ours < chain.base or chain.holds(ours):
             self._request_read(PendingRead.PAGE)
         else:
             # This node may be behind, so catch up before rejecting the position.
@@ -417,7 +418,7 @@ class ChannelFollower:
         """Return the next event from the page or ring; otherwise go live or request a read."""
         seen = self._seen
         assert seen is not None  # noqa: S101 - decided
-        if self._page_next < len(self._page):
+        if self._page_next < self._page_end:
             frame = self._page[self._page_next]
             if frame.prev != seen.position:
                 # A hole in the history itself.
@@ -436,14 +437,15 @@ class ChannelFollower:
         if behind and len(chain) and self._conflates and self.subscription.tags is None:
             # Events that left the ring are superseded by those in it.
             seen = self.channel.locate(chain.base)
+        if ours and seen.position == chain.head:
+            self._go_live()
+            return None
         if ours and chain.holds(seen.position):
             following = chain.next_after(seen.position)
-            if following is None:
-                self._go_live()
-            else:
-                if self._conflates:
-                    following = self._newest(following)
-                self._seen = following.location
+            assert following is not None  # noqa: S101 - not at the head
+            if self._conflates:
+                following = self._newest(following)
+            self._seen = following.location
             return following
         # Either the ring is behind and needs a refresh, or it has moved past this follower.
         if not behind:
@@ -554,7 +556,7 @@ class ChannelFollower:
         """Handle a page read after the request. Keep waiting if it ends too early."""
         seen = self._seen
         assert seen is not None  # noqa: S101 - set before requesting a page
-        found = find(page, seen.position) if page.epoch == seen.epoch else "epoch_reset"
+        found = find(page, seen.position) if page.head.epoch == seen.epoch else "epoch_reset"
         if found is None:
             return
         self._finish_read()
@@ -649,11 +651,10 @@ class ChannelFollower:
         if self._page_bytes:
             self.subscription.release_page(self._page_bytes)
         size = sum(map(_size, frames)) if frames else 0
-        if not size or self.subscription.claim_page(self, size):
-            self._page, self._page_next, self._page_bytes = frames, index, size
-        else:
-            self._page, self._page_next, self._page_bytes = (), 0, 0
-            self._parked = True
+        if size and not self.subscription.claim_page(self, size):
+            frames, index, size, self._parked = (), 0, 0, True
+        self._page, self._page_next, self._page_bytes = frames, index, size
+        self._page_end = len(frames)
 
     def unpark(self) -> None:
         """Resume now that the stream has room for a page."""

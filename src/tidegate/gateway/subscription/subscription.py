@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from tidegate.gateway.cursor import encode_cursor
 from tidegate.gateway.frames import EventFrame, StreamOpening
 from tidegate.gateway.subscription.backlog import Entry
 from tidegate.gateway.subscription.delivery import (
@@ -92,7 +93,9 @@ class Subscription(BaseSubscription[SubscriptionHost]):
             assert frame is not None  # noqa: S101 - guaranteed by `take_entry`
             body = frame.raw if self.raw and type(frame) is EventFrame else frame.sse
             if frame.moves_cursor:
-                body = f"id: {self.cursor}\n".encode() + body
+                at = entry.location if self._cursor is None else None  # then it is the only slot
+                cursor = self.cursor if at is None else encode_cursor(at.check, at.text)
+                body = f"id: {cursor}\n".encode() + body
             taken.append((body, entry))
             size += len(body)
             count += 1

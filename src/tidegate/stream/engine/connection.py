@@ -279,6 +279,10 @@ class Connection:
             self._expire_in(_LINGER_SECONDS, graceful=not feed.evicted)
             self._finish()
             return True
+        return self._arm(feed)
+
+    def _arm(self, feed: WireFeed) -> bool:
+        """Wait for the next frame, in a group if possible. Return false if one is available."""
         if not feed.arm():
             return False
         self.engine.share(self)
@@ -286,11 +290,15 @@ class Connection:
 
     def begin(self, head: bytes, first: Sequence[bytes]) -> None:
         """Send the response head, the opening frames and the first batch in one write."""
-        head += b"".join([framed(frame, chunked=self.chunked) for frame in first])
-        if self.feed is None:
+        for frame in first:
+            head += framed(frame, chunked=self.chunked)
+        feed = self.feed
+        if feed is None:
             self._write(head)
-        else:
-            self._write_batch(self.feed, self.feed.frames(), head)
+            return
+        self._write_batch(feed, feed.frames(), head)
+        if self.fd >= 0 and self.blocked is None and not self._arm(feed):
+            self.engine.enqueue(self)
 
     def _write_batch(
         self, feed: WireFeed, pieces: list[tuple[bytes, object]], head: bytes = b""

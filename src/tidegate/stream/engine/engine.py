@@ -217,7 +217,6 @@ class Engine:
         try:
             if group is None:
                 connection.begin(head, first)
-                self.enqueue(connection)
             else:
                 group.join(connection)
                 frames = [framed(frame, chunked=taken.chunked) for frame in first]
