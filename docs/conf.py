@@ -65,6 +65,7 @@ python_maximum_signature_line_length = 88
 toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
+pygments_style = "default"  # unlike that of the theme, it colors diffs
 html_show_copyright = False
 html_copy_source = False
 
