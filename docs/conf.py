@@ -29,7 +29,7 @@ NAVIGATION = {
     "Event bus": "guides/events guides/outbox guides/consumers guides/vef",
     "More guides": """
         guides/access guides/presence guides/testing guides/raw-streams guides/htmx guides/datastar
-        guides/django-streams guides/flask-celery guides/sse-starlette
+        guides/django-streams guides/flask-celery guides/other-languages guides/sse-starlette
     """,
     "Operations": """
         operations/deploy operations/brokers operations/history operations/postgres
