@@ -101,7 +101,7 @@ def test_writers_with_shared_slots_are_independent():
     before = two.text()
     one.replace(0, moved)
     assert two.text() == before
-    assert slots_in(one.text()) == [moved.text]
+    assert slots_in(one.text()) == [moved.text.decode()]
 
 
 def test_colliding_channels_keep_both_slots():
@@ -181,8 +181,8 @@ def test_200_slots_are_read_and_201_are_not():
 
 def unchecked(slots):
     """A cursor with a right check, of slots that no writer would take."""
-    text = module.encode_cursor(sum(slot.check for slot in slots) % module.PRIME, "")
-    return text + "".join(slot.text for slot in slots)
+    check = sum(slot.check for slot in slots) % module.PRIME
+    return module.encode_cursor(check, b"".join(slot.text for slot in slots)).decode()
 
 
 # -- what is refused ---------------------------------------------------------------------
@@ -209,7 +209,7 @@ def test_duplicate_slot_is_rejected():
         "1",
         ".",
         "1.",
-        module.encode_cursor(0, ""),
+        module.encode_cursor(0, b"").decode(),
         ONE[:HEAD],
         ONE[:-1],
         ONE + "0",

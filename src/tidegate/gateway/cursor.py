@@ -35,7 +35,7 @@ MAX_SLOTS: Final = 200
 
 SLOT_LENGTH: Final = 24
 
-_VERSION: Final = "1"
+_VERSION: Final = b"1"
 _HASH_BYTES: Final = 3
 HASH_LENGTH: Final = 4
 PRIME: Final = 2**30 - 35
@@ -43,20 +43,21 @@ PRIME: Final = 2**30 - 35
 _HEAD_LENGTH: Final = 7
 _MAX_LENGTH: Final = _HEAD_LENGTH + MAX_SLOTS * SLOT_LENGTH
 _FORM = re.compile(
-    rf"{_VERSION}[{ALPHABET}]{{5}}\.(?:[{ALPHABET}]{{{SLOT_LENGTH}}}){{1,{MAX_SLOTS}}}", re.ASCII
+    rf"{_VERSION.decode()}[{ALPHABET}]{{5}}\.(?:[{ALPHABET}]{{{SLOT_LENGTH}}}){{1,{MAX_SLOTS}}}",
+    re.ASCII,
 )
-_PAIRS: Final = tuple(a + b for a in ALPHABET for b in ALPHABET)
+_PAIRS: Final = tuple((a + b).encode() for a in ALPHABET for b in ALPHABET)
 
 
 class Slot(msgspec.Struct, eq=False, gc=False):
     """An encoded channel position. Immutable and shared between cursors.
 
     Attributes:
-        text: 24 characters.
+        text: 24 ASCII characters.
         check: its contribution to the cursor's checksum.
     """
 
-    text: str
+    text: bytes
     check: int
 
     def __repr__(self) -> str:
@@ -78,13 +79,13 @@ def epoch_hash(epoch: str) -> str:
 
 def make_slot(prefix: str, epoch_text: str, position: str) -> Slot:
     """Build a slot from a `name_hash`, an `epoch_hash` and the last position ("" if none)."""
-    text = prefix + epoch_text + (position or ZERO)
+    text = (prefix + epoch_text + (position or ZERO)).encode()
     return Slot(text, checksum(text))
 
 
-def checksum(text: str) -> int:
+def checksum(text: bytes) -> int:
     """Return a slot's contribution to the checksum."""
-    return crc32(text.encode()) ** 2 % PRIME
+    return crc32(text) ** 2 % PRIME
 
 
 class CursorWriter:
@@ -110,7 +111,7 @@ class CursorWriter:
 
     def text(self) -> str:
         """Return the cursor: 7 characters and 24 for each channel."""
-        return encode_cursor(self._sum, "".join([slot.text for slot in self._slots]))
+        return encode_cursor(self._sum, b"".join([slot.text for slot in self._slots])).decode()
 
 
 class ParsedCursor(msgspec.Struct, gc=False):
@@ -140,13 +141,14 @@ def parse_cursor(text: object) -> ParsedCursor | None:
         if location in (others := locations.setdefault(name, {})):
             return None
         others[location] = None
-        check += checksum(slot)
-    if encode_cursor(check % PRIME, "") != text[:_HEAD_LENGTH]:
+        check += checksum(slot.encode())
+    if encode_cursor(check % PRIME, b"").decode() != text[:_HEAD_LENGTH]:
         return None
     return ParsedCursor((end - _HEAD_LENGTH) // SLOT_LENGTH, locations)
 
 
-def encode_cursor(check: int, slots: str) -> str:
+def encode_cursor(check: int, slots: bytes) -> bytes:
     """Return the cursor with a checksum and the text of its slots."""
-    first, second = _PAIRS[check >> 18], _PAIRS[check >> 6 & 4095]
-    return f"{_VERSION}{first}{second}{ALPHABET[check & 63]}.{slots}"
+    # Five digits of 6 bits: two pairs, and the second half of a third.
+    first, second, last = _PAIRS[check >> 18], _PAIRS[check >> 6 & 4095], _PAIRS[check & 63][1]
+    return b"%b%b%b%c.%b" % (_VERSION, first, second, last, slots)

@@ -56,7 +56,7 @@ class ChannelLocation(Slot, eq=False, gc=False):
 
 def build_location(prefix: str, epoch: str, position: str) -> ChannelLocation:
     """Build a location. ``prefix`` holds the hashes of the channel name and the epoch."""
-    text = prefix + (position or ZERO)
+    text = (prefix + (position or ZERO)).encode()
     return ChannelLocation(text, checksum(text), epoch, position)
 
 
@@ -142,8 +142,8 @@ def build_frames(channel: str, prefix: str, events: Iterable[Publication]) -> li
             len(event.payload) + ENVELOPE_BYTES,
             # `build_location`, inlined because it runs for every event.
             ChannelLocation(
-                text := prefix + event.position,
-                crc32(text.encode()) ** 2 % PRIME,
+                text := (prefix + event.position).encode(),
+                crc32(text) ** 2 % PRIME,
                 event.epoch,
                 event.position,
             ),

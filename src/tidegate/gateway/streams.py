@@ -102,10 +102,10 @@ class StreamSubscription(GatewaySubscription):
 
     def open_wire_now(self, cursor: str | None, *, max_queued: int | None) -> Opened | None:
         """Open a stream without waiting, or return ``None`` if that requires the broker."""
-        request = self._build_request(cursor, max_queued)
-        channels = self._node.held(request.channels)
+        channels = self._node.held(self._request.channels)
         if channels is None:
             return None
+        request = self._build_request(cursor, max_queued)
         live = request.cursor is None and request.tail is None and not request.from_beginning
         live = live and not request.denied
         if live and (opened := self._join_group(channels, request)) is not None:

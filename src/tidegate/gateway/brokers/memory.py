@@ -13,7 +13,7 @@ from collections import deque
 from functools import partial
 from itertools import accumulate, chain
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.channel.budget import history_budget
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
@@ -280,7 +280,8 @@ class MemoryStore:
 
     def head(self, channel: str, now: float) -> Head:
         """Return a channel's head, creating an epoch if needed."""
-        return self._used(channel, now).head
+        found = self._used(channel, now)
+        return Head(found.epoch, found.position)
 
     def history(
         self,
@@ -303,9 +304,8 @@ class MemoryStore:
                 low = bisect_right(entries, after, low, high, key=_position)
         count = high - low if high - low < limit else max(limit, 0)
         # Only slots before `first` are empty.
-        page = cast(
-            "list[Publication]",
-            entries[high - count : high][::-1] if newest_first else entries[low : low + count],
+        page: list[Any] = (
+            entries[high - count : high][::-1] if newest_first else entries[low : low + count]
         )
         if found.retained_bytes > PAGE_BYTES:
             sizes = accumulate(len(publication.payload) for publication in page)

@@ -69,13 +69,12 @@ class StreamAdmission:
             OpeningDenied: all channels are denied.
         """
         requested = self.policy.restrict_stream(requested, grant)
-        unknown = dict.fromkeys(
-            self._gateway.namespaces.unknown(requested.channels), "unknown_namespace"
-        )
-        if len(unknown) == len(requested.channels):
+        names = self._gateway.namespaces.unknown(requested.channels)
+        unknown = dict.fromkeys(names, "unknown_namespace") if names else {}
+        if tuple(names) == requested.channels:
             # Checked before opening the stream, so that HEAD gets the same status.
             raise denial(StreamDenied({**(requested.denied or {}), **unknown}))
-        if request.method == "HEAD" and not self._gateway.drain.draining:
+        if request.scope["method"] == "HEAD" and not self._gateway.drain.draining:
             refusal = self._predict_refusal(requested, unknown)
             if refusal is not None:
                 return self._refuse(request, refusal)

@@ -79,7 +79,8 @@ class Hub:
             channel = LocalChannel(name, self._options_of(name), self._host, self._clock)
             self._channels[name] = channel
             self._wanted[name] = channel
-        elif channel.phase is Phase.LEAVING and channel not in self._unsubscribing:
+            return channel
+        if channel.phase is Phase.LEAVING and channel not in self._unsubscribing:
             # An unsubscribe failed, so the broker's state is unknown.
             channel.phase = Phase.SUBSCRIBING
             self._wanted[name] = channel

@@ -327,7 +327,7 @@ class BaseSubscription(Generic[_Host]):
     def cursor(self) -> str:
         """The cursor after the last dequeued frame."""
         if self._cursor is None and (location := self._followers[0].location) is not None:
-            return encode_cursor(location.check, location.text)
+            return encode_cursor(location.check, location.text).decode()
         if self._text is None:
             self._text = self._writer().text()
         return self._text

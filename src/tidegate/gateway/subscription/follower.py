@@ -28,8 +28,8 @@ How a resume joins live delivery:
    event enters the ring. Only then does the channel call `begin`.
 2. `_resume` looks for the client's position in the ring. If it is older, the follower waits for a
    history page. That read starts after the subscription, so history and ring leave no gap.
-3. `_next` returns the page's events one by one, and advances ``_seen``. After the page it continues
-   in the ring, or requests another page if the ring does not reach back to ``_seen``.
+3. `pull` returns the page's events one by one, and advances ``_seen``. After the page, `_next`
+   continues in the ring, or requests another page if the ring does not reach back to ``_seen``.
 4. When ``_seen`` is the ring's head, `_go_live` sets ``live`` and queues ``replay_complete``.
    Nothing suspends between that check and the switch. So each event was either in the ring before,
    and has been pulled, or arrives afterwards, and is pushed.
@@ -393,8 +393,11 @@ class ChannelFollower:
         while self._decided and not (
             self._controls or self.live or self.pending_read or self._parked
         ):
-            frame = self._next()
-            if frame is None:
+            frame = self._page[self._page_next] if self._page_next < self._page_end else None
+            if frame is not None and self._seen is not None and frame.prev == self._seen.position:
+                self._page_next += 1
+                self._seen, self.catching_up = frame.location, True
+            elif (frame := self._next()) is None:
                 continue
             if frame.publication.type == GAP:
                 self._seen = self.channel.locate(frame.prev, frame.epoch)
@@ -415,20 +418,15 @@ class ChannelFollower:
         return first
 
     def _next(self) -> EventFrame | None:
-        """Return the next event from the page or ring; otherwise go live or request a read."""
+        """Continue where the page does not: in the ring, live, with a read or with a resync."""
         seen = self._seen
         assert seen is not None  # noqa: S101 - decided
         if self._page_next < self._page_end:
+            # A hole in the history itself.
             frame = self._page[self._page_next]
-            if frame.prev != seen.position:
-                # A hole in the history itself.
-                start = self.channel.locate(frame.prev, frame.epoch)
-                self._resync("ring_evicted", start, self._page, self._page_next)
-                return None
-            self._page_next += 1
-            self.catching_up = True
-            self._seen = frame.location
-            return frame
+            start = self.channel.locate(frame.prev, frame.epoch)
+            self._resync("ring_evicted", start, self._page, self._page_next)
+            return None
         if self._page:
             self._set_page((), 0)
         chain = self.channel.chain

@@ -94,8 +94,8 @@ class Subscription(BaseSubscription[SubscriptionHost]):
             body = frame.raw if self.raw and type(frame) is EventFrame else frame.sse
             if frame.moves_cursor:
                 at = entry.location if self._cursor is None else None  # then it is the only slot
-                cursor = self.cursor if at is None else encode_cursor(at.check, at.text)
-                body = f"id: {cursor}\n".encode() + body
+                cursor = self.cursor.encode() if at is None else encode_cursor(at.check, at.text)
+                body = b"id: %b\n%b" % (cursor, body)
             taken.append((body, entry))
             size += len(body)
             count += 1
@@ -241,7 +241,7 @@ def build_share_key(
     channels: Iterable[FollowerSource],
     tags: Mapping[str, str] | None,
     caps: tuple[int, int],
-    carried: tuple[str, ...] = (),
+    carried: tuple[bytes, ...] = (),
     *,
     raw: bool = False,
 ) -> Hashable:
