@@ -47,6 +47,6 @@ class TransportExtension(TypedDict):
 
 def transport_of(scope: Mapping[str, Any]) -> TransportExtension | None:
     """Return the request's transport extension, or ``None``."""
-    extensions = scope.get("extensions") or {}
-    offered: TransportExtension | None = extensions.get(EXTENSION)
+    extensions = scope.get("extensions")
+    offered: TransportExtension | None = extensions.get(EXTENSION) if extensions else None
     return offered

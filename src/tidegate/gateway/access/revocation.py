@@ -98,7 +98,7 @@ class Revocations:
 
     def is_revoked(self, grant: Grant) -> bool:
         """Return whether the grant's token or user is revoked."""
-        return self.covers(grant.token_id, grant.user)
+        return bool(self._entries) and self.covers(grant.token_id, grant.user)
 
     def covers(self, token_id: str | None, user: str | None) -> bool:
         """Return whether the token or the user is revoked."""

@@ -518,7 +518,7 @@ class MemoryBroker:
         sink = self._sink
         if sink is None:
             return [build_error(request, self._problem) for request in batch]
-        self._reset_after_fork()
+        self._running()
         now = self._clock()
         append = self._store.append
         subscribed = self._subscribed
@@ -594,17 +594,14 @@ class MemoryBroker:
     def _running(self) -> BrokerSink:
         if self._sink is None:
             raise BrokerUnavailable(self._problem)
-        self._reset_after_fork()
+        if self._pid != os.getpid():
+            # A forked process needs new epochs, because its history diverges from its parent's.
+            self._reset_store()
         return self._sink
 
     def _reset_store(self) -> None:
         self._store = MemoryStore(random_bytes=self._random_bytes)
         self._pid = os.getpid()
-
-    def _reset_after_fork(self) -> None:
-        """Start new epochs in a forked process, whose history diverges from its parent's."""
-        if self._pid != os.getpid():
-            self._reset_store()
 
     def _sweep(self) -> None:
         done = self._store.sweep(self._clock(), keep=self._subscribed)

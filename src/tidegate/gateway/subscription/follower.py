@@ -435,15 +435,15 @@ class ChannelFollower:
         if behind and len(chain) and self._conflates and self.subscription.tags is None:
             # Events that left the ring are superseded by those in it.
             seen = self.channel.locate(chain.base)
-        if ours and seen.position == chain.head:
-            self._go_live()
-            return None
-        if ours and chain.holds(seen.position):
-            following = chain.next_after(seen.position)
-            assert following is not None  # noqa: S101 - not at the head
-            if self._conflates:
-                following = self._newest(following)
-            self._seen = following.location
+        at_head = seen.position == chain.head
+        if ours and (at_head or chain.holds(seen.position)):
+            following = None if at_head else chain.next_after(seen.position)
+            if following is None:
+                self._go_live()
+            else:
+                if self._conflates:
+                    following = self._newest(following)
+                self._seen = following.location
             return following
         # Either the ring is behind and needs a refresh, or it has moved past this follower.
         if not behind:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tidegate.gateway.cursor import encode_cursor
@@ -31,6 +32,7 @@ __all__ = [
     "build_share_key",
 ]
 
+_channel: Final = attrgetter("channel")
 _REST_BYTES: Final = 2 * 1024 * 1024
 _CHUNK_BYTES: Final = 65536
 _BATCH_FRAMES: Final = 512
@@ -178,7 +180,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
     @property
     def channels(self) -> tuple[FollowerSource, ...]:
         """The subscribed channels, in cursor order."""
-        return tuple([follower.channel for follower in self._followers])
+        return tuple(map(_channel, self._followers))
 
     def fork(self, unsent: Sequence[Any]) -> Subscription:
         """Create an independent subscription at this position, ignoring subscriber limits.
