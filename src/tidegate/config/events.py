@@ -109,8 +109,8 @@ class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     """The maximum interval between polls for new events."""
     max_retries: Annotated[int, integer(1, 1000)] = 10
     """The number of attempts before an event is dead-lettered."""
-    batch_size: Annotated[int, integer(1, 10_000)] = 100
-    """The number of events per read."""
+    batch_size: Annotated[int | None, integer(1, 10_000)] = None
+    """The number of events per read; ``None`` starts at 100 and grows with the backlog."""
     lease_multiplier: Annotated[int, integer(1, 1000)] = 4
     """A relay's lease, as a multiple of ``relay_interval``."""
     min_lease: Annotated[float, duration()] = 10.0

@@ -53,6 +53,7 @@ class GroupTransport(RelayTarget, Monitored, Generic[_SubscriptionT]):
     capabilities = Capabilities(
         durable=True, ordered=True, at_least_once=True, supports_groups=True
     )
+    takes_large_batches = True
 
     def __init__(self, name: str) -> None:
         self.name = name

@@ -106,6 +106,7 @@ class LiveTransport(RelayTarget):
         self._context: BusContext | None = None
         self._known_namespaces = None if gateway is None else gateway.namespaces
         self._running = False
+        self.takes_large_batches = not self._intercepted  # application code may have limits
 
     def bind(self, context: BusContext) -> None:
         """Attach the transport to its bus."""

@@ -32,6 +32,9 @@ class RelayTarget(CheckpointStore[Entry, BaseException | None]):
     has_channels: ClassVar[bool] = False
     """Whether it takes one entry per channel, and gaps."""
 
+    takes_large_batches: bool = False
+    """Whether `append` splits a batch to fit its own limits, so that batches may grow."""
+
     @property
     def cursor_lifetime(self) -> float:
         """The age in seconds beyond which a restored backup accepts no client's cursor."""

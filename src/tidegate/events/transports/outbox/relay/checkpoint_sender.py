@@ -162,25 +162,27 @@ class CheckpointSender(Sender):
         entries, records, owners = [], [], []
         journaled = bool(self._partitions.checkpoints)
         for place, (item, frame) in enumerate(zip(items, frames, strict=True)):
+            own = item.is_own(frame)
             for channel in (self.has_channels and frame.channels) or ("",):
-                if repair and repair[item].channel != channel:
-                    continue
-                if item.is_own(frame) and channel in item.accepted:
+                if (repair and repair[item].channel != channel) or (
+                    own and channel in item.accepted
+                ):
                     continue
                 entries.append(Entry(frame, channel))
-                owners.append(place)
+                owners.append((place, own))
                 if journaled:
                     row, event_id = item.row, item.event_id if self._history else ""
-                    size = len(row.frame) if item.is_own(frame) else 0  # or repair it with a gap
+                    size = len(row.frame) if own else 0  # or repair it with a gap
                     records.append(Sent(row.id, event_id, zlib.crc32(row.frame), size, channel))
         results: list[BaseException | None] = [None] * len(items)
         number = None if repair else self._progress.batch + 1
         answers = await self._partitions.append(entries, records, number) if entries else []
-        for place, entry, error in zip(owners, entries, answers, strict=True):
-            item = items[place]
-            if item.is_own(frames[place]):
+        for (place, own), entry, error in zip(owners, entries, answers, strict=True):
+            if own:
+                item = items[place]
                 (item.accepted if error is None else item.refused).append(entry.channel)
-            results[place] = _decisive(results[place], error)
+            if error is not None:
+                results[place] = _decisive(results[place], error)
         return results
 
     async def _append_gaps(self, gaps: list[Sent], number: int | None) -> Results:

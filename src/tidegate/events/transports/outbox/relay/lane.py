@@ -11,6 +11,8 @@ import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Literal
 
+from msgspec.structs import replace
+
 from tidegate.errors import Permanent, TidegateError, UnknownPayload
 from tidegate.events.dlq import dead_letter, format_error, is_dead_letter, scrub
 from tidegate.events.retry import Retry
@@ -31,7 +33,7 @@ from tidegate.events.transports.outbox.writer import SLOTS, build_row
 from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 
     from tidegate.config.events import OutboxTransportConfig
     from tidegate.events.transports.base import BusContext
@@ -45,6 +47,12 @@ if TYPE_CHECKING:
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
+BASE_ROWS: Final = 100
+MAX_APPEND_ROWS: Final = 1000
+"""The largest batch for a `RelayTarget`. A checkpoint has room to list that many entries."""
+
+_GROWN_SECONDS: Final = 0.5
+_GROWN_BYTES: Final = 2 * 1024 * 1024
 _MIN_POLL: Final = 0.005
 _ACTIVE_SECONDS: Final = 10.0
 """How long a lane polls quickly after a row that came without a notification."""
@@ -88,6 +96,7 @@ class Lane:
         claim: Claim,
         context: BusContext,
         config: OutboxTransportConfig,
+        max_rows: int,
         is_notified: Callable[[], bool],
     ) -> None:
         self.problem: str | None = None
@@ -111,9 +120,12 @@ class Lane:
         self._announced = False  # the next step's rows are expected, so they start no quick polls
         self._reread_at = 0.0  # a read has to start after this time; see `QUIET_SECONDS`
         self._left_rows = False  # the last batch has rows that must be read again
+        self._base_rows, self._max_rows = min(config.batch_size or BASE_ROWS, max_rows), max_rows
         # By whether rows are retried: those of a failing shard must not shrink the others' batches.
-        self._limits = dict.fromkeys((False, True), config.batch_size)
-        self._suspects = 0  # rows still to be sent one by one after a takeover
+        self._limits = dict.fromkeys((False, True), self._base_rows)
+        self._grown = 0  # a higher limit for pending rows, while full batches succeed quickly
+        self._next: tuple[list[Row], int] | None = None  # rows read ahead, and that read's limit
+        self._suspects = 0  # after a crash, how many more rows may be the one that caused it
         self._failing_since = self._assigned_at = 0.0
         self._step_started = math.inf
         self._outdated, self._unrecorded = True, False
@@ -259,6 +271,8 @@ class Lane:
         The result is ``drained`` if there were rows, but only a notification can mean more.
         """
         store, claim = self._store, self._claim
+        prefetched, self._next = None if self._outdated else self._next, None
+        grown, self._grown = self._grown, 0  # both last only until the next step
         if not claim.slots:
             self.problem = None
             return "idle"
@@ -270,43 +284,64 @@ class Lane:
             alone = self._lease.upgraded and len(claim.slots) == SLOTS
             self._holds = Holds(store, by_channel=self._sender.has_channels and alone)
         if claim.after_crash:
-            claim.after_crash, self._suspects = False, self._config.batch_size
+            claim.after_crash, self._suspects = False, self._max_rows
             self._lookahead.suspend()  # so that a row that kills relays is among the suspects
         if not self._may_send():
             return "idle"
         await self._sender.verify()
-        due = await self._holds.take_due(self._batch_limit(retrying=True))
+        due = await self._holds.take_due(1 if self._suspects else self._limits[True])
         busy = await self._process(due, retrying=True)
-        limit = self._batch_limit(retrying=False)
-        pending = [] if self._holds.full else await store.read_pending(limit)
+        limit = next_limit = max(self._limits[False], 0 if self._suspects else grown)
+        pending, limit = prefetched or ([], limit)
+        if not prefetched and not self._holds.full:
+            pending = await store.read_pending(limit)
         if not due and not pending:
             self._suspects = 0
             if not self._holds.waiting:
                 self._sender.drained()
                 self._report_recovery()
-        progress = await self._process(pending, retrying=False)
-        more = due or self._left_rows or len(pending) >= limit or self.problem
+        started, size = time.monotonic(), sum([len(row.frame) for row in pending])
+        full = len(pending) >= limit or size >= MAX_BATCH_BYTES
+        # A retry can release blocked rows, which have to precede any that were read ahead.
+        steady = full and store.reads_ahead and not (self._suspects or self._holds.waiting)
+        progress = await self._process(pending, retrying=False, read_ahead=next_limit * steady)
+        self._grow(pending, size, time.monotonic() - started)
+        # Rows that were read ahead predate this step, and so say nothing of recent commits.
+        more = due or full or prefetched or self._left_rows or self._suspects or self.problem
         if self._sender.has_channels and (progress or not pending):
-            ahead = await self._lookahead.read(pending, limit)
-            await self._process(ahead, retrying=False, overtaking=True)
+            overtaking = await self._lookahead.read(pending, limit)
+            self._next = None if overtaking else self._next  # it may have the same rows
+            await self._process(overtaking, retrying=False, overtaking=True)
         if progress or busy:
-            full = sum(len(row.frame) for row in pending) >= MAX_BATCH_BYTES
-            if more or full or not self._is_notified():
+            if more or not self._is_notified():
                 return "busy"
             if not self._holds.waiting:
                 self._sender.drained()
             return "drained"
         return "stalled" if pending else "idle"
 
-    def _batch_limit(self, *, retrying: bool) -> int:
-        return 1 if self._suspects else self._limits[retrying]
+    def _grow(self, rows: list[Row], size: int, seconds: float) -> None:
+        """Scale a completed batch up until it would reach a bound on time, bytes or entries."""
+        if self._left_rows or len(rows) < self._base_rows:
+            return
+        entries = len(rows) + "".join([row.channels for row in rows]).count(" ")
+        seconds /= min(_GROWN_SECONDS, self._context.config.events.publish_timeout / 4)
+        share = max(seconds, size / _GROWN_BYTES, entries / MAX_APPEND_ROWS)
+        self._grown = min(self._max_rows, round(len(rows) / share))
 
-    async def _process(self, rows: list[Row], *, retrying: bool, overtaking: bool = False) -> bool:
-        """Send rows and record the results; return whether the lane made progress."""
+    async def _process(
+        self, rows: list[Row], *, retrying: bool, overtaking: bool = False, read_ahead: int = 0
+    ) -> bool:
+        """Send rows and record the results; return whether the lane made progress.
+
+        During the send, up to ``read_ahead`` further rows are read. They become `_next` if all of
+        ``rows`` complete.
+        """
         if not rows or not self._may_send():
             return False
         changed, items, frames = [], [], []
         dead: list[_Failure] = []
+        following: list[Row] = []
         for row in rows:
             item, frame = Item.load(row, self._store.target), None
             if not retrying and self._holds.blocks(row):
@@ -327,9 +362,14 @@ class Lane:
             break
         progress = bool(changed or dead)
         if items:
-            counted = await self._count_suspect(items[0])
+            if counted := self._suspects > 0:
+                await self._count_suspects(items, frames)
             started = time.monotonic()
-            results = await self._sender.send(items, frames)
+            if read_ahead:
+                reading = self._store.read_pending(read_ahead, [row.id for row in rows])
+                results, following = await _overlap(self._sender.send(items, frames), reading)
+            else:
+                results = await self._sender.send(items, frames)
             seconds = time.monotonic() - started
             # Overtaking rows follow a batch that made progress, so their failure is their own.
             available = overtaking or self._observe(results, seconds, retrying=retrying)
@@ -339,26 +379,33 @@ class Lane:
                 i for i in items if i.status != "pending" or i.note or i.accepted or counted
             ]
         await self._record(changed)
-        self._left_rows = sum(item.status == "completed" for item in changed) < len(rows)
+        self._left_rows = [item.status for item in changed].count("completed") < len(rows)
+        if following and not self._left_rows:
+            self._next = following, read_ahead
         if dead:
             await self._give_up(dead)
         return progress
 
-    async def _count_suspect(self, item: Item) -> bool:
-        """Count the attempt beforehand if this row may have killed the last relay."""
-        if not self._suspects:
-            return False
-        self._suspects -= 1
+    async def _count_suspects(self, items: list[Item], frames: list[Frame]) -> None:
+        """Count the attempts beforehand, because one of these rows may have killed the last relay.
+
+        Only first attempts that are not also last ones share a batch; otherwise this cuts the lists
+        to one row. So another crash isolates the row, and its neighbours do not end up dead.
+        """
+        if self._config.max_retries == 1 or any(item.attempts for item in items):
+            del items[1:], frames[1:]
+        # Single rows are slow, so they use up the suspects after `_base_rows` sends.
+        used = max(len(items), self._max_rows // self._base_rows)
+        self._suspects = max(0, self._suspects - used)
         note = "The relay stopped while it was sending this event."
-        await self._record([Item(item.row, item.status, item.attempts + 1, item.accepted, 0, note)])
-        return True
+        await self._record([replace(one, attempts=one.attempts + 1, note=note) for one in items])
 
     def _observe(self, results: Results, seconds: float, *, retrying: bool) -> bool:
         """Adapt the batch size, and return whether the target is at least partly available."""
         first, limit = results[0], self._limits[retrying]
         if first is None or not all(isinstance(one, UNAVAILABLE) for one in results):
             if seconds < self._context.config.events.publish_timeout / 4:
-                self._limits[retrying] = min(limit * 2, self._config.batch_size)
+                self._limits[retrying] = min(limit * 2, self._base_rows)
             if not self._unrecorded:  # otherwise the database is failing, not the target
                 self._report_recovery()
             return True
@@ -469,6 +516,16 @@ class Lane:
         if self.problem is not None:
             self.problem = None
             _LOG.info("%s accepts outbox rows again.", self._store.target)
+
+
+async def _overlap(
+    sending: Awaitable[Results], reading: Awaitable[list[Row]]
+) -> tuple[Results, list[Row]]:
+    """Wait for both. A failed read gives no rows, because the send still has to be recorded."""
+    rows, results = await asyncio.gather(reading, sending, return_exceptions=True)
+    if isinstance(results, BaseException):
+        raise results
+    return results, [] if isinstance(rows, BaseException) else rows
 
 
 def _describe(error: BaseException) -> str:

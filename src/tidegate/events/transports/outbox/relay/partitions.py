@@ -131,8 +131,11 @@ class Partitions:
         if not self.checkpoints:
             return (await self._target.append(self._source, [Append(entries)]))[0]
         count, groups = len(self.checkpoints), dict[int, list[int]]()
-        for place, entry in enumerate(entries):
-            groups.setdefault(partition_of(entry.channel, count), []).append(place)
+        if count == 1:
+            groups[0] = list(range(len(entries)))
+        else:
+            for place, entry in enumerate(entries):
+                groups.setdefault(partition_of(entry.channel, count), []).append(place)
         unconfirmed = TransportUnavailable("its partition is unavailable or has to be repaired")
         results: list[BaseException | None] = [unconfirmed] * len(entries)
         before = list(self.checkpoints)
@@ -162,7 +165,7 @@ class Partitions:
             self.checkpoints[index], new = None, places
             if stored := self.stored.get(index):
                 new = [place for place in places if records[place].fingerprint() not in stored]
-            accepted = [*self.batch.entries.get(index, ()), *(records[place] for place in places)]
+            accepted = [*self.batch.entries.get(index, ()), *[records[place] for place in places]]
             unrecorded = self.unrecorded.get(index, set())
             position = None if number is None else Position.of(number, accepted, unrecorded)
             after = (

@@ -39,6 +39,7 @@ class PostgresStore(Store):
     """Reads and completes a batch with one statement each, on a connection of its own."""
 
     active_poll = 0.025
+    reads_ahead = True
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)

@@ -10,14 +10,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
-from msgspec.structs import replace
 
 from tidegate import activity
 from tidegate.errors import DatabaseUnavailable, SchemaMismatch, TidegateError
 from tidegate.events.transports.memory import MemoryTransport
 from tidegate.events.transports.outbox.relay.delayed import DelayedRows
 from tidegate.events.transports.outbox.relay.journal import Journal
-from tidegate.events.transports.outbox.relay.lane import Lane
+from tidegate.events.transports.outbox.relay.lane import BASE_ROWS, MAX_APPEND_ROWS, Lane
 from tidegate.events.transports.outbox.relay.lease import Lease, LeaseLost
 from tidegate.events.transports.outbox.relay.postgres import PostgresStore
 from tidegate.events.transports.outbox.relay.sender import QueueSender, Sender
@@ -45,7 +44,6 @@ _NEIGHBOR_INTERVAL: Final = 0.5
 _TARGET_INTERVAL: Final = 1.0
 _CATCH_UP_TIMEOUT: Final = 5.0
 _SLEEPERS_TURN: Final = 2.0
-_MAX_APPEND_ROWS: Final = 1000
 _JOURNAL_MARGIN: Final = 3600.0
 _UNSENT: Final = ("pending", "failed", "blocked")
 _STANDBY: Final = (
@@ -128,11 +126,12 @@ class Relay(activity.Sleeper):
                 continue
             exclusive = isinstance(transport, RelayTarget) or queued
             claim = self.lease.join(name, exclusive=exclusive, spare=spare, outbox=True)
-            sender, limit = Sender(name, context), config.batch_size
+            sender, limit = Sender(name, context), config.batch_size or BASE_ROWS
             if queue is not None and queued:
                 sender = QueueSender(name, context, queue)
             elif isinstance(transport, RelayTarget) and not _bypasses_publish(transport):
-                journal, limit = None, min(limit, _MAX_APPEND_ROWS)
+                grows = config.batch_size is None and transport.takes_large_batches
+                journal, limit = None, MAX_APPEND_ROWS if grows else min(limit, MAX_APPEND_ROWS)
                 if self.upgraded:
                     journal = Journal(self._database, self._tables, self.lease, name)
                     self._journals.append((journal, transport))
@@ -150,14 +149,14 @@ class Relay(activity.Sleeper):
             store = store_type(
                 self._database, self._tables, self._writer, self.lease, target=name, history=history
             )
-            own = replace(config, batch_size=limit)
             lane = Lane(
                 store,
                 sender,
                 lease=self.lease,
                 claim=claim,
                 context=context,
-                config=own,
+                config=config,
+                max_rows=limit,
                 is_notified=self._wakeups.is_listening,
             )
             self.lanes[name] = lane

@@ -183,7 +183,7 @@ class Sender:
                 )
                 results = [next(answers) if item in ready else NotSent() for item in owners]
             seen.update(owners)
-            accepted.update(item for item, one in zip(owners, results, strict=True) if one is None)
+            accepted.update([i for i, error in zip(owners, results, strict=True) if error is None])
             return results
 
         return await self._publish(list(frames), via)

@@ -62,9 +62,11 @@ class Store:
     Attributes:
         lease_id: the registration under which its slots are held.
         active_poll: the most seconds between reads while there have been rows lately.
+        reads_ahead: whether reading the next batch during a send saves time.
     """
 
     active_poll = 0.1
+    reads_ahead = False
 
     def __init__(
         self,
@@ -90,6 +92,8 @@ class Store:
         self._own_pending = self._own & has_status(outbox, target, "pending")
         pending = self._above_floor() & self._own_pending
         self._pending = self._select_batch(pending, "tidegate_outbox_status")
+        others = ~self._is_one_of(outbox.c.id, "sending")
+        self._following = self._select_batch(pending & others, "tidegate_outbox_status")
         pending &= self._up_to_last()
         skipped = self._is_one_of(outbox.c.channels, "channels")
         self._past = self._select_batch(pending & ~skipped, "tidegate_outbox_status")
@@ -145,8 +149,12 @@ class Store:
         rows = await self._database.fetch(self._first, **self._scope())
         return rows[0][0] if rows else None
 
-    async def read_pending(self, limit: int) -> list[Row]:
-        """Return the oldest pending rows, and raise the floor."""
+    async def read_pending(self, limit: int, sending: Sequence[int] = ()) -> list[Row]:
+        """Return the oldest pending rows, and raise the floor.
+
+        It skips the ids in ``sending``, in ascending order. Starting after the last of them instead
+        would let later rows overtake a lower id that has committed meanwhile.
+        """
         now = time.monotonic()
         if now > self._rescan_at:
             await self._rescan()
@@ -155,9 +163,12 @@ class Store:
         if now > self._sampled_at + (0.05 if behind else self._sample_interval()):
             self._sampled_at = now
             await self._settle()
-        found = await self._fetch(self._pending, limit=limit, **self._scope())
+        query = self._following if sending else self._pending
+        found = await self._fetch(query, limit=limit, sending=sending, **self._scope())
         rows = [Row(*row) for row in found]
         self._floor = min(self._settled, rows[0].id - 1) if rows else self._settled
+        if sending:
+            self._floor = min(self._floor, sending[0] - 1)
         if rows:
             self._seen = max(self._seen, rows[-1].id)
         return rows
