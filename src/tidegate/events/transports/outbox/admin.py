@@ -21,7 +21,7 @@ from tidegate.events.transports.outbox.handlers.admin import (
 )
 from tidegate.events.transports.outbox.handlers.registry import addressees
 from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
-from tidegate.events.transports.outbox.relay.lease import has_claims
+from tidegate.events.transports.outbox.relay.legacy import has_claims
 from tidegate.events.transports.outbox.relay.store import CHUNK
 from tidegate.events.transports.outbox.replay import Replay
 from tidegate.events.transports.outbox.replay_plan import Plan

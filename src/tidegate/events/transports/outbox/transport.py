@@ -29,6 +29,7 @@ from tidegate.events.transports.outbox.dead_letters import OutboxDeadLetters
 from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
 from tidegate.events.transports.outbox.handlers.registry import Registry
 from tidegate.events.transports.outbox.notifier import announce_write
+from tidegate.events.transports.outbox.relay import legacy
 from tidegate.events.transports.outbox.relay.lane import retry_policy
 from tidegate.events.transports.outbox.relay.relay import Relay, lease_seconds
 from tidegate.events.transports.outbox.writer import Writer, build_row
@@ -101,7 +102,9 @@ class OutboxTransport(PreparesRelay, Monitored):
         self.admin.on_queued = self._announce
         self.dead_letters = OutboxDeadLetters(self.admin)
         self._context: BusContext | None = None
-        self.standalone = self._running = self._upgraded = False
+        self.standalone = False
+        self._running = False  # from `start` until `stop`
+        self._upgraded = False  # as at the relay's last start; see relay/legacy.py
         self._queue: HandlerQueue | None = None
         self._relay: Relay | None = None
         self._jobs, self._upkeep = Jobs(_LOG), Jobs(_LOG)  # the second pauses during sleep
@@ -156,13 +159,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         if self._upgraded:
             await self._queue.start()
         elif self.standalone:
-            for route in self._context.router.ways:
-                if "memory" in route.relayed:
-                    raise InvalidConfig(
-                        f"The route {route.rule!a} relays to memory, but this process has no "
-                        "handlers, and the database has no tables to keep events for them. "
-                        "Run `tidegate db upgrade`."
-                    )
+            legacy.check_standalone_routes(self._context.router)
         parts = self._database, self._tables, self._writer, self._context, self._config
         self._relay = Relay(
             *parts, upgraded=self._upgraded, upkeep=self._upkeep, may_sleep=not self.standalone
@@ -181,11 +178,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._upkeep.repeat("The outbox cleanup", self._clean_up, self._config.cleanup_interval)
         self._upkeep.repeat("The outbox status query", self._refresh_status, _STATUS_INTERVAL)
         if not self._upgraded:
-            _LOG.warning(
-                "The outbox tables in %s are from an earlier release. Run `tidegate db upgrade` "
-                "to get order per channel, repair after a broker failover and durable handlers.",
-                self._database,
-            )
+            legacy.warn_not_upgraded(self._database)
 
     async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         """Finish the sends in flight and release the slots. Unsent rows stay in the table.

@@ -29,7 +29,7 @@ from tidegate.events.transports.outbox.relay.sender import (
     order_keys,
 )
 from tidegate.events.transports.outbox.relay.store import MAX_BATCH_BYTES
-from tidegate.events.transports.outbox.writer import SLOTS, build_row
+from tidegate.events.transports.outbox.writer import build_row
 from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
@@ -280,9 +280,8 @@ class Lane:
             self._outdated = False
             store.assign(claim.slots, self._lease.id)
             self._sender.reset(store.lease_id)
-            # A legacy relay would never release rows that are blocked for their channel.
-            alone = self._lease.upgraded and len(claim.slots) == SLOTS
-            self._holds = Holds(store, by_channel=self._sender.has_channels and alone)
+            by_channel = self._sender.has_channels and self._lease.orders_channels(claim)
+            self._holds = Holds(store, by_channel=by_channel)
         if claim.after_crash:
             claim.after_crash, self._suspects = False, self._max_rows
             self._lookahead.suspend()  # so that a row that kills relays is among the suspects

@@ -3,14 +3,15 @@
 The registration id is the fencing token. Slots change owner only when their owner releases them or
 its registration is deleted, and every write by a relay locks its registration first.
 
-Legacy relays (of the first release, or on a database that was not upgraded) have no claims. They
-lease a slot for all targets in the slot table, so the other relays reserve their slots there too.
+A lease is usable from a renewal until most of its time has passed. After that no send starts, and
+the next `rebalance` either finds the registration or creates a new one, with no claims.
+
+Relays use a subclass from ``legacy.py``, which adds what relays of the first schema need.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import os
 import socket
 import time
@@ -42,9 +43,11 @@ if TYPE_CHECKING:
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
-_ALL: Final = frozenset(range(SLOTS))
+ALL_SLOTS: Final = frozenset(range(SLOTS))
 _NOTHING: Final = Holder(frozenset(), "", "")
-_WITH_CLAIMS: Final = "v1"
+ID_PREFIX: Final = "v1"
+"""Tells the registration of a relay with claims from that of a legacy relay."""
+
 _USABLE: Final = 0.8
 """No send starts after this fraction of the lease."""
 
@@ -61,15 +64,12 @@ class LeaseLost(Exception):
     """Another relay has taken over this relay's slots."""
 
 
-class _View(NamedTuple):
-    live: set[str]
-    owners: dict[int, str | None]  # the slot table
+class View(NamedTuple):
+    """One snapshot of all relays."""
+
+    live: set[str]  # the ids of those that are running
+    owners: dict[int, str | None]  # the slot table, if it was selected
     holders: _Holders
-
-
-def has_claims(relay_id: str) -> bool:
-    """Return whether a registration is not that of a legacy relay."""
-    return relay_id.startswith(_WITH_CLAIMS)
 
 
 class Lease:
@@ -77,7 +77,6 @@ class Lease:
 
     Attributes:
         id: the current registration; empty if there is none.
-        upgraded: whether the database has the claim table.
         changed: called when `rebalance` has new work.
     """
 
@@ -87,18 +86,17 @@ class Lease:
         tables: Tables,
         seconds: float,
         *,
-        upgraded: bool,
         notify: bool,
     ) -> None:
         self.id = ""
         self.seconds = seconds
-        self.upgraded = upgraded
         self.changed: Callable[[], None] = lambda: None
         self._database = database
         self._tables = tables
         self._relay = tables.relay
         self._claims: dict[str, Claim] = {}
-        self._usable_until = self._lenient_until = 0.0
+        self._usable_until = 0.0  # monotonic; each renewal moves it
+        self._lenient_until = 0.0  # after our own outage, others get until then to renew
         self._pid_namespace = read_pid_namespace()
         self._neighbors: list[int] = []  # the pids of the other relays in that namespace
         self._notify = notify and database.dialect == "postgresql"
@@ -181,25 +179,11 @@ class Lease:
                 claim.assign(frozenset())
             await self._register()
             view = await self._read()
-        share = SLOTS if all(map(has_claims, view.live)) else math.ceil(SLOTS / len(view.live))
-        await self._reserve_slots(view, share)
-        if self.upgraded:
-            reserved = (_owned(view, one)[:share] for one in view.live if has_claims(one))
-            await self._update_claims(
-                view, _ALL if share == SLOTS else frozenset().union(*reserved)
-            )
-        else:
-            for claim in self._claims.values():
-                claim.assign(frozenset(_owned(view, self.id)[:share]))
-        surplus = set(_owned(view, self.id)[share:])
-        for claim in self._claims.values():
-            if claim.outbox:
-                holders = view.holders.get(claim.name, {}).items()
-                surplus.difference_update(
-                    claim.busy(), *(one.slots for relay, one in holders if relay in view.live)
-                )
-        if surplus:
-            await self._move_slots(sorted(surplus), self.id, None)
+        await self._distribute(view)
+
+    def orders_channels(self, claim: Claim) -> bool:  # noqa: ARG002
+        """Return whether a failed row may hold back its channels, and not only its key."""
+        return True
 
     async def release(self) -> None:
         """Free all slots and unregister."""
@@ -229,7 +213,7 @@ class Lease:
 
     @unit_of_work
     async def _give_up(self, keep: Claim | None, announcement: str) -> None:
-        relay, slot, claim = self._relay, self._tables.slot, self._tables.claim
+        relay = self._relay
         if keep is None or self._extended:
             self._usable_until = 0.0
         if not self.id:
@@ -243,28 +227,22 @@ class Lease:
                 until, host = self._database.now(1.2 * MAX_SLEEP), socket.gethostname() + _ASLEEP
                 extend = relay.update().where(relay.c.id == self.id)
                 await connection.execute(extend.values(expires_at=until, host=host))
-            await connection.execute(
-                slot.update().where(slot.c.owner == self.id).values(owner=None)
-            )
-            if self.upgraded:
-                others = sa.true() if keep is None else claim.c.name != keep.name
-                await connection.execute(claim.delete().where(claim.c.relay == self.id, others))
+            await self._release_claims(connection, keep)
             await self._announce(connection, announcement)
 
     async def _announce(self, connection: AsyncConnection, payload: str) -> None:
         if self._notify:
             await connection.execute(sa.select(sa.func.pg_notify(CLAIMS_CHANNEL, payload)))
 
-    async def _reserve_slots(self, view: _View, share: int) -> None:
-        free = [slot for slot, owner in view.owners.items() if owner not in view.live]
-        free = free[: max(0, share - len(_owned(view, self.id)))]
-        for owner in {view.owners[slot] for slot in free}:
-            view.owners.update(await self._move_slots(free, owner, self.id))
-            if owner is not None and not has_claims(owner):
-                for claim in self._claims.values():
-                    claim.after_crash |= claim.outbox
+    async def _release_claims(self, connection: AsyncConnection, keep: Claim | None) -> None:
+        claim = self._tables.claim
+        others = sa.true() if keep is None else claim.c.name != keep.name
+        await connection.execute(claim.delete().where(claim.c.relay == self.id, others))
 
-    async def _update_claims(self, view: _View, reserved: frozenset[int]) -> None:
+    async def _distribute(self, view: View) -> None:
+        await self._update_claims(view, ALL_SLOTS)
+
+    async def _update_claims(self, view: View, reserved: frozenset[int]) -> None:
         wanted, changes = {}, {}
         for name, holders in view.holders.items():
             if self.id in holders and name not in self._claims:
@@ -273,7 +251,7 @@ class Lease:
             holders = view.holders.setdefault(name, {})
             stored = holders.get(self.id, _NOTHING)
             others = [holders[one] for one in view.live if one in holders and one != self.id]
-            plan = claim.plan(stored.slots, reserved if claim.outbox else _ALL, others)
+            plan = claim.plan(stored.slots, reserved if claim.outbox else ALL_SLOTS, others)
             claim.assign(plan.slots & stored.slots)
             wanted[claim] = plan.slots
             plan = plan._replace(slots=plan.slots | stored.slots.intersection(claim.busy()))
@@ -290,7 +268,7 @@ class Lease:
             await self._update_claims(view, reserved)
 
     @unit_of_work
-    async def _write_claims(self, view: _View, changes: dict[str, Holder]) -> dict[str, bool]:
+    async def _write_claims(self, view: View, changes: dict[str, Holder]) -> dict[str, bool]:
         """Store the claims whose view still holds; return for each whether it follows a crash."""
         table, granted, rows = self._tables.claim, {}, []
         async with self.fenced() as connection:
@@ -316,16 +294,6 @@ class Lease:
                 await self._announce(connection, "")
         return granted
 
-    @unit_of_work
-    async def _move_slots(
-        self, slots: list[int], old: str | None, new: str | None
-    ) -> dict[int, str | None]:
-        slot = self._tables.slot
-        move = slot.update().where(slot.c.slot.in_(slots), slot.c.owner == old).values(owner=new)
-        async with self.fenced() as connection:
-            await connection.execute(move)
-            return await self._read_owners(connection)
-
     @asynccontextmanager
     async def _transaction(self) -> AsyncIterator[AsyncConnection]:
         async with self._database.begin() as connection:
@@ -339,12 +307,9 @@ class Lease:
     @unit_of_work
     async def _register(self) -> None:
         self._usable_until, asked = 0.0, time.monotonic()
-        self.id = (_WITH_CLAIMS * self.upgraded + uuid.uuid4().hex)[:32]
+        self.id = self._create_id()
         async with self._transaction() as connection:
-            await self._insert_missing(connection, self._tables.slot, _ALL)
-            if self.upgraded:  # the application's own migration leaves the table empty
-                version = frozenset([RELAY_VERSION])
-                await self._insert_missing(connection, self._tables.relay_version, version)
+            await self._prepare_tables(connection)
             await connection.execute(
                 self._relay.insert().values(
                     id=self.id,
@@ -356,6 +321,14 @@ class Lease:
             )
         self._usable_until = asked + self.seconds * _USABLE
 
+    def _create_id(self) -> str:
+        return (ID_PREFIX + uuid.uuid4().hex)[:32]
+
+    async def _prepare_tables(self, connection: AsyncConnection) -> None:
+        """Insert the fixed rows, which the application's own migration leaves out."""
+        version = frozenset([RELAY_VERSION])
+        await self._insert_missing(connection, self._tables.relay_version, version)
+
     async def _insert_missing(
         self, connection: AsyncConnection, table: sa.Table, keys: frozenset[int]
     ) -> None:
@@ -364,28 +337,27 @@ class Lease:
             await connection.execute(insert.values([{table.c[0].name: n} for n in sorted(missing)]))
 
     def _select_view(self) -> sa.Executable:
-        """Select the three tables in one statement, and so from one snapshot.
+        """Select the relays and what they hold in one statement, and so from one snapshot.
 
         Each row has its kind, a relay id, a number and four texts.
         """
-        relay, slot, claim, null = self._relay, self._tables.slot, self._tables.claim, sa.null()
-        kind: dict[str, Any] = {
-            name: sa.literal_column(f"'{name}'") for name in ("claim", "slot", "live", "late")
-        }
-        state = sa.case(
-            (relay.c.expires_at < self._database.now(), kind["late"]), else_=kind["live"]
+        relay, null = self._relay, sa.null()
+        expired = relay.c.expires_at < self._database.now()
+        kind: sa.Case[str] = sa.case(
+            (expired, sa.literal_column("'late'")), else_=sa.literal_column("'live'")
         )
+        relays = sa.select(kind, *relay.c["id", "pid", "pid_namespace", "host"], null, null)
+        return sa.union_all(relays, *self._select_holdings())
+
+    def _select_holdings(self) -> list[sa.Select[*tuple[Any, ...]]]:
+        claim = self._tables.claim
         texts = claim.c["name", "slots", "role", "destination"]
-        return sa.union_all(
-            sa.select(state, *relay.c["id", "pid", "pid_namespace", "host"], null, null),
-            *([sa.select(kind["claim"], claim.c.relay, null, *texts)] if self.upgraded else []),
-            sa.select(kind["slot"], *slot.c["owner", "slot"], null, null, null, null),
-        )
+        return [sa.select(sa.literal_column("'claim'"), claim.c.relay, sa.null(), *texts)]
 
     @unit_of_work
-    async def _read(self) -> _View:
+    async def _read(self) -> View:
         """Also unregister the relays whose lease has expired or whose process has exited."""
-        view, neighbors = _View(set(), {}, {}), []
+        view, neighbors = View(set(), {}, {}), []
         for kind, relay, number, *texts in await self._database.fetch(self._view):
             if kind == "slot":
                 view.owners[number] = relay
@@ -418,19 +390,11 @@ class Lease:
             delete = relay.delete().where(relay.c.id == relay_id, condition)
             return bool((await connection.execute(delete)).rowcount)
 
-    async def _read_owners(self, connection: AsyncConnection) -> dict[int, str | None]:
-        rows = await connection.execute(sa.select(self._tables.slot).order_by("slot"))
-        return {row.slot: row.owner for row in rows}
-
     async def _read_holders(self, connection: AsyncConnection) -> _Holders:
         holders: _Holders = {}
         for relay, name, slots, *rest in await connection.execute(sa.select(self._tables.claim)):
             holders.setdefault(name, {})[relay] = _parse_holder(slots, *rest)
         return holders
-
-
-def _owned(view: _View, relay: str) -> list[int]:
-    return [slot for slot, owner in view.owners.items() if owner == relay]
 
 
 def _parse_holder(slots: str, role: str, destination: str) -> Holder:

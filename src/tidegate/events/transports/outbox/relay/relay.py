@@ -17,7 +17,8 @@ from tidegate.events.transports.memory import MemoryTransport
 from tidegate.events.transports.outbox.relay.delayed import DelayedRows
 from tidegate.events.transports.outbox.relay.journal import Journal
 from tidegate.events.transports.outbox.relay.lane import BASE_ROWS, MAX_APPEND_ROWS, Lane
-from tidegate.events.transports.outbox.relay.lease import Lease, LeaseLost
+from tidegate.events.transports.outbox.relay.lease import LeaseLost
+from tidegate.events.transports.outbox.relay.legacy import LegacyLease, SlotLease
 from tidegate.events.transports.outbox.relay.postgres import PostgresStore
 from tidegate.events.transports.outbox.relay.sender import QueueSender, Sender
 from tidegate.events.transports.outbox.relay.staging import StagingSender
@@ -67,7 +68,7 @@ class Relay(activity.Sleeper):
     Without ``may_sleep``, it never does.
 
     Attributes:
-        upgraded: whether the database has the tables for claims and the journal.
+        upgraded: whether the database has the tables for claims and the journal; see ``legacy.py``.
         lanes: by target.
     """
 
@@ -84,8 +85,9 @@ class Relay(activity.Sleeper):
         may_sleep: bool,
     ) -> None:
         self.upgraded = upgraded
-        self.lease = Lease(
-            database, tables, lease_seconds(config), upgraded=upgraded, notify=config.notify == "on"
+        lease_type = SlotLease if upgraded else LegacyLease
+        self.lease = lease_type(
+            database, tables, lease_seconds(config), notify=config.notify == "on"
         )
         self.lanes: dict[str, Lane] = {}
         self._database = database
