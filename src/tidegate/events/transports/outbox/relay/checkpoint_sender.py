@@ -1,4 +1,33 @@
-"""Sends batches with checkpoints, and resends those that a failover or restore has lost."""
+"""Sends batches with checkpoints, and resends those that a failover or restore has lost.
+
+Batches are numbered, and each leaves two records:
+
+- The target stores a checkpoint with the events, in each partition that gets some. It has the
+  batch's number and a fingerprint of each entry (``partitions.py``).
+- The database stores the batch's entries in the journal, in the transaction that completes its rows
+  (``journal.py``). `Progress` has each partition's last batch.
+
+A target that loses events loses their checkpoint with them. Suppose that the journal ends with
+batch 9, and Redis fails over to a replica that has batch 7:
+
+1. The loss is noticed. Each append names the checkpoint that it expects, so batch 10 is refused,
+   and cannot overtake the lost events. Without new rows, the check that runs every second finds it.
+2. `verify` loads `Progress`, and `_compare` finds that the partition is behind.
+3. `_resend` reads batches 8 and 9 from the journal, and skips the entries that the checkpoint
+   lists.
+4. `_resend_some` finds their rows in the history or the outbox, and sends them in the original
+   order. A row that is gone becomes a gap, which makes the channel's clients resync.
+5. After each page of the journal, the checkpoint advances. An interrupted repair continues from
+   there, and idempotency keys drop the page's repeats. The lane sends batch 10 once `verify`
+   returns.
+
+`_compare` can also find that a partition:
+
+- is one batch ahead. A relay stopped between sending and recording, so the rows are still pending.
+  When they are sent again, the entries that the checkpoint lists are skipped.
+- is further ahead, or lists rows that do not exist. The database was restored, which is reported.
+- has a new store id and no checkpoint. It was emptied, which is reported. Nothing is resent.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +105,7 @@ class CheckpointSender(Sender):
         self._timeout = context.config.events.publish_timeout
         self._progress = Progress("", "", 0, {})
         self._partitions = Partitions(transport, "outbox", self._timeout)
-        self._repair_limit = _REPAIR_ENTRIES
+        self._repair_limit = _REPAIR_ENTRIES  # entries per resend; halved after a failure
         # Stored but unrecorded entries that differ from the row with their id. Either middleware
         # changed them, and sending the row again matches them, or a restore has reused the id.
         self._doubtful: set[bytes] = set()
@@ -90,7 +119,9 @@ class CheckpointSender(Sender):
 
     def reset(self, lease_id: str) -> None:
         """Make the next `verify` start from the database."""
-        self._lease_id, self._verified, self._verify_at = lease_id, False, 0.0
+        self._lease_id = lease_id
+        self._verified = False  # the last `verify` succeeded, so `_progress` matches the database
+        self._verify_at = 0.0  # until then, only a failed append makes `verify` compare
 
     async def verify(self) -> None:
         """Compare the checkpoints with the journal after a failure and every second."""
@@ -159,6 +190,7 @@ class CheckpointSender(Sender):
     async def _deliver(
         self, items: list[Item], frames: Sequence[Frame], repair: Mapping[Item, Sent] | None = None
     ) -> Results:
+        """Append an entry per frame and channel. A ``repair`` names one channel for each item."""
         entries, records, owners = [], [], []
         journaled = bool(self._partitions.checkpoints)
         for place, (item, frame) in enumerate(zip(items, frames, strict=True)):
@@ -191,6 +223,7 @@ class CheckpointSender(Sender):
             return await self._partitions.append(entries, gaps, number)
 
     async def _load(self, journal: Journal) -> None:
+        """Read `Progress` from the database, and forget what was known about the target."""
         progress, claim = await journal.load(self._lease_id), self._claim
         if self._progress.source and claim.is_foreign(progress.destination):
             # Another gateway had the events meanwhile, perhaps without this one noticing.
@@ -260,12 +293,13 @@ class CheckpointSender(Sender):
         for index, checkpoint in found.items():
             recorded, position = progress.partitions.get(index), positions.get(index)
             if recorded is None or (recorded.store != checkpoint.store and position is None):
+                # A new or emptied partition starts at the current batch.
                 if recorded is not None and recorded.batch > recorded.base:
                     emptied.append(recorded.base)
                 new[index] = last = progress.batch
                 progress.partitions[index] = Partition(checkpoint.store, last, last)
                 continue
-            position = position or Position(recorded.base)
+            position = position or Position(recorded.base)  # a backup from before its first batch
             recorded.store, recorded.base = checkpoint.store, min(recorded.base, position.batch)
             partitions.stored[index] = position.listed()
             partitions.unrecorded[index] = position.unrecorded(recorded.batch)
@@ -333,8 +367,9 @@ class CheckpointSender(Sender):
         """Bring partitions up to the journal's last batch, a page at a time."""
         _LOG.warning("%s has lost events that it had accepted. Sending them again.", self._target)
         recorded, start = self._progress.partitions, min(one.batch for one in behind.values())
-        reached, expired = {index: one.batch for index, one in behind.items()}, False
-        oldest = 0
+        reached = {index: one.batch for index, one in behind.items()}  # the last batch found for it
+        oldest = 0  # the first batch that the journal returns
+        expired = False  # a batch follows one that is missing and was pruned from the journal
         while start <= self._progress.batch and (page := await journal.read(start)):
             oldest = oldest or page[0][0]
             entries: list[Sent] = []
@@ -374,8 +409,9 @@ class CheckpointSender(Sender):
         while count < min(len(entries), self._repair_limit) and size < MAX_BATCH_BYTES:
             size, count = size + entries[count].size, count + 1
         rows = await journal.find_rows(entries[:count], since)
-        items, gaps, later, used = {}, {}, [], set()
-        waiting: set[str] = set()
+        items, gaps, later = {}, {}, []
+        used: set[str] = set()  # the channels with an event in this round
+        waiting: set[str] = set()  # the channels whose further entries go to `later`
         for one in entries[:count]:
             gone = not one.size or one.row not in rows
             if one.channel in waiting or (gone and self.has_channels and one.channel in used):

@@ -26,10 +26,10 @@ class Holds:
         self._store = store
         self._by_channel = by_channel
         self._first: dict[int, int] = {}  # the first row set aside, by the hash of an order key
-        self._failed: set[int] = set()
-        self._due: list[int] = []
-        self._loaded = False
-        self._scan_at = 0.0
+        self._failed: set[int] = set()  # the ids of rows that wait for a retry
+        self._due: list[int] = []  # those whose time had come at the last scan, the oldest first
+        self._loaded = False  # set by the first scan, which also reads the blocked rows
+        self._scan_at = 0.0  # no scan starts earlier, which limits scans to a fifth of the time
 
     @property
     def full(self) -> bool:

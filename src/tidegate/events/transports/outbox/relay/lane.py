@@ -1,4 +1,19 @@
-"""A lane: forwards committed outbox rows to one target, whatever happens to the others."""
+"""A lane: forwards committed outbox rows to one target, whatever happens to the others.
+
+Each step ends in one of four states, which decides when the next one starts:
+
+- ``busy``: more rows may be waiting. Continue at once.
+- ``drained``: there were rows, but only a notification can mean more. Wait for a wake-up or a poll.
+- ``idle``: there were none, or this relay may not send. Wait in the same way.
+- ``stalled``: the target or the database failed. Pause for up to two seconds.
+
+Without ``batch_size``, a batch has up to `BASE_ROWS` rows. For a target that takes large batches,
+each full and successful one sets the size of the next, up to `MAX_APPEND_ROWS`. A failure ends the
+growth, and an outage halves the size.
+
+On PostgreSQL the next batch is read during the send. Recording cannot overlap the next send,
+because the target must stay within one batch of the journal.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +130,7 @@ class Lane:
         self._wakeup = asyncio.Event()
         self._stop = asyncio.Event()
         self._poll = _MIN_POLL  # the next quick poll's delay, which doubles while it finds nothing
-        self._quick_until = 0.0
+        self._quick_until = 0.0  # rows came without a notification, so poll quickly until then
         self._quick_before = 0.0  # `_quick_until` before the last poll that found rows
         self._announced = False  # the next step's rows are expected, so they start no quick polls
         self._reread_at = 0.0  # a read has to start after this time; see `QUIET_SECONDS`
@@ -126,10 +141,14 @@ class Lane:
         self._grown = 0  # a higher limit for pending rows, while full batches succeed quickly
         self._next: tuple[list[Row], int] | None = None  # rows read ahead, and that read's limit
         self._suspects = 0  # after a crash, how many more rows may be the one that caused it
-        self._failing_since = self._assigned_at = 0.0
-        self._step_started = math.inf
-        self._outdated, self._unrecorded = True, False
-        self._working: frozenset[int] = frozenset()
+        self._failing_since = 0.0  # when `problem` was last set after being `None`
+        self._assigned_at = 0.0  # when the slots last changed
+        self._step_started = math.inf  # infinite between steps
+        # Set by new slots, a failed write or an unexpected error. It stops sends until the next
+        # step has reset the store, the sender and the holds.
+        self._outdated = True
+        self._unrecorded = False  # the last write failed, so a successful send is no recovery
+        self._working: frozenset[int] = frozenset()  # the running step's slots; not to be released
         claim.busy = lambda: self._working
         claim.changed = self._reassigned
         sender.may_send = self._may_send
@@ -266,10 +285,7 @@ class Lane:
         return self._lease.usable and not self._outdated and not self._stop.is_set()
 
     async def _step(self) -> Literal["busy", "drained", "idle", "stalled"]:
-        """Process a batch of retries and one of pending rows.
-
-        The result is ``drained`` if there were rows, but only a notification can mean more.
-        """
+        """Process a batch of retries and one of pending rows."""
         store, claim = self._store, self._claim
         prefetched, self._next = None if self._outdated else self._next, None
         grown, self._grown = self._grown, 0  # both last only until the next step

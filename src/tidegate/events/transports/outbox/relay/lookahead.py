@@ -33,8 +33,8 @@ class Lookahead:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._passed: list[str] = []  # values of the channels column
-        self._search_at = 0.0
+        self._passed: list[str] = []  # further values of the channels column to skip next time
+        self._search_at = 0.0  # no search starts earlier; infinite while suspended
 
     def suspend(self) -> None:
         """Keep to the queue's order until the backlog is gone."""

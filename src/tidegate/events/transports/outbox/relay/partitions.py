@@ -162,13 +162,13 @@ class Partitions:
         for index, places in groups.items():
             if (expected := self.checkpoints[index]) is None:
                 continue
-            self.checkpoints[index], new = None, places
+            self.checkpoints[index], new = None, places  # unknown until the append has succeeded
             if stored := self.stored.get(index):
                 new = [place for place in places if records[place].fingerprint() not in stored]
             accepted = [*self.batch.entries.get(index, ()), *[records[place] for place in places]]
             unrecorded = self.unrecorded.get(index, set())
             position = None if number is None else Position.of(number, accepted, unrecorded)
-            after = (
+            after = (  # a repair keeps the batch number until `advance`
                 Checkpoint(expected.store, position.encode())
                 if position
                 else expected.intermediate()

@@ -96,7 +96,7 @@ class Relay(activity.Sleeper):
         self._context = context
         self._config = config
         self._may_sleep = may_sleep and upgraded
-        self._asleep = False
+        self._asleep = False  # from the start of `sleep` until the start of `wake`
         self._upkeep = upkeep
         # Each group stops at another time. The renewal may even continue during sleep.
         self._renewal, self._lease_jobs, self._lane_jobs = Jobs(_LOG), Jobs(_LOG), Jobs(_LOG)
@@ -107,8 +107,8 @@ class Relay(activity.Sleeper):
         self._tasks: list[asyncio.Task[None]] = []
         self._claims: list[Claim] = [self._delayed.claim]
         self._journals: list[tuple[Journal, RelayTarget]] = []
-        self._gateways: dict[Claim, RelayTarget] = {}
-        self._standby: set[Claim] = set()
+        self._gateways: dict[Claim, RelayTarget] = {}  # the routed targets that have channels
+        self._standby: set[Claim] = set()  # those that refuse streams, because of a `Claim.rival`
 
     def add_lanes(self, counts: Counter[tuple[str, str]], queue: HandlerQueue | None) -> None:
         """Create a lane for each transport. ``queue`` takes the rows for in-process handlers.

@@ -39,8 +39,8 @@ class StagingSender(CheckpointSender):
     def reset(self, lease_id: str) -> None:
         """Also drop the staged events."""
         super().reset(lease_id)
-        self._stage: Stage | None = None
-        self._probed = False
+        self._stage: Stage | None = None  # if the target is in the outbox's database
+        self._probed = False  # `verify` has found out whether it is
 
     async def verify(self) -> None:
         """Also find out whether the target is in the outbox's database."""

@@ -133,7 +133,7 @@ class Store:
         """Start the next read at the beginning of the index."""
         self._floor = 0  # no pending row of ours has an id up to this one
         self._settled = 0  # no open transaction holds an id up to this one
-        self._seen = 0
+        self._seen = 0  # the highest id that is known to have been assigned
         self._candidate: tuple[int, float] | None = None  # an id, and when it was seen
         self._sampled_at = -math.inf
         self._rescan_at = time.monotonic() + _RESCAN_INTERVAL
@@ -351,7 +351,25 @@ class Store:
         )
 
     def _select_aside(self, *statuses: str) -> sa.Select[*tuple[Any, ...]]:
-        """Merge the index range of each status with that of the rows whose targets differ."""
+        r"""Build the query for a page of this target's rows with one of ``statuses``, by id.
+
+        The ``status`` column holds for all of a row's targets, unless their states differ. Such a
+        mixed row has the states in ``delivered``, and `mixed_key` as its ``blocked_key``. One
+        ``WHERE`` with ``OR`` would scan the backlog, so each index range gets a branch. For
+        ``failed`` and ``blocked``, with OWN for "in our slots, and the target needs it"::
+
+            SELECT now(), * FROM (
+                (SELECT ... WHERE OWN AND status = 'failed' AND id > :after
+                    AND coalesce(blocked_key, '') < '\xff' ORDER BY id LIMIT 1000)
+                UNION ALL
+                (SELECT ... WHERE OWN AND status = 'blocked' AND id > :after
+                    AND coalesce(blocked_key, '') < '\xff' ORDER BY id LIMIT 1000)
+                UNION ALL
+                (SELECT ... WHERE OWN AND blocked_key > :key  -- mixed_key(:after)
+                    AND <the target's own status is 'failed' or 'blocked'>
+                    ORDER BY blocked_key LIMIT 1000)
+            ) ORDER BY id LIMIT 1000
+        """
         outbox = self._outbox
         rows = sa.select(*self._metadata).where(self._own).limit(CHUNK)
         uniform = rows.where(
