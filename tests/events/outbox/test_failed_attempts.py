@@ -61,7 +61,7 @@ async def test_a_retry_policy_that_raises_makes_a_dead_letter(config, tmp_path):
 
 
 @sqlite_only
-async def test_the_log_names_retry_if_it_could_have_saved_a_job(url, caplog):
+async def test_dead_job_log_suggests_retry(url, caplog):
     bus = make_handler_bus(url)
 
     @bus.on("item")

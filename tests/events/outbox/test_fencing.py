@@ -93,7 +93,7 @@ async def check_takeover(url, build_bus, error=None):
 @pytest.mark.parametrize(
     "error", [None, OSError("stale"), Permanent("stale")], ids=["accepted", "failed", "dead"]
 )
-async def test_a_relay_whose_lease_expired_changes_nothing(url, error):
+async def test_expired_lease_fences_row_updates(url, error):
     sink = Sink()
     await check_takeover(url, lambda pause: make_bus(url, sink, middlewares=[pause]), error)
     assert len(sink.data) == (1 if error else 2)
@@ -105,7 +105,7 @@ async def test_a_relay_whose_lease_expired_changes_nothing(url, error):
     [("sqlite", "redis"), ("postgresql", "redis"), ("postgresql", "database")],
     indirect=["database_url"],
 )
-async def test_a_relay_whose_lease_expired_adds_no_batch_or_gap(url, broker, error, request):
+async def test_expired_lease_fences_journal_and_gaps(url, broker, error, request):
     broker = url if broker == "database" else request.getfixturevalue("redis_url")
     async with Gateway(broker, drain_seconds=0) as gateway:
         await check_takeover(

@@ -108,7 +108,7 @@ async def test_a_slow_job_keeps_its_slot_when_another_process_joins(url):
 
 
 @sqlite_only
-async def test_a_stop_that_waits_for_a_handler_leaves_the_other_jobs_to_other_processes(url):
+async def test_stop_releases_unstarted_jobs(url):
     old, new, finish = make_bus(url), make_bus(url), asyncio.Event()
     started, seen = [], record(new)
 
@@ -137,7 +137,7 @@ async def test_a_stop_that_waits_for_a_handler_leaves_the_other_jobs_to_other_pr
 
 
 @sqlite_only
-async def test_another_services_handler_is_not_taken_for_a_renamed_one(url):
+async def test_rename_detection_ignores_other_services(url):
     old, other, new = make_bus(url), make_bus(url), make_bus(url)
     record(old)
     in_other, in_new = record(other, "other"), record(new, "renamed")
@@ -220,7 +220,7 @@ async def test_attempts_and_delays_survive_a_restart(url):
 
 
 @postgres_only
-async def test_slow_and_failing_keys_delay_nothing_else_and_are_not_loaded(url):
+async def test_slow_and_failing_keys_do_not_block_others(url):
     bus, big = make_bus(url), "x" * 500_000
     async with bus:
         await bus.publish_batch(map(item, ["slow"] + [big] * 80 + [0] * 300), key="k")
@@ -326,7 +326,7 @@ async def test_a_bus_without_a_relay_runs_no_jobs(url):
 
 
 @sqlite_only
-async def test_an_unrouted_subscription_is_registered_only_for_a_row_from_elsewhere(url):
+async def test_unrouted_subscription_registers_on_first_row(url):
     bus = EventBus(transports=[OutboxTransport(url)])
     bus.admin, seen = bus.transports["outbox"].admin, record(bus)
     async with bus:
@@ -411,7 +411,7 @@ for _ in range(7):  # forked, to import only once
 
 
 @pytest.mark.timeout(180)
-async def test_jobs_survive_sigkill_and_only_its_cause_ends_dead(url):
+async def test_jobs_survive_sigkill_except_poison_job(url):
     async with make_bus(url, relay=False) as bus:
         for number in range(20):
             await bus.publish(item(number), id=str(number))

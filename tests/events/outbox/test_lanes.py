@@ -108,7 +108,7 @@ async def test_overtaking_keeps_the_order_of_every_key_and_channel(url, monkeypa
 
 
 @sqlite_only
-async def test_an_overtaking_row_that_cannot_be_sent_steps_aside(url):
+async def test_unsendable_overtaking_row_is_deferred(url):
     class Unreachable(Calls):
         async def around_send(self, transport, frames, send):
             if "quiet" in frames[0].channels:
@@ -126,7 +126,7 @@ async def test_an_overtaking_row_that_cannot_be_sent_steps_aside(url):
 
 
 @sqlite_only
-async def test_overtaking_rows_that_were_stored_but_not_recorded_are_not_repeated(url, redis_url):
+async def test_unrecorded_overtaking_rows_are_not_duplicated(url, redis_url):
     class Stall(Middleware):
         """Hangs after the second batch has been stored."""
 
@@ -185,7 +185,7 @@ async def test_oversized_and_unreadable_rows_leave_gaps_in_their_place(url):
         assert await bus.admin.purge([]) == await bus.admin.requeue([]) == 0
 
 
-async def test_targets_that_hang_fail_or_give_up_do_not_affect_each_other(url):
+async def test_target_failures_are_isolated(url):
     good, hung = Sink("good"), Sink("hung")
     failing = Sink("failing", {1: OSError("no")}.get)
     refusing = Sink("refusing", {1: Permanent("no"), 2: TransportUnavailable("no")}.get)
@@ -205,7 +205,7 @@ async def test_targets_that_hang_fail_or_give_up_do_not_affect_each_other(url):
     assert refusing.data == [0, 2, 3, 4, 1]
 
 
-async def test_a_relay_without_a_transport_leaves_its_rows_to_one_that_has_it(url):
+async def test_relay_skips_rows_of_unknown_transport(url):
     one, two = Sink("sink"), Sink("SINK")
     async with make_bus(url, one, max_retries=1), make_bus(url, one, two, relay=False) as writer:
         await writer.publish_batch(map(item, range(20)))
@@ -216,7 +216,7 @@ async def test_a_relay_without_a_transport_leaves_its_rows_to_one_that_has_it(ur
 
 
 @sqlite_only
-async def test_a_relay_that_cannot_reach_its_target_hands_it_over(url, monkeypatch):
+async def test_unreachable_target_moves_to_another_relay(url, monkeypatch):
     monkeypatch.setattr("tidegate.events.transports.outbox.relay.lane._LONG_OUTAGE", 0.3)
     gateway, cut_off = Gateway(), Calls(TransportUnavailable("no route"))
     first = live_bus(url, LiveTransport(gateway), middlewares=[cut_off])

@@ -113,7 +113,7 @@ async def test_startup_checks(url):
 
 
 @pytest.mark.parametrize("order", [1, -1])
-async def test_a_channel_that_may_still_accept_an_event_keeps_it_retryable(order):
+async def test_retryable_channel_error_overrides_permanent(order):
     errors = [UnknownNamespace("user"), InvalidEvent("too_large", "too large")][::order]
 
     class Rejecting(Gateway):

@@ -180,7 +180,7 @@ async def test_the_event_limit_applies_to_a_broker_url(redis_url, tmp_path):
 
 
 @pytest.mark.parametrize("where", ["memory", "sqlite", "gateway", "transport"])
-async def test_an_override_sees_every_event_and_cannot_reorder_a_channel(where, tmp_path):
+async def test_overridden_publish_gets_all_events_in_order(where, tmp_path):
     class Broker(SqliteBroker if where == "sqlite" else MemoryBroker):
         async def publish(self, batch):
             send, error = super().publish, PublishError(channel="a", code="no", error="no")
@@ -285,7 +285,7 @@ async def test_every_kind_of_stream_receives_the_gap(options, tags):
 
 
 @pytest.mark.parametrize("source", ["stale", "fresh", "provider"])
-async def test_only_a_snapshot_that_covers_the_gap_follows_it(source):
+async def test_snapshot_after_gap_must_cover_it(source):
     options = Namespace(snapshot=(lambda _: "state") if source == "provider" else "stored")
     gateway = create_gateway(namespaces=[options])
     async with gateway, started(LiveTransport(gateway)) as live, gateway.subscribe("a") as events:
@@ -299,7 +299,7 @@ async def test_only_a_snapshot_that_covers_the_gap_follows_it(source):
         assert await read(events, 2) == [2]
 
 
-async def test_a_view_with_a_stale_snapshot_continues_and_knows_that_it_is_incomplete():
+async def test_view_with_stale_snapshot_is_marked_incomplete():
     gateway = create_gateway(namespaces=[Namespace(snapshot="stored")])
     with serve_app(gateway) as url:
         url.call(lambda: gateway.put_snapshot("a", [0]))
@@ -325,7 +325,7 @@ async def test_sockets_that_share_a_subscription_each_receive_the_gap():
             assert [await read(one, 2) for one in streams] == [[1, RESYNC, 2]] * 3
 
 
-async def test_a_standby_ends_and_refuses_streams_until_it_takes_over():
+async def test_standby_gateway_closes_and_refuses_streams():
     app = create_app(ServerSettings(dev=True))
     live, path = LiveTransport(app.state.gateway), "/v1/stream?channel=a"
     with serve_app(app) as url:

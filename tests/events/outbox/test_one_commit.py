@@ -80,7 +80,7 @@ async def test_a_mixed_case_schema_and_a_serializable_default(url):
     assert query(url, SEPARATE_COMMITS.replace("FROM ", 'FROM "Live".', 1)) == [(0,)]
 
 
-async def test_no_setting_reaches_other_clients_of_the_pooler(url, gateway):
+async def test_session_settings_do_not_leak_through_pooler(url, gateway):
     async with live_bus(url, LiveTransport(gateway)) as bus:
         await gateway.publish("b", "item", 1)
         await bus.publish(to_channels(1))

@@ -47,7 +47,7 @@ async def test_a_trigger_publishes_committed_rows_in_order(url):
         await until_history(gateway, list(range(52)))
 
 
-async def test_the_function_finds_its_own_schema_and_computes_the_slot(url):
+async def test_sql_publish_function_schema_and_slot(url):
     await upgrade(url, schema="Bob's app")
     key, sink = 'Zo\u00eb "\\', Sink()
     with psycopg.connect(url) as tx:
@@ -108,7 +108,7 @@ async def test_the_notification_is_not_part_of_the_transaction(url, notification
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
-async def test_a_session_notifies_and_stays_transactional(url, notifications, driver):
+async def test_session_notifies_without_autocommit(url, notifications, driver):
     engine = create_async_engine(url.replace(":", f"+{driver}:", 1), pool_size=1)
     async with make_bus(url, relay=False) as bus, AsyncSession(engine) as session:
         await bus.publish(item(1), tx=session)

@@ -77,7 +77,7 @@ async def test_a_low_id_that_commits_late_is_delivered_before_its_successor(url)
 
 @postgres_only
 @pytest.mark.parametrize("writer", ["bus", "function"])
-async def test_an_insert_that_pauses_after_taking_its_id_is_delivered(url, writer):
+async def test_paused_insert_is_not_skipped(url, writer):
     """PostgreSQL would assign the transaction's id only when it writes the row."""
 
     def insert():

@@ -95,7 +95,7 @@ async def test_deleting_history_frees_a_full_nats_store(limit):
     ],
     ids=["latin-1", "surrogate", "number", "depth", "presence"],
 )
-async def test_the_relay_route_rejects_what_the_publish_route_rejects(event_type, data):
+async def test_relay_route_validates_like_publish_route(event_type, data):
     namespaces = [Namespace(name="room", presence=True, join_leave=True)]
     gateway = Gateway(namespaces=namespaces, allow_unauthenticated=True, drain_seconds=0)
     event = b'"channel": "room:1", "type": "%b", "data": %b' % (event_type, data)
@@ -121,7 +121,7 @@ async def test_the_relay_route_rejects_what_the_publish_route_rejects(event_type
         ("client-query-buffer-limit", "+@all"),
     ],
 )
-async def test_a_redis_size_limit_stalls_neither_a_channel_nor_a_key(url, limit, acl):
+async def test_redis_size_limit_does_not_stall_relay(url, limit, acl):
     with redis_server(f"{limit} 1mb", f"user app on >app ~* &* {acl}") as server:
         redis_url = server.url.replace("//", "//app:app@")
         gateway = Gateway(redis_url, drain_seconds=0, max_event_bytes=4_000_000)

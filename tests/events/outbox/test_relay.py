@@ -231,7 +231,7 @@ for _ in range(4):  # forked, to import only once
 
 
 @postgres_only
-async def test_a_row_that_kills_relays_ends_dead_and_its_neighbours_do_not(url):
+async def test_poison_row_is_the_only_dead_row(url):
     async with make_bus(url, relay=False) as bus:
         for data in ("before", "poison", "after"):
             await bus.publish(item(data), id=data)

@@ -87,9 +87,7 @@ async def test_a_remote_relay_resends_lost_events(url, server, gateway, mode):
 
 
 @sqlite_only
-async def test_a_passing_404_does_not_let_new_events_overtake_a_repair(
-    url, server, gateway, monkeypatch
-):
+async def test_temporary_404_keeps_repair_order(url, server, gateway, monkeypatch):
     """A proxy returns 404 while the gateway is down, which looks like an earlier release."""
     live, reads = LiveTransport(gateway), []
 
@@ -114,7 +112,7 @@ async def test_a_passing_404_does_not_let_new_events_overtake_a_repair(
 
 
 @sqlite_only
-async def test_a_snapshot_from_before_the_first_relay_is_repaired_by_the_next(url, server, gateway):
+async def test_repair_of_backup_without_checkpoint(url, server, gateway):
     server.command("SAVE")
     async with live_bus(url, LiveTransport(gateway)) as bus:
         await send(bus, 1)
@@ -134,7 +132,7 @@ async def test_a_restored_history_file_is_repaired(url, tmp_path):
         shutil.copy(*(files if n else reversed(files)))
 
 
-async def test_rows_that_another_target_still_needs_are_resent(url, server, gateway):
+async def test_repair_finds_unfinished_rows(url, server, gateway):
     down = Sink(reject=lambda _: TransportUnavailable("down"))
     server.command("SAVE")
     async with live_bus(url, LiveTransport(gateway), down, completed_ttl=0) as bus:
@@ -145,7 +143,7 @@ async def test_rows_that_another_target_still_needs_are_resent(url, server, gate
 
 
 @sqlite_only
-async def test_purged_and_dead_rows_come_back_as_gaps_in_their_place(url, server, gateway):
+async def test_repair_replaces_purged_and_dead_rows_with_gaps(url, server, gateway):
     server.command("SAVE")
     async with live_bus(url, LiveTransport(gateway)) as bus:
         await send(bus, 1, 2, 3)
@@ -157,7 +155,7 @@ async def test_purged_and_dead_rows_come_back_as_gaps_in_their_place(url, server
 
 
 @sqlite_only
-async def test_without_history_only_a_real_loss_leaves_a_gap(url, server, gateway):
+async def test_repair_without_history_stores_gap(url, server, gateway):
     async with live_bus(url, LiveTransport(gateway), completed_ttl=0) as bus:
         await send(bus, 1)
         server.command("SAVE")
@@ -184,7 +182,7 @@ async def test_a_backup_older_than_the_journal_is_reported(url, server, gateway,
 
 
 @sqlite_only
-async def test_a_stream_is_repaired_but_an_empty_one_waits_for_the_operator(url, server, caplog):
+async def test_redis_stream_repair_and_replay_after_flush(url, server, caplog):
     def length():
         return server.command("XLEN", "tidegate:events:item")
 
@@ -204,7 +202,7 @@ async def test_a_stream_is_repaired_but_an_empty_one_waits_for_the_operator(url,
 
 
 @sqlite_only
-async def test_a_batch_that_was_stored_but_not_recorded_is_not_repeated(url, server, gateway):
+async def test_unrecorded_batch_is_not_duplicated(url, server, gateway):
     class Stall(Middleware):
         async def around_send(self, transport, frames, send):
             await send(frames)
@@ -280,7 +278,7 @@ async def test_a_rollback_between_redis_and_redis_cluster_resends_every_channel(
     assert "older than the outbox's journal" not in caplog.text
 
 
-async def test_a_rollback_from_a_broker_without_checkpoints_leaves_one_gap(url, server):
+async def test_switch_back_from_memory_broker_stores_one_gap(url, server):
     await deploy(url, server.url, 0)
     await deploy(url, "memory:", 1)
     await deploy(url, server.url, 2, [0, "gap", 2])
@@ -288,7 +286,7 @@ async def test_a_rollback_from_a_broker_without_checkpoints_leaves_one_gap(url, 
 
 
 @sqlite_only
-async def test_a_remote_relay_that_outlasts_such_a_rollback_leaves_the_gap(url, server, gateway):
+async def test_http_relay_stores_gap_after_broker_switch(url, server, gateway):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         live = LiveTransport(url=f"http://127.0.0.1:{listener.getsockname()[1]}")
         async with live_bus(url, live) as bus:
@@ -300,7 +298,7 @@ async def test_a_remote_relay_that_outlasts_such_a_rollback_leaves_the_gap(url, 
 
 
 @sqlite_only
-async def test_a_denied_channel_does_not_stall_such_a_rollback(url, server, gateway):
+async def test_denied_channel_does_not_stall_broker_switch(url, server, gateway):
     def authorize(request, channels):
         return Grant(publish="a", admin=True)
 
@@ -370,9 +368,7 @@ async def test_events_whose_ids_middleware_changes_are_sent_and_resent(url, serv
 
 
 @sqlite_only
-async def test_an_event_that_cannot_be_traced_to_its_row_is_repaired_with_a_gap(
-    url, server, gateway
-):
+async def test_repair_replaces_rewritten_event_with_gap(url, server, gateway):
     async def rewrite(frames, send):
         return await in_renamed_pairs([replace(one, body=one.body + b" ") for one in frames], send)
 
@@ -385,7 +381,7 @@ async def test_an_event_that_cannot_be_traced_to_its_row_is_repaired_with_a_gap(
 
 
 @sqlite_only
-async def test_a_retry_under_a_new_id_skips_the_channel_that_has_the_event(url, server, gateway):
+async def test_retry_with_new_id_skips_accepted_channel(url, server, gateway):
     async def randomize(frames, send):
         envelopes = [replace(one.envelope, id=uuid4().hex) for one in frames]
         return await send([replace(f, envelope=e) for f, e in zip(frames, envelopes, strict=True)])
@@ -414,7 +410,7 @@ async def test_copies_that_middleware_adds_are_sent(url, gateway):
 
 
 @sqlite_only
-async def test_a_gap_goes_to_the_channel_that_middleware_chose(url, gateway):
+async def test_gap_follows_middleware_redirect(url, gateway):
     async def redirect(frames, send):
         return await send([replace(one, channels=("tenant.a",)) for one in frames])
 

@@ -52,7 +52,7 @@ async def test_replay_keeps_the_order_of_unfinished_dead_and_requeued_rows(url):
 
 
 @sqlite_only
-async def test_copies_from_an_earlier_replay_keep_the_place_of_their_originals(url):
+async def test_repeated_replay_keeps_original_order(url):
     sink = Sink()
     async with make_bus(url, sink) as bus:
         await bus.publish_batch(map(item, range(2)), key="k")
@@ -78,7 +78,7 @@ async def test_replay_keeps_reused_ids_and_the_order_of_delayed_rows(url):
 
 
 @sqlite_only
-async def test_a_row_that_completes_during_a_replay_keeps_its_place(url, monkeypatch):
+async def test_replay_orders_concurrently_completed_row(url, monkeypatch):
     errors = {0: TransportUnavailable("down")}
     one, select = Sink("one"), Replay.select
 
@@ -139,7 +139,7 @@ async def test_the_order_of_requeues_does_not_reorder_another_transport(url):
 
 
 @sqlite_only
-async def test_a_row_that_overtook_does_not_reorder_a_key_with_two_routes(url):
+async def test_replay_keeps_key_order_after_overtaking(url):
     errors = {0: TransportUnavailable("down")}
     one = Sink("one", errors.get)
     routes = [Route("item", ["outbox", "one"]), Route("both", ["outbox", "one", "two"])]

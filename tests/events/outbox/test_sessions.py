@@ -49,7 +49,7 @@ def publish(url):
 
 @servers_only
 @pytest.mark.parametrize("autoflush", [False, True])
-async def test_the_last_event_describes_the_last_change(url, engine, publish, autoflush):
+async def test_event_order_matches_update_order(url, engine, publish, autoflush):
     await sql(url, "INSERT INTO orders VALUES (1, 0)")
     with Session(engine, autoflush=autoflush) as slow, Session(engine) as fast:
         for total, session in enumerate([slow, fast], 1):
