@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 from tests.browser.conftest import browser, page  # noqa: F401 - fixtures
 from tests.live.helpers import async_url, on_sqlite
 from tests.redis_servers import free_port
-from tests.servers import serve_app, serve_command
+from tests.servers import serve_app, serve_command, wait_until
 from tests.test_readme import ROOT, TUTORIALS, fences, run
 from tests.wheels import build_wheel, create_environment
 
@@ -132,6 +132,30 @@ def test_the_stream_in_how_it_works_has_the_fields_of_a_real_one(tmp_path, monke
         assert list_fields(received) == list_fields(documented)
         assert client.post("/notes", json={"text": "one"}).status_code == 204
         assert list_fields(received) == list_fields(documented)
+
+
+@on_sqlite
+def test_the_documented_handler_runs_after_the_commit(engine, models):
+    def open_session():
+        with Session(engine) as session:
+            yield session
+
+    guide = ROOT / "docs/guides/production.md"
+    (source,) = (one.text for one in fences(guide) if "send_receipt" in one.text)
+    app, sent = FastAPI(), []
+    names = {
+        "app": app,
+        "engine": engine,
+        "SessionDep": Annotated[Session, Depends(open_session)],
+        "send_email": lambda order_id, idempotency_key: sent.append(order_id),
+    }
+    exec(source, names)
+    names["live"].channels(app)(lambda: None)
+    models.Base.metadata.create_all(engine)
+    with serve_app(app) as url:
+        assert httpx.post(f"{url}/orders/7/pay", timeout=TIMEOUT_MS / 1000).is_success
+        wait_until(lambda: sent, TIMEOUT_MS / 1000)
+    assert sent == [7]
 
 
 @pytest.mark.server
