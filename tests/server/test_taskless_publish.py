@@ -81,8 +81,11 @@ async def test_batch_of_several_chunks(served):
 async def test_client_disconnects_before_the_result(served):
     _, writer = await start_publish(served, "room")
     writer.close()
-    await eventually(lambda: not served.server.server_state.connections)
+    state = served.server.server_state
+    await eventually(lambda: not state.connections)
+    (task,) = state.tasks  # a graceful shutdown waits for it
     await served.broker.release()
+    await task
     assert served.gateway.node.statistics().publications == 1
 
 

@@ -95,7 +95,7 @@ class FastProtocol(DetachProtocol):
         self._answering = False  # from the start of a call until the client can take another
         self._is_last = False  # set by a shutdown during a call
         self._waiting = b""  # input that arrived while answering
-        # A call that waits without a task. `_step` sets and clears it; `shutdown` takes it over.
+        # A call that waits without a task. Set by `_step`; cleared by it or `_move_to_task`.
         self._suspended: tuple[_Call, _Running, Completion[Any]] | None = None
         self._call: _Call | None = None
         self._responded_at = 0.0
@@ -190,13 +190,21 @@ class FastProtocol(DetachProtocol):
         else:
             super().timeout_keep_alive_handler()
 
-    def shutdown(self) -> None:
-        """Close the connection after the current response."""
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Let a call in progress finish, also during a shutdown."""
+        self._move_to_task()
+        super().connection_lost(exc)
+
+    def _move_to_task(self) -> None:
+        """Give a suspended call a task. At shutdown, uvicorn awaits and interrupts only tasks."""
         if self._suspended is not None:
-            # uvicorn can interrupt only tasks when its graceful shutdown times out.
             (call, running, awaited), self._suspended = self._suspended, None
             awaited.resume = None
             self._start_task(self._respond(call, _resume(running, awaited)))
+
+    def shutdown(self) -> None:
+        """Close the connection after the current response."""
+        self._move_to_task()
         if self._answering:
             self._is_last = True
         else:
