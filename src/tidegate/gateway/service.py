@@ -293,6 +293,8 @@ class GatewayService:
         self, requests: Sequence[PublishRequest]
     ) -> list[PublishResult | PublishError]:
         """Publish requests from `encode` and return their results in order."""
+        # The server's fast path runs this without a task, so it cannot use `asyncio.timeout`, or
+        # keep a context variable across an await. See `FastProtocol._step`.
         self._check_running()
         self.node.activity.touch()
         try:

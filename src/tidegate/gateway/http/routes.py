@@ -237,6 +237,7 @@ class GatewayRoutes:
     # -- publishing ------------------------------------------------------------------------
 
     async def _publish(self, request: Request) -> Response:
+        # This may run without a task, with the same limits as `GatewayService.publish_encoded`.
         # Authenticate before reading the body, when possible.
         grant = self._access.grant_now(request.scope, None)
         gateway = self._gateway

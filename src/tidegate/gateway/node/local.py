@@ -15,10 +15,16 @@ stale
     ring's head. If they link, the gap is healed and clients notice nothing. If not, the ring
     restarts and the live followers receive a resync.
 
+Independently, ``verified`` is the last time at which the ring's head was known to be the broker's.
+The node polls the heads of channels for which that is long ago. A ring that has not been verified
+since a broker outage is `unconfirmed`: it may hold events that the broker has lost. It still serves
+live followers, but is refreshed before a client resumes from it.
+
 Invariants:
 
 - The ring is contiguous and of one epoch. Only `_ingest_frame` appends to it, and pushes the event
-  in the same step, so a live follower is always at the ring's head.
+  in the same step, so a live follower is always at the ring's head. Before a burst,
+  `prepare_burst` therefore switches live followers to pulling.
 - A message that does not link is no proof of a loss: it may be late, or from an old primary. Only a
   read of the history leads to a resync for it.
 - One history read is in flight at a time. It serves only followers that waited before it started,

@@ -325,7 +325,8 @@ class BaseSubscription(Generic[_Host]):
 
     @property
     def cursor(self) -> str:
-        """The cursor after the last dequeued frame."""
+        """The cursor after the last dequeued frame. Valid only once the stream has joined."""
+        # A joined stream lacks a writer only if its one follower's location is the whole cursor.
         if self._cursor is None and (location := self._followers[0].location) is not None:
             return encode_cursor(location.check, location.text).decode()
         if self._text is None:

@@ -20,7 +20,7 @@ parked
     The stream's other followers hold too many pages. It reads again when one is released.
 live
     The channel pushes each new event into the stream's backlog. A burst, a gap mark or a wait for
-    a snapshot returns it to pulling.
+    a snapshot returns it to pulling; see `switch_to_pull`.
 
 How a resume joins live delivery:
 
@@ -314,33 +314,34 @@ class ChannelFollower:
             # A stale ring cannot validate a cursor.
             self._request_read(PendingRead.FRESH)
             return
-        ours = dict(self._candidates[::-1]).get(channel.epoch_hash)
-        if channel.unconfirmed and ours != channel.chain.head:
+        # The client's position in this epoch. Of several, after a hash collision, the first counts.
+        position = dict(self._candidates[::-1]).get(channel.epoch_hash)
+        if channel.unconfirmed and position != channel.chain.head:
             # Replaying a lost event would cost the client a resync and a repeat.
             self._request_read(PendingRead.FRESH)
             return
-        if ours is None and not self._fresh:
+        if position is None and not self._fresh:
             # The cursor is of another epoch, which this node may not have seen yet.
             self._request_read(PendingRead.FRESH)
             return
-        if ours is None:
+        if position is None:
             self._start_with_resync("epoch_reset", channel.foreign_location(*self._candidates[0]))
             return
-        self._seen = channel.locate(ours)
+        self._seen = channel.locate(position)
         self.start = self.location = self._seen
         chain = channel.chain
         if channel.options.recovery == "latest":
-            if ours == chain.head:
+            if position == chain.head:
                 self._start_in_ring(self._seen)
             else:
                 self.count = 1
                 self._request_read(PendingRead.TAIL)
-        elif chain.holds(ours) and chain.count_after(ours) <= channel.options.history_size:
+        elif chain.holds(position) and chain.count_after(position) <= channel.options.history_size:
             self._start_in_ring(self._seen)
-        elif ours < chain.base and (cached := self._find_cached_replay(ours)):
+        elif position < chain.base and (cached := self._find_cached_replay(position)):
             self._start_in_ring(self._seen)
             self._set_page(*cached)
-        elif ours < chain.base or chain.holds(ours):
+        elif position < chain.base or chain.holds(position):
             self._request_read(PendingRead.PAGE)
         else:
             # This node may be behind, so catch up before rejecting the position.
@@ -430,13 +431,13 @@ class ChannelFollower:
         if self._page:
             self._set_page((), 0)
         chain = self.channel.chain
-        ours = seen.epoch == chain.epoch
-        behind = ours and seen.position < chain.base
+        same_epoch = seen.epoch == chain.epoch
+        behind = same_epoch and seen.position < chain.base
         if behind and len(chain) and self._conflates and self.subscription.tags is None:
             # Events that left the ring are superseded by those in it.
             seen = self.channel.locate(chain.base)
         at_head = seen.position == chain.head
-        if ours and (at_head or chain.holds(seen.position)):
+        if same_epoch and (at_head or chain.holds(seen.position)):
             following = None if at_head else chain.next_after(seen.position)
             if following is None:
                 self._go_live()
@@ -501,7 +502,11 @@ class ChannelFollower:
         self._controls = [*self._controls, entry]
 
     def switch_to_pull(self, head: ChannelLocation) -> None:
-        """Pull the events after ``head``, because pushing them would overflow the backlog."""
+        """Pull the events after ``head``, because pushing them would overflow the backlog.
+
+        The channel calls this for a gap mark, and before a burst: a healed gap, or a batch that
+        `Node.expecting` or `Node.on_burst` announces. The stream calls it for an unannounced burst.
+        """
         if self.live:
             self.catching_up = True
             self._leave_live(head)
