@@ -254,7 +254,7 @@ def test_tail_shows_what_pipe_published(server, tmp_path):
         for fence in fences(ROOT / "docs/start/quickstart.md")
         if fence.language == "sh"
         for line in fence.text.splitlines()
-        if line.startswith("tidegate tail")
+        if line.startswith("tidegate tail session/")
     )
     process = subprocess.Popen(
         argv(command),
