@@ -38,10 +38,14 @@ async def test_replies_match_commands_across_errors_and_cancellation(redis_url):
     assert (type(invalid), type(missing)) == (ResponseError, NoScriptError)
 
 
-async def test_bytearray_and_integer_enum_arguments(redis_url):
+async def test_argument_types(redis_url):
     async with connect(redis_url) as connection:
         assert await connection.call("ECHO", bytearray(b"a\0b")) == b"a\0b"
         assert await connection.call("ECHO", enum.IntEnum("Limit", "ONE").ONE) == b"1"
+        assert not connection.try_submit(("ECHO", []), pytest.fail)
+        with pytest.raises(TypeError):
+            await connection.call("ECHO", [])
+        assert await connection.call("PING") == b"PONG"
 
 
 @pytest.mark.slow

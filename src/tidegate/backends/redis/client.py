@@ -1,4 +1,4 @@
-"""Redis URLs and the startup check, for standalone Redis, Sentinel and Cluster."""
+"""Redis URLs, wire formats and the startup check, for standalone Redis, Sentinel and Cluster."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra
-from tidegate.extras import is_installed
 
 try:
     from redis import exceptions
@@ -18,8 +17,10 @@ try:
     from redis.backoff import NoBackoff
 except ImportError as error:
     raise MissingExtra("redis", "redis") from error
-if not is_installed("hiredis"):
-    raise MissingExtra("hiredis", "redis")
+try:
+    from hiredis import pack_command
+except ImportError as error:
+    raise MissingExtra("hiredis", "redis") from error
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -244,6 +245,17 @@ def create_ssl_context(url: RedisUrl) -> SSLContext | None:
     """Return the TLS context that redis-py derives from the URL's options; `None` without TLS."""
     options = {name: value for name, value in url.tls.items() if name != "ssl"}
     return SSLConnection(**options).ssl_context.get() if url.tls else None
+
+
+def encode_command(command: tuple[Any, ...]) -> bytes:
+    """Encode a command as RESP."""
+    try:
+        data: bytes = pack_command(command)
+    except TypeError:  # hiredis takes neither a bytearray nor a subclass of int.
+        values = (int(one) if isinstance(one, int) else one for one in command)
+        command = tuple(bytes(one) if isinstance(one, bytearray) else one for one in values)
+        data = pack_command(command)
+    return data
 
 
 def parse_error(message: str) -> Exception:

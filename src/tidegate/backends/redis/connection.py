@@ -33,7 +33,12 @@ import hiredis
 from redis import exceptions
 from redis.exceptions import ResponseError
 
-from tidegate.backends.redis.client import REDIS_ERRORS, create_ssl_context, parse_error
+from tidegate.backends.redis.client import (
+    REDIS_ERRORS,
+    create_ssl_context,
+    encode_command,
+    parse_error,
+)
 from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
@@ -153,7 +158,7 @@ class PipelinedConnection(asyncio.Protocol):
         if self.error is None:
             if not self._unsent:
                 self._loop.call_soon(self._flush)
-            self._unsent += _encode_command(command)
+            self._unsent += encode_command(command)
 
     async def call(self, *command: Argument) -> Any:
         """Run a command.
@@ -168,14 +173,17 @@ class PipelinedConnection(asyncio.Protocol):
         return await self._request(*command)
 
     def try_submit(self, command: tuple[Argument, ...], on_reply: Callable[[Any], None]) -> bool:
-        """Write a command now, or return false if `verify` or `call` would wait or refuse."""
+        """Write a command now, or return false if `verify` or `call` would wait or raise."""
         if (
             not self._open
             or self._loop.time() - self._received_at > _VERIFY_AFTER
             or (self._replies and self._is_full())
         ):
             return False
-        self._unsent += _encode_command(command)
+        try:
+            self._unsent += encode_command(command)
+        except (TypeError, ValueError):
+            return False
         self._replies.append(on_reply)
         self._flush()
         return True
@@ -220,10 +228,14 @@ class PipelinedConnection(asyncio.Protocol):
         if self.error is not None:
             self._transport.abort()
 
+    def eof_received(self) -> None:
+        """Close before `connection_lost`, so that commands in between count as not sent."""
+        self.close(ConnectionError("the server closed the connection"))
+
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail the pending calls."""
         self._transport = None
-        self.close(ConnectionError(str(exc or "the server closed the connection")))
+        self.close(ConnectionError(str(exc or "the connection was lost")))
 
     def data_received(self, data: bytes) -> None:
         """Handle the complete replies and pushes."""
@@ -313,13 +325,3 @@ class PipelinedConnection(asyncio.Protocol):
 def _settle(future: asyncio.Future[Any], reply: object) -> None:
     if not future.done():
         future.set_exception(reply) if isinstance(reply, Exception) else future.set_result(reply)
-
-
-def _encode_command(command: tuple[Any, ...]) -> bytes:
-    try:
-        data: bytes = hiredis.pack_command(command)
-    except TypeError:  # hiredis takes neither a bytearray nor a subclass of int.
-        values = (int(one) if isinstance(one, int) else one for one in command)
-        command = tuple(bytes(one) if isinstance(one, bytearray) else one for one in values)
-        data = hiredis.pack_command(command)
-    return data

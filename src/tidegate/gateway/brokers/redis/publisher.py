@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections import defaultdict, deque
 from functools import partial
+from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -20,7 +21,7 @@ from tidegate.gateway.brokers.redis.layout import encode_policy, load_script, to
 from tidegate.gateway.brokers.redis.router import gather_all
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Sequence
+    from collections.abc import Container, Iterable, Iterator, Sequence
 
     from tidegate.checkpoints import Append
     from tidegate.gateway.brokers.base import PublishRequest
@@ -98,6 +99,8 @@ class BatchPublisher:
         self._script = load_script("publish")
         self._queues: defaultdict[Partition, _Queue] = defaultdict(_Queue)
         self._queued_bytes = 0
+        blocks = (memoryview(os.urandom(size)).cast("I") for size in repeat(4096))
+        self._random = chain.from_iterable(blocks)  # 32-bit numbers, without a system call each
 
     def publish(
         self, requests: Sequence[PublishRequest]
@@ -211,7 +214,7 @@ class BatchPublisher:
         self, partition: Partition, events: list[_Event], fence: list[str]
     ) -> str:
         """Resolve the events' results. If the whole batch fails, return the reason."""
-        events, keys, args = _build_arguments(partition, events)
+        events, keys, args = _build_arguments(partition, events, self._random)
         keys.append(partition.checkpoints)
         args.append(_encode(fence))
         try:
@@ -243,7 +246,7 @@ class BatchPublisher:
                 self._queued_bytes -= event.size
                 queue.sendable -= 1
             try:
-                batch, keys, args = _build_arguments(partition, batch)
+                batch, keys, args = _build_arguments(partition, batch, self._random)
             except (TypeError, ValueError) as error:  # an invalid channel name or policy
                 _fail(batch, f"the batch cannot be encoded: {error}", certain=True)
                 continue
@@ -312,7 +315,7 @@ def _take_batch(queue: deque[_Event], blocked: Container[str] = ()) -> list[_Eve
 
 
 def _build_arguments(
-    partition: Partition, events: Sequence[_Event]
+    partition: Partition, events: Sequence[_Event], random: Iterator[int]
 ) -> tuple[list[_Event], list[str | bytes], list[bytes]]:
     """Return the events in the order of ``publish.lua``'s replies, and its keys and arguments."""
     runs: list[list[_Event]] = []  # The events of a run have the same channel and policy.
@@ -324,8 +327,6 @@ def _build_arguments(
         else:
             run = latest[channel] = [event]
             runs.append(run)
-    random = os.urandom(16 + 4 * len(events))  # the seed, then 4 bytes for each event's ID
-    random_parts, at = memoryview(random).cast("I"), 4
     ordered: list[_Event] = []
     keys: list[str | bytes] = [partition.changes]
     bodies: list[bytes] = []
@@ -340,15 +341,15 @@ def _build_arguments(
             policy, policy_number = first.policy, policy_number + 1
             policies.append(msgspec.Raw(encode_policy(policy)))
         steps += (partition.topic_prefix + first.channel, policy_number, len(run))
-        for event in run:
+        for event, random_part in zip(run, random):  # noqa: B905 - `random` is endless
             version, key = event.request.version, event.idempotency_key
-            steps += (f"-{random_parts[at]}", version is not None and str(version), bool(key))
+            steps += (f"-{random_part}", version is not None and str(version), bool(key))
             bodies += (event.attributes, event.request.payload)
-            at += 1
             if key:
                 keys.append(key)
     channels = " ".join(latest).encode()
-    return ordered, keys, [random[:16], _encode((policies, steps)), channels, *bodies]
+    seed = b"%d %d %d %d" % tuple(islice(random, 4))
+    return ordered, keys, [seed, _encode((policies, steps)), channels, *bodies]
 
 
 def _resolve(batch: Sequence[_Event], replies: Sequence[bytes | Exception | None]) -> None:
