@@ -17,9 +17,8 @@ batch 9, and Redis fails over to a replica that has batch 7:
    lists.
 4. `_resend_some` finds their rows in the history or the outbox, and sends them in the original
    order. A row that is gone becomes a gap, which makes the channel's clients resync.
-5. After each page of the journal, the checkpoint advances. An interrupted repair continues from
-   there, and idempotency keys drop the page's repeats. The lane sends batch 10 once `verify`
-   returns.
+5. After every few batches, the checkpoint advances. An interrupted repair continues from there, and
+   idempotency keys drop its repeats. The lane sends batch 10 once `verify` returns.
 
 `_compare` can also find that a partition:
 
@@ -364,16 +363,18 @@ class CheckpointSender(Sender):
         )
 
     async def _resend(self, journal: Journal, behind: dict[int, Position]) -> None:
-        """Bring partitions up to the journal's last batch, a page at a time."""
+        """Bring partitions up to the journal's last batch, a few batches at a time."""
         _LOG.warning("%s has lost events that it had accepted. Sending them again.", self._target)
         recorded, start = self._progress.partitions, min(one.batch for one in behind.values())
         reached = {index: one.batch for index, one in behind.items()}  # the last batch found for it
         oldest = 0  # the first batch that the journal returns
         expired = False  # a batch follows one that is missing and was pruned from the journal
-        while start <= self._progress.batch and (page := await journal.read(start)):
-            oldest = oldest or page[0][0]
+        page: list[tuple[int, datetime, bytes]] = []
+        while start <= self._progress.batch and (page := page or await journal.read(start)):
+            oldest, since = oldest or page[0][0], page[0][1]
             entries: list[Sent] = []
-            for number, _, body in page:
+            while page and len(entries) < _REPAIR_ENTRIES:
+                number, _, body = page.pop(0)
                 start, batch = number + 1, msgspec.msgpack.decode(body, type=Batch)
                 for original, own in batch.entries.items():
                     if (index := original % len(self._partitions.checkpoints)) not in behind:
@@ -383,10 +384,8 @@ class CheckpointSender(Sender):
                         entries += [one for one in own if one.fingerprint() not in stored]
                         expired |= max(reached[index], recorded[index].base) < previous < oldest
                         reached[index] = number
-                if len(entries) >= _REPAIR_ENTRIES:
-                    break
             while entries:
-                entries = await self._resend_some(journal, entries, page[0][1])
+                entries = await self._resend_some(journal, entries, since)
             await self._partitions.advance(
                 {i: start - 1 for i in behind if behind[i].batch < start}
             )

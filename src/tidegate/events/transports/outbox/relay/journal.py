@@ -223,7 +223,8 @@ class Journal:
                 return absent, unknown
             # A relay without checkpoints may have completed them. The history has other ids.
             recorded = sa.select(journal.c.sent_at).where(self._own, journal.c.batch == batch)
-            query = sa.select(*history.c["id", "channels", "frame"]).limit(CHUNK)
+            limit = len(absent) + CHUNK  # it may have completed other rows too
+            query = sa.select(*history.c["id", "channels", "frame"]).limit(limit)
             if since := await connection.scalar(recorded):
                 query = query.where(history.c.completed_at > since)
             rows = (await connection.execute(query.order_by(history.c.completed_at))).all()

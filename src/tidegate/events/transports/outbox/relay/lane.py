@@ -48,7 +48,7 @@ from tidegate.events.transports.outbox.writer import build_row
 from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+    from collections.abc import Callable, Hashable, Iterator, Sequence
 
     from tidegate.config.events import OutboxTransportConfig
     from tidegate.events.transports.base import BusContext
@@ -64,7 +64,8 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 BASE_ROWS: Final = 100
 MAX_APPEND_ROWS: Final = 1000
-"""The largest batch for a `RelayTarget`. A checkpoint has room to list that many entries."""
+"""The largest batch for a `RelayTarget`. It also limits a grown batch's entries, which a
+checkpoint has to list."""
 
 _GROWN_SECONDS: Final = 0.5
 _GROWN_BYTES: Final = 2 * 1024 * 1024
@@ -357,7 +358,11 @@ class Lane:
         changed, items, frames = [], [], []
         dead: list[_Failure] = []
         following: list[Row] = []
+        room = MAX_APPEND_ROWS  # for entries, of which a row has one per channel
         for row in rows:
+            room -= row.channels.count(" ") + 1
+            if room < 0 and len(items) >= self._base_rows:
+                break
             item, frame = Item.load(row, self._store.target), None
             if not retrying and self._holds.blocks(row):
                 item.status = "blocked"
@@ -380,11 +385,7 @@ class Lane:
             if counted := self._suspects > 0:
                 await self._count_suspects(items, frames)
             started = time.monotonic()
-            if read_ahead:
-                reading = self._store.read_pending(read_ahead, [row.id for row in rows])
-                results, following = await _overlap(self._sender.send(items, frames), reading)
-            else:
-                results = await self._sender.send(items, frames)
+            results, following = await self._send(items, frames, read_ahead)
             seconds = time.monotonic() - started
             # Overtaking rows follow a batch that made progress, so their failure is their own.
             available = overtaking or self._observe(results, seconds, retrying=retrying)
@@ -400,6 +401,19 @@ class Lane:
         if dead:
             await self._give_up(dead)
         return progress
+
+    async def _send(
+        self, items: list[Item], frames: list[Frame], read_ahead: int
+    ) -> tuple[Results, list[Row]]:
+        """Return the results and the rows read ahead. A failed read must not lose the results."""
+        if not read_ahead:
+            return await self._sender.send(items, frames), []
+        reading = self._store.read_pending(read_ahead, [item.row.id for item in items])
+        sending = self._sender.send(items, frames)
+        rows, results = await asyncio.gather(reading, sending, return_exceptions=True)
+        if isinstance(results, BaseException):
+            raise results
+        return results, [] if isinstance(rows, BaseException) else rows
 
     async def _count_suspects(self, items: list[Item], frames: list[Frame]) -> None:
         """Count the attempts beforehand, because one of these rows may have killed the last relay.
@@ -531,16 +545,6 @@ class Lane:
         if self.problem is not None:
             self.problem = None
             _LOG.info("%s accepts outbox rows again.", self._store.target)
-
-
-async def _overlap(
-    sending: Awaitable[Results], reading: Awaitable[list[Row]]
-) -> tuple[Results, list[Row]]:
-    """Wait for both. A failed read gives no rows, because the send still has to be recorded."""
-    rows, results = await asyncio.gather(reading, sending, return_exceptions=True)
-    if isinstance(results, BaseException):
-        raise results
-    return results, [] if isinstance(rows, BaseException) else rows
 
 
 def _describe(error: BaseException) -> str:
