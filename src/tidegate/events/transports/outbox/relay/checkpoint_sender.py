@@ -11,7 +11,8 @@ A target that loses events loses their checkpoint with them. Suppose that the jo
 batch 9, and Redis fails over to a replica that has batch 7:
 
 1. The loss is noticed. Each append names the checkpoint that it expects, so batch 10 is refused,
-   and cannot overtake the lost events. Without new rows, the check that runs every second finds it.
+   and cannot overtake the lost events. Without new rows, `Lane.check_target` finds it, by calling
+   `is_intact` every second.
 2. `verify` loads `Progress`, and `_compare` finds that the partition is behind.
 3. `_resend` reads batches 8 and 9 from the journal, and skips the entries that the checkpoint
    lists.
@@ -26,6 +27,10 @@ batch 9, and Redis fails over to a replica that has batch 7:
   When they are sent again, the entries that the checkpoint lists are skipped.
 - is further ahead, or lists rows that do not exist. The database was restored, which is reported.
 - has a new store id and no checkpoint. It was emptied, which is reported. Nothing is resent.
+
+If the gateway is switched to a broker without checkpoints and back, the journal has no batches for
+the time between. `_note_absence` records the switch, and `_mark_absence` later stores a gap in each
+channel that had events.
 """
 
 from __future__ import annotations
@@ -41,8 +46,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tidegate.errors import Permanent, TransportUnavailable
-from tidegate.events.transports.outbox.relay.journal import Batch, Partition, Progress, Sent
-from tidegate.events.transports.outbox.relay.partitions import Partitions, Position
+from tidegate.events.transports.outbox.relay.journal import Batch, Progress, RecordedPartition, Sent
+from tidegate.events.transports.outbox.relay.partitions import CheckpointValue, Partitions
 from tidegate.events.transports.outbox.relay.sender import (
     UNAVAILABLE,
     Item,
@@ -69,6 +74,9 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _VERIFY_INTERVAL: Final = 1.0
+_TRUSTED_SECONDS: Final = 1.25
+"""Slightly longer than the pause between safety polls."""
+
 _REPAIR_ENTRIES: Final = 500
 
 
@@ -141,6 +149,21 @@ class CheckpointSender(Sender):
         self._verified, self._partitions.failed = True, False
         now = time.monotonic()  # a silent partition makes each read slow
         self._verify_at = now + _VERIFY_INTERVAL + min(2 * (now - started), self._timeout)
+
+    async def is_intact(self) -> bool:
+        """Compare the checkpoints outside the lane, which spares its next `verify` that read."""
+        partitions = self._partitions
+        if self._journal is None or not self._verified:
+            return True  # the lane is verifying, or is about to
+        if not all(partitions.checkpoints):
+            return False  # a silent partition makes each read slow, so leave them to `verify`
+        found = await partitions.read()
+        if found != partitions.checkpoints:
+            self._verify_at = 0.0
+            return False
+        if found and self._verify_at:
+            self._verify_at = time.monotonic() + _TRUSTED_SECONDS
+        return True
 
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:
         """Append events to the channels that do not have them yet."""
@@ -249,7 +272,7 @@ class CheckpointSender(Sender):
         elif first.count:
             raise TransportUnavailable("the broker has changed, and its first shard is unreachable")
 
-    async def _note_absence(self, journal: Journal, first: Partition) -> None:
+    async def _note_absence(self, journal: Journal, first: RecordedPartition) -> None:
         """Record that events now go to another broker, which keeps no checkpoints."""
         if first.absence:
             return
@@ -259,7 +282,7 @@ class CheckpointSender(Sender):
             first.absence = 1 + secrets.randbits(31)
             await journal.save(self._lease_id, self._progress)
 
-    async def _mark_absence(self, journal: Journal, first: Partition) -> None:
+    async def _mark_absence(self, journal: Journal, first: RecordedPartition) -> None:
         """Append a gap to each channel whose events may have gone to that other broker."""
         progress = self._progress
         # Without checkpoints, which a refused gap would invalidate. Keys drop the repeats.
@@ -278,13 +301,13 @@ class CheckpointSender(Sender):
         first.absence = 0
         await journal.save(self._lease_id, progress)
 
-    async def _compare(self, journal: Journal) -> dict[int, Position]:
+    async def _compare(self, journal: Journal) -> dict[int, CheckpointValue]:
         """Adopt the target's checkpoints, and return the partitions that are behind."""
         progress, partitions = self._progress, self._partitions
         before = msgspec.msgpack.encode(progress)
         partitions.checkpoints = await partitions.read()
         found: dict[int, Checkpoint] = {i: c for i, c in enumerate(partitions.checkpoints) if c}
-        positions = {i: Position.parse(c.completed) for i, c in found.items() if c.completed}
+        positions = {i: CheckpointValue.parse(c.completed) for i, c in found.items() if c.completed}
         newest = max((one.batch for one in positions.values()), default=0)
         if restored := await self._is_rewound(journal, positions.values()):
             progress.batch = newest
@@ -296,9 +319,10 @@ class CheckpointSender(Sender):
                 if recorded is not None and recorded.batch > recorded.base:
                     emptied.append(recorded.base)
                 new[index] = last = progress.batch
-                progress.partitions[index] = Partition(checkpoint.store, last, last)
+                progress.partitions[index] = RecordedPartition(checkpoint.store, last, last)
                 continue
-            position = position or Position(recorded.base)  # a backup from before its first batch
+            # Without a checkpoint, it is a backup from before its first batch.
+            position = position or CheckpointValue(recorded.base)
             recorded.store, recorded.base = checkpoint.store, min(recorded.base, position.batch)
             partitions.stored[index] = position.listed()
             partitions.unrecorded[index] = position.unrecorded(recorded.batch)
@@ -317,7 +341,7 @@ class CheckpointSender(Sender):
             await partitions.advance(new)
         return behind
 
-    async def _is_rewound(self, journal: Journal, positions: Iterable[Position]) -> bool:
+    async def _is_rewound(self, journal: Journal, positions: Iterable[CheckpointValue]) -> bool:
         """Return whether the target has batches that the database has lost.
 
         One batch beyond the journal is normal after a crash or timeout. Its rows then still exist.
@@ -362,13 +386,13 @@ class CheckpointSender(Sender):
             self._target,
         )
 
-    async def _resend(self, journal: Journal, behind: dict[int, Position]) -> None:
+    async def _resend(self, journal: Journal, behind: dict[int, CheckpointValue]) -> None:
         """Bring partitions up to the journal's last batch, a few batches at a time."""
         _LOG.warning("%s has lost events that it had accepted. Sending them again.", self._target)
         recorded, start = self._progress.partitions, min(one.batch for one in behind.values())
         reached = {index: one.batch for index, one in behind.items()}  # the last batch found for it
         oldest = 0  # the first batch that the journal returns
-        expired = False  # a batch follows one that is missing and was pruned from the journal
+        expired = False  # the journal no longer has some of the lost batches
         page: list[tuple[int, datetime, bytes]] = []
         while start <= self._progress.batch and (page := page or await journal.read(start)):
             oldest, since = oldest or page[0][0], page[0][1]
@@ -380,8 +404,10 @@ class CheckpointSender(Sender):
                     if (index := original % len(self._partitions.checkpoints)) not in behind:
                         continue
                     stored, previous = self._partitions.stored[index], batch.previous[original]
-                    if not behind[index].includes(number, Position.of(number, own).digest):
+                    # By digest too: after a crash, a number is sent again, perhaps with other rows.
+                    if not behind[index].includes(number, CheckpointValue.of(number, own).digest):
                         entries += [one for one in own if one.fingerprint() not in stored]
+                        # True if the partition also lacks the previous batch, and that was pruned.
                         expired |= max(reached[index], recorded[index].base) < previous < oldest
                         reached[index] = number
             while entries:

@@ -61,7 +61,7 @@ class Batch(msgspec.Struct, array_like=True):
     previous: dict[int, int] = {}
 
 
-class Partition(msgspec.Struct, array_like=True):
+class RecordedPartition(msgspec.Struct, array_like=True):
     """What a partition should hold.
 
     Attributes:
@@ -89,7 +89,7 @@ class Progress(msgspec.Struct):
     source: str
     destination: str
     batch: int
-    partitions: dict[int, Partition]
+    partitions: dict[int, RecordedPartition]
 
 
 class JournalWrite(msgspec.Struct, frozen=True):
@@ -134,7 +134,9 @@ class Journal:
         query = sa.select(table).where(table.c.name == self._name).with_for_update()
         async with self._lease.fenced(lease_id) as connection:
             if row := (await connection.execute(query)).first():
-                partitions = msgspec.msgpack.decode(row.partitions, type=dict[int, Partition])
+                partitions = msgspec.msgpack.decode(
+                    row.partitions, type=dict[int, RecordedPartition]
+                )
                 return Progress(row.source, row.destination, row.batch, partitions)
             progress = Progress(uuid.uuid4().hex, "", 0, {})
             await connection.execute(table.insert().values(name=self._name, **_columns(progress)))
@@ -145,7 +147,7 @@ class Journal:
         """Return the id of the broker that was last relayed to, if it keeps checkpoints."""
         table = self._tables.target
         for row in await self._fetch(sa.select(table).where(table.c.name == self._name)):
-            first = msgspec.msgpack.decode(row.partitions, type=dict[int, Partition]).get(0)
+            first = msgspec.msgpack.decode(row.partitions, type=dict[int, RecordedPartition]).get(0)
             if first is not None and first.store == row.destination:
                 return first.store
         return ""

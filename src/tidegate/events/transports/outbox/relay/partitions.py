@@ -30,7 +30,7 @@ _MAX_FINGERPRINTS: Final = 1500
 """Fits `MAX_CHECKPOINT`. Beyond it, only idempotency keys drop the repeats after a crash."""
 
 
-class Position(NamedTuple):
+class CheckpointValue(NamedTuple):
     """A decoded checkpoint value. Without a digest, the batch is complete."""
 
     batch: int
@@ -41,7 +41,7 @@ class Position(NamedTuple):
     @classmethod
     def of(
         cls, batch: int, entries: Iterable[Sent], unrecorded: AbstractSet[bytes] = frozenset()
-    ) -> Position:
+    ) -> CheckpointValue:
         """Return the position after some entries of a batch."""
         own = [one.fingerprint() for one in entries]
         carried = sorted(unrecorded - set(own))[: max(0, _MAX_FINGERPRINTS - len(own))]
@@ -49,7 +49,7 @@ class Position(NamedTuple):
         return cls(batch, zlib.crc32(b"".join(own)), listed, b"".join(carried))
 
     @classmethod
-    def parse(cls, value: str) -> Position:
+    def parse(cls, value: str) -> CheckpointValue:
         """The inverse of `encode`."""
         batch, *rest = value.split(":")
         if not rest:
@@ -112,7 +112,7 @@ class Partitions:
     async def advance(self, batches: dict[int, int]) -> None:
         """Declare that partitions have everything up to a batch."""
         appends: list[Append[Entry]] = [
-            Append((), index, expected, Position(batch).encode())
+            Append((), index, expected, CheckpointValue(batch).encode())
             for index, batch in batches.items()
             if (expected := self.checkpoints[index]) is not None
         ]
@@ -167,7 +167,7 @@ class Partitions:
                 new = [place for place in places if records[place].fingerprint() not in stored]
             accepted = [*self.batch.entries.get(index, ()), *[records[place] for place in places]]
             unrecorded = self.unrecorded.get(index, set())
-            position = None if number is None else Position.of(number, accepted, unrecorded)
+            position = None if number is None else CheckpointValue.of(number, accepted, unrecorded)
             after = (  # a repair keeps the batch number until `advance`
                 Checkpoint(expected.store, position.encode())
                 if position

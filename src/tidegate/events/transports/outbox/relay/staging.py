@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,8 +20,6 @@ if TYPE_CHECKING:
 
 
 _MAX_STAGED_BYTES: Final = 4 * MAX_BATCH_BYTES
-_TRUSTED_SECONDS: Final = 1.25
-"""Slightly longer than the pause between safety polls."""
 
 
 class StagingSender(CheckpointSender):
@@ -50,21 +47,6 @@ class StagingSender(CheckpointSender):
                 async with self._database.begin() as connection:
                     self._stage = await store.open_stage(connection)
             self._probed = True
-
-    async def is_intact(self) -> bool:
-        """Compare the checkpoints outside the lane, which spares its next `verify` that read."""
-        partitions = self._partitions
-        if self._journal is None or not self._verified:
-            return True  # the lane is verifying, or is about to
-        if not all(partitions.checkpoints):
-            return False  # a silent partition makes each read slow, so leave them to `verify`
-        found = await partitions.read()
-        if found != partitions.checkpoints:
-            self._verify_at = 0.0
-            return False
-        if found and self._verify_at:
-            self._verify_at = time.monotonic() + _TRUSTED_SECONDS
-        return True
 
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:
         """Pass events through middleware and validation, and stage those that are accepted."""
