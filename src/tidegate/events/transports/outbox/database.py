@@ -67,10 +67,11 @@ class OutboxDatabase(BackgroundDatabase):
     def compile(self, statement: Any, values: dict[str, Any]) -> tuple[str, list[object]]:
         """Return the SQL and arguments for asyncpg. The caller reuses the statement object."""
         if statement not in self._compiled:
-            self._compiled[statement] = statement.compile(dialect=self.engine.dialect)
-        compiled = self._compiled[statement]
-        values = compiled.params | values
-        return compiled.string, [values[name] for name in compiled.positiontup]
+            compiled = statement.compile(dialect=self.engine.dialect)
+            self._compiled[statement] = compiled.string, compiled.positiontup, compiled.params
+        text, names, defaults = self._compiled[statement]
+        values = defaults | values
+        return text, [values[name] for name in names]
 
     async def fetch(self, statement: sa.Executable, **values: Any) -> Sequence[Any]:
         """Return the rows, as tuples, of an idempotent statement that needs no transaction.

@@ -157,8 +157,9 @@ class PostgresStore(Store):
                 self.rewind()
 
     def _scope(self) -> dict[str, Any]:
-        passed = {"open_ids": list(self._open), "open_floors": list(self._open.values())}
-        return super()._scope() | passed
+        # NULL has the effect of an empty array here, and asyncpg encodes it much faster.
+        ids, floors = list(self._open) or None, list(self._open.values()) or None
+        return super()._scope() | {"open_ids": ids, "open_floors": floors}
 
     async def _fetch(self, statement: Any, **values: Any) -> Any:
         """Run a statement on a dedicated connection."""
