@@ -18,8 +18,9 @@ class Completion(asyncio.Future[_T]):
     A task awaits it like any other future.
 
     Attributes:
-        resume: set by code that steps the waiting coroutine itself, without a task. It must not
-            raise.
+        resume: set by `FastProtocol._step`, which runs the waiting coroutine without a task. It
+            must not raise. The coroutine continues inside `complete`, in the caller's context, so
+            it cannot use ``asyncio.timeout`` or keep a context variable across the wait.
     """
 
     resume: Callable[[], None] | None = None

@@ -69,6 +69,18 @@ async def test_only_unwritten_commands_fail_as_not_sent(monkeypatch, limit, valu
                 await connection.call("PING")
 
 
+async def test_close_when_answered_delivers_pending_replies(redis_url):
+    async with connect(redis_url) as connection, connect(redis_url) as other:
+        await connection.wait_connected()
+        pending = asyncio.create_task(connection.call("BLPOP", "list", 0))
+        await asyncio.sleep(0)
+        connection.close_when_answered(ConnectionError("replaced"))
+        await other.call("RPUSH", "list", "a")
+        assert await pending == [b"list", b"a"]
+        await eventually(lambda: connection.error)
+        assert str(connection.error) == "replaced"
+
+
 async def test_invalid_reply_closes_the_connection():
     async def respond(reader, writer):
         with closing(writer):

@@ -82,6 +82,25 @@ async def test_read_only_server_is_reported_and_replaced(proxy, component):
             await until(lambda: succeeds(write))
 
 
+@pytest.mark.slow
+async def test_dns_failover_lets_pending_writes_finish(proxy):
+    def write(*command):
+        return router.execute(0, "write", lambda connection: connection.call(*command))
+
+    router = RedisRouter(RedisUrl.parse(proxy.url), [0], timeout=30)
+    with redis_server() as successor, redis_server() as frozen:
+        try:
+            await write("PING")
+            frozen.freeze()  # As its replica, the old primary never starts loading.
+            proxy.server.command("REPLICAOF", "127.0.0.1", frozen.port)
+            proxy.server = successor
+            slow = ("XREAD", "BLOCK", 200, "STREAMS", "none", "$")
+            assert await asyncio.gather(write("INCR", "n"), write(*slow)) == [1, None]
+        finally:
+            await router.close()
+        assert successor.command("GET", "n") == b"1"
+
+
 @pytest.mark.parametrize(
     "state", ["reset on use", pytest.param("silent", marks=pytest.mark.backends)]
 )

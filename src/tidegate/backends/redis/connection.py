@@ -142,6 +142,14 @@ class PipelinedConnection(asyncio.Protocol):
         if self._listener is not None:
             self._listener.on_closed()
 
+    def close_when_answered(self, error: Exception) -> None:
+        """Close once the pending calls have their replies."""
+        if self._open and self._replies:
+            self.send("PING")
+            self._replies.append(lambda _: self.close_when_answered(error))
+        else:
+            self.close(error)
+
     async def wait_connected(self) -> None:
         """Wait for the handshake, or raise `NotSentError`."""
         if not self._settled.is_set():

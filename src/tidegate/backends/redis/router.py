@@ -225,7 +225,7 @@ class RedisRouter(TaskOwner):
         deadline = now() + self._timeout
         reconnected, pause = False, 0.001
         while True:
-            address = self._primaries[slot]
+            address, connection = self._primaries[slot], None
             try:
                 connection = self._connect(address, purpose, listener)
                 if purpose == "write":
@@ -236,6 +236,10 @@ class RedisRouter(TaskOwner):
                 if isinstance(error, exceptions.MovedError):
                     self._primaries[slot] = (error.host or address[0], error.port)
                 elif isinstance(error, (ConnectionError, *_DEMOTED)):
+                    if isinstance(error, _DEMOTED) and connection in self._connections.values():
+                        # Managed services fail over through DNS, which only a new connection sees.
+                        # A late error from a replaced connection must not close its successor.
+                        self._disconnect(address, describe_failure(self._url, error), demoted=True)
                     if discovery := self._handle_failure(address, error):
                         await asyncio.wait([discovery], timeout=_DISCOVERY_WAIT)
                     safe = purpose != "write" or isinstance(error, _NOT_EXECUTED)
@@ -268,19 +272,22 @@ class RedisRouter(TaskOwner):
         self.spawn(connection.run(self._url, address, sentinel=sentinel))
         return connection
 
-    def _disconnect(self, address: Address, reason: str = "the primary has changed") -> None:
+    def _disconnect(
+        self, address: Address, reason: str = "the primary has changed", *, demoted: bool = False
+    ) -> None:
         for key in [key for key in self._connections if key[0] == address]:
-            self._connections.pop(key).close(ConnectionError(reason))
+            connection = self._connections.pop(key)
+            if demoted and key[1] == "write":  # Its refusals prove that the writes can be repeated.
+                connection.close_when_answered(ConnectionError(reason))
+            else:
+                connection.close(ConnectionError(reason))
 
     def _handle_failure(self, address: Address, error: Exception) -> asyncio.Task[None] | None:
-        """React to a lost or demoted primary, and return the search for its successor, if any."""
+        """Log a lost or demoted primary, and return the search for its successor, if any."""
         reason = describe_failure(self._url, error)
         if (now := time.monotonic()) >= self._next_warning and not self._closed:
             self._next_warning = now + _WARNING_INTERVAL
             _log.warning("a call to Redis at %s:%d failed: %s", *address, reason)
-        if isinstance(error, _DEMOTED):
-            # Managed services fail over by changing DNS, which only a new connection sees.
-            self._disconnect(address, reason)
         if self._url.topology == "standalone" or self._closed:
             return None
         return self._start_discovery(next_seed=True)
