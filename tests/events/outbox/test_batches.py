@@ -9,6 +9,7 @@ from tests.events.outbox.support import (
     make_bus,
     postgres_only,
     run_program,
+    servers_only,
     sqlite_only,
     sync_engine,
     to_channels,
@@ -101,6 +102,25 @@ async def test_custom_transport_gets_100_events_per_call(url):
         await bus.publish_batch(map(item, range(300)))
         await until_status(bus, backlog=0)
     assert list(map(len, sink.calls)) == [100] * 3
+
+
+@servers_only
+async def test_grown_batch_does_not_wait_for_an_open_transaction(url):
+    """The second target makes the relay update the rows, and not only delete them."""
+    gateway, calls, sink = Gateway(), Calls(), Sink()
+    sink.gate.clear()
+    relay = live_bus(url, LiveTransport(gateway), sink, middlewares=[calls], publish_timeout=200)
+    async with gateway, live_bus(url, LiveTransport(), sink, relay=False) as writer:
+        await writer.publish_batch(map(to_channels, range(1300)))
+        with sync_engine(url).connect() as uncommitted:
+            uncommitted.begin()
+            await writer.publish(to_channels(-1), tx=uncommitted)
+            async with relay:
+                try:
+                    await eventually(lambda: 1299 in calls.numbers, 45)
+                finally:
+                    sink.gate.set()
+    assert calls.numbers == list(range(1300))
 
 
 @postgres_only

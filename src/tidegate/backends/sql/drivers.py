@@ -324,8 +324,13 @@ class MySqlConnector:
         url = self._url.set(drivername="mysql+asyncmy")
         dialect: Any = url.get_dialect()
         options = dialect(dbapi=dialect.import_dbapi()).create_connect_args(url)[1]
-        # Releases the locks of a frozen process.
-        options["init_command"] = f"SET SESSION wait_timeout = {self._idle_timeout:.0f}"
+        options["init_command"] = (
+            # Releases the locks of a frozen process.
+            f"SET SESSION wait_timeout = {self._idle_timeout:.0f}"
+            # MariaDB turns IN with 1,000 values into a subquery. It may then scan the table, and
+            # wait for other transactions' new rows. MySQL ignores this comment.
+            " /*M!100318 , SESSION in_predicate_conversion_threshold = 0 */"
+        )
         encrypt = self._encrypt
         async with asyncio.timeout(CONNECT_TIMEOUT):
             try:
