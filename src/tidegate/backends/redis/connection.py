@@ -100,7 +100,7 @@ class PipelinedConnection(asyncio.Protocol):
         self._parser = hiredis.Reader(exceptions.InvalidResponse, parse_error)
         self._replies: deque[Callable[[Any], None]] = deque()
         self._unsent = bytearray()  # this turn's commands, which `_flush` writes together
-        self._transport: Any = None  # from `connection_made` until `connection_lost`
+        self._transport: Any = None  # from `connection_made` until EOF or `connection_lost`
         self._open = False  # from the end of the handshake until `close`
         self._settled = asyncio.Event()  # set once the connection is open or closed
         self._closed = asyncio.Event()
@@ -238,6 +238,7 @@ class PipelinedConnection(asyncio.Protocol):
 
     def eof_received(self) -> None:
         """Close before `connection_lost`, so that commands in between count as not sent."""
+        self._transport = None  # It closes itself, and TLS fails on an abort from here.
         self.close(ConnectionError("the server closed the connection"))
 
     def connection_lost(self, exc: Exception | None) -> None:
