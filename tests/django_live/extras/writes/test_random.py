@@ -6,6 +6,7 @@ import random
 import threading
 from collections import defaultdict
 from contextlib import suppress
+from unittest.mock import patch
 
 from django.core.exceptions import ObjectDoesNotExist
 from django.db import DatabaseError, IntegrityError, connection, connections, transaction
@@ -232,6 +233,9 @@ class ConcurrentWrites(TransactionTestCase):
 
         return connection.execute_wrapper(interrupt)
 
+    # A summary would tell the client to load again, which would hide a missing event.
+    @patch("tidegate.django.tracking.MAX_ROW_EVENTS", 10**6)
+    @patch("tidegate.live.models.MAX_ROW_EVENTS", 10**6)
     def test_writers_leave_no_channel_stale(self):
         """A client that applies the events in the outbox's order ends with the table's rows."""
         boards = [create_board(owner) for owner in range(4)]
@@ -255,6 +259,7 @@ class ConcurrentWrites(TransactionTestCase):
             join()
         shown = defaultdict(dict)
         for channel, action, data in read_outbox():
+            assert action != "card.changed"
             if action == "card.deleted" or "points" not in data:
                 shown[channel].pop(data.get("id"), None)
             else:
