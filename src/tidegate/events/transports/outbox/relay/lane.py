@@ -36,6 +36,7 @@ from tidegate.events.transports.outbox.notifier import QUIET_SECONDS
 from tidegate.events.transports.outbox.relay.holds import Holds
 from tidegate.events.transports.outbox.relay.lease import LeaseLost
 from tidegate.events.transports.outbox.relay.lookahead import Lookahead
+from tidegate.events.transports.outbox.relay.partitions import MAX_FINGERPRINTS
 from tidegate.events.transports.outbox.relay.sender import (
     UNAVAILABLE,
     Item,
@@ -64,8 +65,7 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 BASE_ROWS: Final = 100
 MAX_APPEND_ROWS: Final = 1000
-"""The largest batch for a `RelayTarget`. It also limits a grown batch's entries, which a
-checkpoint has to list."""
+"""The largest batch for a `RelayTarget`."""
 
 _GROWN_SECONDS: Final = 0.5
 _GROWN_BYTES: Final = 2 * 1024 * 1024
@@ -355,10 +355,11 @@ class Lane:
         """
         if not rows or not self._may_send():
             return False
-        changed, items, frames = [], [], []
+        changed, frames = [], []
+        items: list[Item] = []
         dead: list[_Failure] = []
         following: list[Row] = []
-        room = MAX_APPEND_ROWS  # for entries, of which a row has one per channel
+        room = MAX_FINGERPRINTS  # a checkpoint has to list a grown batch's entry for each channel
         for row in rows:
             room -= row.channels.count(" ") + 1
             if room < 0 and len(items) >= self._base_rows:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tidegate.events.transports.relay_target import Entry, RelayTarget
 
 
-_MAX_FINGERPRINTS: Final = 1500
+MAX_FINGERPRINTS: Final = 1500
 """Fits `MAX_CHECKPOINT`. Beyond it, only idempotency keys drop the repeats after a crash."""
 
 
@@ -44,8 +44,8 @@ class CheckpointValue(NamedTuple):
     ) -> CheckpointValue:
         """Return the position after some entries of a batch."""
         own = [one.fingerprint() for one in entries]
-        carried = sorted(unrecorded - set(own))[: max(0, _MAX_FINGERPRINTS - len(own))]
-        listed = b"".join(own[:_MAX_FINGERPRINTS])
+        carried = sorted(unrecorded - set(own))[: max(0, MAX_FINGERPRINTS - len(own))]
+        listed = b"".join(own[:MAX_FINGERPRINTS])
         return cls(batch, zlib.crc32(b"".join(own)), listed, b"".join(carried))
 
     @classmethod
