@@ -226,6 +226,8 @@ class Relay(activity.Sleeper):
         found = {"database": self._renewal.problem or self._lease_jobs.problem}
         for name, lane in self.lanes.copy().items():
             problem = lane.find_problem()
+            if lane.has_slots and not self.lease.usable:  # it does not try, and so meets no error
+                problem = problem or found["database"]
             if not lane.spare or (problem and not found["database"]):
                 found[f"relay to {name}"] = problem
         return found
