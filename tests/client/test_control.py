@@ -42,7 +42,7 @@ def test_unserializable_payload_has_the_type():
     assert payload.type == "odd"
 
 
-LOCATION = gateway_frames.ChannelLocation("NNNNEEEE", "e1", "p" * 16)
+LOCATION = gateway_frames.build_location("NNNNEEEE", "e1", "p" * 16)
 
 
 @pytest.mark.parametrize(
