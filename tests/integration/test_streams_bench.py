@@ -397,6 +397,6 @@ def test_slow_server_is_quoted_at_lower_rate():
         "shared/1000/8000/cpu": {"tidegate": [9.0], "sse-starlette": [120.4]},
     }
     head, _, ours, theirs = table({"figures": figures}).splitlines()
-    assert "µs of CPU a delivery" in head
+    assert "µs of CPU per delivery" in head
     assert ours.split(" | ")[3] == "2.0"
     assert theirs.split(" | ")[3] == "120"
