@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.django_live.conftest import create_project  # noqa: F401
-from tests.django_live.project import PAGE, SET_UP, log_in, post
+from tests.django_live.project import SET_UP, log_in, post
 from tests.redis_servers import free_port
 from tests.servers import eventually, serve_command
 from tests.test_readme import ROOT, fences
@@ -67,7 +67,8 @@ async def lend(client, title, to):
 
 @contextmanager
 def serve_behind_nginx(project, stream_port):
-    (location,) = (fence.text for fence in fences(PAGE) if fence.language == "nginx")
+    guide = Path(__file__).parents[2] / "docs/guides/production.md"
+    (location,) = (fence.text for fence in fences(guide) if fence.language == "nginx")
     port = free_port()
     with project.serve("wsgi") as site:
         config = Path("nginx.conf").resolve()
