@@ -219,7 +219,7 @@ class ChannelFollower:
         # The client's location: after the last dequeued frame. The stream advances it.
         self.location: ChannelLocation | None = None
         # The read location: after the last pulled event. Pushes do not advance it, so
-        # `_leave_live` sets it anew.
+        # `_leave_live` sets it again.
         self._seen: ChannelLocation | None = None
 
         # What ``stream_open`` reports: the first location, which the stream then clears, and

@@ -169,7 +169,7 @@ class Connection:
         self._expires = expires
         self._with_token = with_token
         self._retry_ms = retry_ms
-        # Who is notified of its end. `_over` clears each before notifying it.
+        # Notified when it closes. `_over` clears each before notifying it.
         self._drain = drain
         self._slot = place
         self._on_end = on_end
