@@ -12,6 +12,7 @@ from tests.servers import eventually
 from tests.stream.engine.pairs import BOTH_WRITES, Client, feed_of, filled, turns_until
 from tidegate.stream.detach import DetachedSocket
 from tidegate.stream.engine import Engine, connection, group
+from tidegate.stream.options import StreamOptions
 
 STREAMS = 300
 
@@ -28,9 +29,7 @@ class Follower(Client):
         self.start = channel.last_event_id
         self.fd = ours.detach()
         taken = DetachedSocket(self.fd, chunked=True, peer="test")
-        self.record = engine.add(
-            taken, feed_of(channel), first=(), heartbeat=15.0, write_timeout=30.0
-        )
+        self.record = engine.add(taken, feed_of(channel), first=(), options=StreamOptions())
 
     def check(self):
         """Every event is this channel's, and follows the one before; return how many there are."""

@@ -9,6 +9,7 @@ from tidegate.channel import Channel
 from tidegate.sse import Decoder
 from tidegate.stream.asgi_writer import AsgiWriter
 from tidegate.stream.feed import ChannelFeed
+from tidegate.stream.options import StreamOptions
 
 START = {"type": "http.response.start", "status": 200, "headers": []}
 
@@ -26,8 +27,7 @@ class Stream:
             self.exchange.send,
             transport=self.exchange.scope.get("extensions", {}).get("tidegate.transport"),
             name="s",
-            heartbeat=heartbeat,
-            write_timeout=write_timeout,
+            options=StreamOptions(heartbeat=heartbeat, write_timeout=write_timeout),
             clock=lambda: 1.0,
         )
         self.task = asyncio.ensure_future(self.delivery.run(START, b": first\n\n"))

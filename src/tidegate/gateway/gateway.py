@@ -22,6 +22,7 @@ from tidegate.gateway.limits import StreamLimits
 from tidegate.gateway.service import GatewayService
 from tidegate.stream import STATE_KEY, Drain
 from tidegate.stream.engine import MAX_BACKLOG_BYTES
+from tidegate.stream.options import StreamOptions
 from tidegate.stream.responses import json_errors
 from tidegate.web import build_client_routes
 
@@ -137,8 +138,7 @@ class Gateway(GatewayService):
         checked_integer("max_body_bytes", max_body_bytes, 1)
         if checked_integer("max_channels", max_channels, 1) > MAX_SLOTS:
             raise ValueError(f"max_channels must be at most {MAX_SLOTS}, not {max_channels}")
-        if heartbeat <= 0 or write_timeout <= 0 or (max_age is not None and max_age <= 0):
-            raise ValueError("heartbeat, write_timeout and max_age must be positive, in seconds")
+        self.stream_options = StreamOptions(heartbeat, retry_ms, write_timeout, max_age, refusal)
         if access is not None and authorize is not None:
             raise ValueError(
                 "give either authorize or access; an Access can have its own authorize callback"
@@ -178,11 +178,7 @@ class Gateway(GatewayService):
             proxies=Proxies(trusted_proxies),
             max_channels=max_channels,
             stream_options={
-                "heartbeat": heartbeat,
-                "retry_ms": retry_ms,
-                "write_timeout": write_timeout,
-                "max_age": max_age,
-                "refusal": refusal,
+                **self.stream_options.to_arguments(),
                 "drain": self.drain,
                 "rng": rng,
                 "clock": clock,

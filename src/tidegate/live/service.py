@@ -68,7 +68,6 @@ _IDLE_NAMESPACE: Final = "tidegate-idle"
 _IDLE_CHANNELS: Final = (f"{_IDLE_NAMESPACE}:0",)
 _OUTBOX_SETTINGS: Final = frozenset(OutboxTransportConfig.__struct_fields__) - {"enabled", "sink"}
 _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
-_STREAM_OPTIONS: Final = ("heartbeat", "retry_ms", "write_timeout", "max_age", "refusal")
 
 serve_client: Final[Callable[[Request], Response]] = build_client_routes()[0].endpoint
 """A blocking Starlette endpoint that returns the browser client."""
@@ -125,7 +124,6 @@ class LiveService:
         self.gateway = HostedGateway(broker, start_host=self.start, **options)
         self.gateway.namespaces.reserve(_IDLE_NAMESPACE, Namespace())
         self._shares = StreamShares()
-        self._stream_options = {name: options[name] for name in _STREAM_OPTIONS if name in options}
         self._url, self._schema = url, schema
         self._routes, self._transports = [*routes, _ROUTE], [*transports]
         self._task: asyncio.Task[None] | None = None
@@ -266,7 +264,8 @@ class LiveService:
             "Tidegate-Login": _hash_login(request, grant.user),
             **(options.get("headers") or {}),
         }
-        options = self._stream_options | {"expires": grant.expires} | options | {"headers": headers}
+        defaults = self.gateway.stream_options.to_arguments() | {"expires": grant.expires}
+        options = defaults | options | {"headers": headers}
         return EventStream(source, request, place=ShareSlot(self._shares, holder, place), **options)
 
     def encode_channels(self, channels: Iterable[str]) -> tuple[str, ...]:
@@ -288,7 +287,7 @@ class LiveService:
 
     def _refuse_and_close(self, request: Request, refused: OpeningRefused) -> Response:
         """Refuse a stream and free its socket, which would otherwise use up the remaining ones."""
-        form = self._stream_options.get("refusal", "auto")
+        form = self.gateway.stream_options.refusal
         response = refuse(request.scope, refused.kind, refused.error, form=form)
         if request.scope.get("http_version") == "1.1":  # HTTP/2 and WSGI forbid the header
             response.headers["Connection"] = "close"

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate.channel import history_budget
 from tidegate.sessions.registry import SessionDiagnosticCallback, SessionRegistry, SnapshotProvider
-from tidegate.sessions.routes import Authorize, SessionRoutes, StreamOptions
+from tidegate.sessions.routes import Authorize, SessionRoutes, StreamArguments
 from tidegate.stream import Drain
+from tidegate.stream.options import StreamOptions
 
 if TYPE_CHECKING:
     import builtins
@@ -81,7 +82,7 @@ class Sessions(SessionRegistry):
         write_timeout: float = 30.0,
         max_age: float | None = None,
         refusal: RefusalForm = "auto",
-        stream_options: StreamOptions | None = None,
+        stream_options: StreamArguments | None = None,
         visible: Callable[[Request, str], bool] | None = None,
         drain: Drain | None = None,
         clock: Callable[[], float] = time.monotonic,
@@ -114,15 +115,7 @@ class Sessions(SessionRegistry):
             features=features,
             visible=visible,
             max_body_bytes=max_body_bytes,
-            stream_options={
-                "max_queued": None,
-                "heartbeat": heartbeat,
-                "retry_ms": retry_ms,
-                "write_timeout": write_timeout,
-                "max_age": max_age,
-                "refusal": refusal,
-                "rng": rng,
-            },
+            stream_options=StreamOptions(heartbeat, retry_ms, write_timeout, max_age, refusal),
             options_of=stream_options,
             rng=rng,
         )

@@ -55,12 +55,13 @@ if TYPE_CHECKING:
     from tidegate.sessions.payloads import PublishItem
     from tidegate.sessions.registry import SessionRegistry
     from tidegate.sessions.session import Session
+    from tidegate.stream.options import StreamOptions
 
 
 Authorize = Callable[[Request], bool | Awaitable[bool]]
 """Decides whether a request to a session route is allowed."""
 
-StreamOptions = Callable[[Request, str], Mapping[str, Any]]
+StreamArguments = Callable[[Request, str], Mapping[str, Any]]
 """Returns extra `EventStream` arguments for a request and session id."""
 
 FEATURES: Final = ("session_events", "slow_client_warning", "typed_event_schema")
@@ -96,7 +97,7 @@ class SessionRoutes:
     """The session routes, as a list and as an ASGI app. See `Sessions` for most options.
 
     Args:
-        stream_options: arguments for every `EventStream`.
+        stream_options: the options of every stream.
         options_of: returns extra arguments for a request and session id.
     """
 
@@ -109,8 +110,8 @@ class SessionRoutes:
         features: Sequence[str],
         visible: Callable[[Request, str], bool] | None,
         max_body_bytes: int,
-        stream_options: dict[str, Any],
-        options_of: StreamOptions | None,
+        stream_options: StreamOptions,
+        options_of: StreamArguments | None,
         rng: Callable[[], float],
     ) -> None:
         self._sessions = sessions
@@ -119,7 +120,7 @@ class SessionRoutes:
         self._features = (*FEATURES, *features)
         self._visible = visible
         self._max_body_bytes = max_body_bytes
-        self._stream_options = stream_options
+        self._stream_options = stream_options.to_arguments() | {"rng": rng}
         self._options_of = options_of
         self._rng = rng
         answered = self._wrap_endpoint

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from tidegate.stream.feed import ReadFeed
+    from tidegate.stream.options import StreamOptions
     from tidegate.stream.transport import TransportExtension
 
 
@@ -35,8 +36,7 @@ class AsgiWriter:
     Args:
         transport: the server's ``tidegate.transport`` extension, if available.
         name: stream id for logging.
-        heartbeat: idle seconds before a heartbeat comment is written.
-        write_timeout: seconds that a write may stay blocked.
+        options: supplies ``heartbeat`` and ``write_timeout``.
         clock: returns Unix time.
     """
 
@@ -49,9 +49,9 @@ class AsgiWriter:
         "_deadline",
         "_evicted",
         "_feed",
-        "_heartbeat",
         "_last_write",
         "_loop",
+        "_options",
         "_running",
         "_scope",
         "_send",
@@ -60,7 +60,6 @@ class AsgiWriter:
         "_transport",
         "_unsent",
         "_waiter",
-        "_write_timeout",
         "_writing_since",
         "name",
     )
@@ -72,16 +71,14 @@ class AsgiWriter:
         *,
         transport: TransportExtension | None,
         name: str,
-        heartbeat: float,
-        write_timeout: float,
+        options: StreamOptions,
         clock: Callable[[], float],
     ) -> None:
         self._feed = feed
         self._send = send
         self._transport = transport
         self.name = name
-        self._heartbeat = heartbeat
-        self._write_timeout = write_timeout
+        self._options = options
         self._clock = clock
         self._loop = asyncio.get_running_loop()
         # One timeout scope covers the stream, and expiring it interrupts any await. A scope per
@@ -113,7 +110,7 @@ class AsgiWriter:
         self._feed.on_ready = self
         if self._timer is None:
             # An existing timer means that a close deadline was set before the start.
-            seconds = min(self._heartbeat, self._write_timeout)
+            seconds = min(self._options.heartbeat, self._options.write_timeout)
             self._timer = self._loop.call_later(seconds, self._tick)
         try:
             if self._stopped:
@@ -284,25 +281,26 @@ class AsgiWriter:
             self.disconnect()
             return
         now = self._loop.time()
-        if self._transport is not None and self._transport["vanished"](self._write_timeout):
+        heartbeat, write_timeout = self._options.heartbeat, self._options.write_timeout
+        if self._transport is not None and self._transport["vanished"](write_timeout):
             self.disconnect()
             return
         if self._writing_since is not None:
             self._check_progress(now)
-            limit = self._writing_since + self._write_timeout
+            limit = self._writing_since + write_timeout
             if now >= limit:
                 self.disconnect()
                 self._feed.evict("write_timeout")
                 return
             # If the write finished now, this is the earliest that a heartbeat would be due.
-            later = min(limit, now + self._heartbeat)
-        elif now >= self._last_write + self._heartbeat:
+            later = min(limit, now + heartbeat)
+        elif now >= self._last_write + heartbeat:
             self._beat_due = True
             self._wake()
-            later = now + min(self._heartbeat, self._write_timeout)
+            later = now + min(heartbeat, write_timeout)
         else:
             # If a write started now, this is the earliest that it would time out.
-            later = min(self._last_write + self._heartbeat, now + self._write_timeout)
+            later = min(self._last_write + heartbeat, now + write_timeout)
         self._timer = self._loop.call_at(later, self._tick)
 
     def _check_progress(self, now: float) -> None:

@@ -25,6 +25,7 @@ from tidegate.stream.drain import Drain, drain_of
 from tidegate.stream.engine import Engine, SharedFeed, engine_of_loop
 from tidegate.stream.frames import HEARTBEAT, jittered, retry_bytes, token_expired_bytes
 from tidegate.stream.opening import ChannelOpener, OpeningDenied, OpeningRefused, WireOpener
+from tidegate.stream.options import intern_options
 from tidegate.stream.requests import raw_header
 from tidegate.stream.responses import SSE_HEADERS, RefusalForm, deny, refuse
 from tidegate.stream.transport import transport_of
@@ -139,8 +140,7 @@ class EventStream(Response):
         rng: Callable[[], float] = random.random,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        if heartbeat <= 0 or write_timeout <= 0 or (max_age is not None and max_age <= 0):
-            raise ValueError("heartbeat, write_timeout and max_age must be positive, in seconds")
+        self._options = intern_options(heartbeat, retry_ms, write_timeout, max_age, refusal)
         if format is None:
             query = request.scope["query_string"]
             raw = b"format" in query and query_of(request).get("format") == "raw"
@@ -149,11 +149,7 @@ class EventStream(Response):
         self._opener = _opener(
             source, request, ids=ids, max_queued=max_queued, raw=raw, from_beginning=from_beginning
         )
-        self._heartbeat = heartbeat
-        self._retry_ms = retry_ms
-        self._write_timeout = write_timeout
         self._drain = self._opener.drain if drain is None else drain
-        self._refusal = refusal
         self._max_age = None if max_age is None else max_age * jittered(0.9, 1.1, rng)
         self._expires = expires
         self._slot = place
@@ -367,15 +363,14 @@ class EventStream(Response):
             group=group,
             first=(retry, *opened.first),
             head=head,
-            heartbeat=self._heartbeat,
-            write_timeout=self._write_timeout,
+            options=self._options,
             name=self.stream_id,
             drain=drain,
             place=self._slot,
             max_age=seconds,
             with_token=with_token,
             # Only used at expiry. A separate jittered integer costs 32 bytes per stream.
-            retry_ms=self._retry_ms if seconds is None else round(self._retry()),
+            retry_ms=self._options.retry_ms if seconds is None else round(self._retry()),
             on_end=self._at_end(taken),
         )
         transport = transport_of(scope)
@@ -410,8 +405,7 @@ class EventStream(Response):
             send,
             transport=transport_of(scope),
             name=self.stream_id,
-            heartbeat=self._heartbeat,
-            write_timeout=self._write_timeout,
+            options=self._options,
             clock=self._clock,
         )
         loop = asyncio.get_running_loop()
@@ -463,7 +457,8 @@ class EventStream(Response):
 
     def _retry(self) -> float:
         """Return a jittered reconnect delay in milliseconds."""
-        return jittered(0.8 * self._retry_ms, 1.2 * self._retry_ms, self._rng)
+        retry_ms = self._options.retry_ms
+        return jittered(0.8 * retry_ms, 1.2 * retry_ms, self._rng)
 
     async def _send_head(self, send: Send) -> None:
         await send(self._start())
@@ -477,10 +472,11 @@ class EventStream(Response):
         }
 
     def _refuse(self, scope: Scope, kind: StreamErrorKind, error: str) -> Response:
-        return refuse(scope, kind, error, form=self._refusal, rng=self._rng, clock=self._clock)
+        form = self._options.refusal
+        return refuse(scope, kind, error, form=form, rng=self._rng, clock=self._clock)
 
     def _deny(self, scope: Scope, denied: OpeningDenied) -> Response:
-        return deny(scope, denied.status, denied.code, denied.error, form=self._refusal)
+        return deny(scope, denied.status, denied.code, denied.error, form=self._options.refusal)
 
 
 def raw_cursor_of(request: Request) -> str | None:

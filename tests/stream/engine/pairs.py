@@ -14,6 +14,7 @@ from tidegate.stream.detach import DetachedSocket
 from tidegate.stream.engine import _writes
 from tidegate.stream.engine.writes import write_each_in_python
 from tidegate.stream.feed import ChannelFeed
+from tidegate.stream.options import intern_options
 
 if TYPE_CHECKING:
     from tidegate.stream.engine import Engine
@@ -88,15 +89,17 @@ def clients_of(engine: Engine):
     """Make clients whose other ends the engine writes to; at the end all are closed."""
     made = []
 
-    def add(feed, *, chunked=True, buffer=None, room=None, **options):
+    def add(
+        feed, *, chunked=True, buffer=None, room=None, heartbeat=15.0, write_timeout=30.0, **options
+    ):
         ours, theirs = _connection(buffer, buffer if room is None else room)
         ours.setblocking(False)
         theirs.setblocking(False)
         client = Client(theirs, chunked=chunked)
         made.append(client)
         taken = DetachedSocket(ours.detach(), chunked=chunked, peer="test")
-        options = {"first": (), "heartbeat": 15.0, "write_timeout": 30.0, **options}
-        client.record = engine.add(taken, feed, **options)
+        shared = intern_options(heartbeat=heartbeat, write_timeout=write_timeout)
+        client.record = engine.add(taken, feed, options=shared, **{"first": (), **options})
         return client
 
     try:

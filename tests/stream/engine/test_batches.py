@@ -9,7 +9,7 @@ async def test_timer_failure_spares_other_heartbeats(caplog):
     engine = Engine(asyncio.get_running_loop())
     with clients_of(engine) as add:
         clients = [add(feed_of(filled()), heartbeat=0.1) for _ in range(40)]
-        clients[3].record.timeouts = None
+        clients[3].record.options = None
         del clients[3]
         for client in clients:
             await client.until(lambda c: c.body.count(b": hb\n\n") >= 2)

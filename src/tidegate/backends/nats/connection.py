@@ -19,14 +19,13 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra
+from tidegate.errors import BrokerUnavailable, ConfigError
+from tidegate.extras import needs_extra
 from tidegate.tasks import Jobs
 
-try:
+with needs_extra("nats", "nats"):
     from nats import errors
     from nats.aio.client import Client
-except ImportError as error:
-    raise MissingExtra("nats", "nats") from error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -8,19 +8,16 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra
+from tidegate.errors import BrokerUnavailable, ConfigError
+from tidegate.extras import needs_extra
 
-try:
+with needs_extra("redis", "redis"):
     from redis import exceptions
     from redis.asyncio import Redis, SSLConnection
     from redis.asyncio.retry import Retry
     from redis.backoff import NoBackoff
-except ImportError as error:
-    raise MissingExtra("redis", "redis") from error
-try:
+with needs_extra("redis", "hiredis"):
     from hiredis import pack_command
-except ImportError as error:
-    raise MissingExtra("hiredis", "redis") from error
 
 if TYPE_CHECKING:
     from ssl import SSLContext

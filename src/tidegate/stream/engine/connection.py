@@ -49,7 +49,7 @@ from tidegate.stream.engine.framing import (
     unsent_from,
 )
 from tidegate.stream.engine.group import Group, Member, Scheduler
-from tidegate.stream.engine.phases import Blocked, Ending, Timeouts
+from tidegate.stream.engine.phases import Blocked, Ending
 from tidegate.stream.engine.writes import write_each
 from tidegate.stream.feed import adapt_closing
 from tidegate.stream.frames import HEARTBEAT, retry_bytes, token_expired_bytes
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from tidegate.stream.admission import AdmissionSlot
     from tidegate.stream.drain import Drain
     from tidegate.stream.feed import WireFeed
+    from tidegate.stream.options import StreamOptions
 
 
 _log = logging.getLogger("tidegate.stream")
@@ -117,8 +118,8 @@ class Connection:
         "group",
         "key",
         "name",
+        "options",
         "queued",
-        "timeouts",
         "written_at",
     )
 
@@ -129,7 +130,7 @@ class Connection:
         feed: WireFeed | None,
         *,
         chunked: bool,
-        timeouts: Timeouts,
+        options: StreamOptions,
         name: str,
         drain: Drain | None,
         place: AdmissionSlot | None,
@@ -139,7 +140,7 @@ class Connection:
         on_end: Callable[[], None] | None,
     ) -> None:
         self.engine = engine
-        self.timeouts = timeouts
+        self.options = options
         self.name = name
         # Set to -1 by `close`, so that a reused number is never written to.
         self.fd = fd
@@ -360,7 +361,7 @@ class Connection:
         if self.feed is not None and self.feed.evicted:
             # The eviction frame did not fit. Try once more.
             self.engine.enqueue(self)
-        self.engine.at(self, now + self.timeouts.write_timeout)
+        self.engine.at(self, now + self.options.write_timeout)
 
     def writable(self) -> None:
         """Resume writing now that the send buffer has space."""
@@ -384,7 +385,7 @@ class Connection:
         self.written_at = self.engine.now()
         self.engine.unblocked(self)
         # The pending tick is the write timeout, but a heartbeat may be due sooner.
-        self.engine.at(self, self.written_at + self.timeouts.heartbeat)
+        self.engine.at(self, self.written_at + self.options.heartbeat)
         if self.feed is None:
             self._finish()
         else:
@@ -562,7 +563,7 @@ class Connection:
             self._expire()
             return None if self.ending is None else self.ending.deadline
         if blocked is not None:
-            limit = blocked.since + self.timeouts.write_timeout
+            limit = blocked.since + self.options.write_timeout
             if now < limit:
                 return limit if self._expires is None else min(limit, self._expires)
             if self.feed is None:
@@ -571,17 +572,17 @@ class Connection:
             self.feed.evict("write_timeout")
             self._write_final_frames()
             return None if self.ending is None else self.ending.deadline
-        if has_vanished(self.fd, self.timeouts.write_timeout):
+        if has_vanished(self.fd, self.options.write_timeout):
             self.disconnect()
             return None
         group = self.group
         written_at = self.written_at if group is None else max(self.written_at, group.swept_at)
-        beat = written_at + self.timeouts.heartbeat
+        beat = written_at + self.options.heartbeat
         if now >= beat:
             # Safe to write: an unblocked connection has no partially written frame.
             self._send_heartbeat()
             # By then a dead peer will have failed to acknowledge the heartbeat.
-            beat = now + min(self.timeouts.heartbeat, self.timeouts.write_timeout)
+            beat = now + min(self.options.heartbeat, self.options.write_timeout)
         return beat if self._expires is None else min(beat, self._expires)
 
     def _expire(self) -> None:
@@ -604,7 +605,7 @@ class Connection:
         if not left:
             self.close()
             return None
-        if not ending.is_read(left, now, self.timeouts.write_timeout):
+        if not ending.is_read(left, now, self.options.write_timeout):
             self.disconnect()
             return None
         ending.deadline = now + _LINGER_SECONDS

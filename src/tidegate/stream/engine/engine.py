@@ -33,7 +33,6 @@ import select
 import time
 from collections import deque
 from contextlib import contextmanager, suppress
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary, ref
 
@@ -42,7 +41,6 @@ import msgspec
 from tidegate.stream.engine.connection import BLOCKED_EVENTS, EVENTS, Connection, SocketGroup
 from tidegate.stream.engine.framing import framed
 from tidegate.stream.engine.group import Group, Member, Work
-from tidegate.stream.engine.phases import Timeouts
 from tidegate.stream.engine.pressure import Pressure
 from tidegate.stream.engine.wheel import Wheel
 from tidegate.stream.engine.writes import COMPILED
@@ -54,6 +52,7 @@ if TYPE_CHECKING:
     from tidegate.stream.detach import DetachedSocket
     from tidegate.stream.drain import Drain
     from tidegate.stream.feed import WireFeed
+    from tidegate.stream.options import StreamOptions
 
 
 _log = logging.getLogger("tidegate.stream")
@@ -163,8 +162,7 @@ class Engine:
         group: SocketGroup | None = None,
         first: Sequence[bytes],
         head: bytes = b"",
-        heartbeat: float,
-        write_timeout: float,
+        options: StreamOptions,
         name: str = "",
         drain: Drain | None = None,
         place: AdmissionSlot | None = None,
@@ -181,8 +179,7 @@ class Engine:
             group: replaces `feed`. Must come from `group_of` and still be idle.
             first: frames to write before the feed's.
             head: the response head, if not yet written.
-            heartbeat: idle seconds before a heartbeat comment is written.
-            write_timeout: seconds that a write may stay blocked.
+            options: supplies ``heartbeat`` and ``write_timeout``.
             name: stream id for logging.
             drain: closes the stream at shutdown.
             place: the admission slot, already acquired.
@@ -197,7 +194,7 @@ class Engine:
             taken.fd,
             feed,
             chunked=taken.chunked,
-            timeouts=_shared_timeouts(heartbeat, write_timeout),
+            options=options,
             name=name,
             drain=drain,
             place=place,
@@ -483,11 +480,6 @@ def _handle_socket_events(connection: Connection, events: int) -> None:
             connection.gone()
         else:
             connection.readable()
-
-
-@lru_cache(maxsize=64)
-def _shared_timeouts(heartbeat: float, write_timeout: float) -> Timeouts:
-    return Timeouts(heartbeat, write_timeout)
 
 
 _engines: WeakKeyDictionary[asyncio.AbstractEventLoop, Engine] = WeakKeyDictionary()

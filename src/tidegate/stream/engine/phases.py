@@ -1,23 +1,8 @@
-"""Shared timeouts, and state allocated only for blocked or closing connections. No I/O."""
+"""State allocated only for blocked or closing connections. No I/O."""
 
 from __future__ import annotations
 
 import math
-
-
-class Timeouts:
-    """Timeout settings shared by many connections.
-
-    Attributes:
-        heartbeat: idle seconds before a heartbeat comment is written.
-        write_timeout: seconds that a write may stay blocked.
-    """
-
-    __slots__ = ("heartbeat", "write_timeout")
-
-    def __init__(self, heartbeat: float, write_timeout: float) -> None:
-        self.heartbeat = heartbeat
-        self.write_timeout = write_timeout
 
 
 class Blocked:
