@@ -3,7 +3,7 @@ import logging
 import pytest
 
 from tidegate.sessions import Sessions
-from tidegate.sessions.counts import SessionCounts
+from tidegate.sessions.registry import SessionCounts
 
 
 def slow(sessions, name):

@@ -210,6 +210,7 @@ class Engine:
             _log.warning("cannot register a stream with epoll: %s", error)
             connection.disconnect()
             return connection
+        heartbeat = options.heartbeat
         self.at(connection, now + (heartbeat if max_age is None else min(heartbeat, max_age)))
         try:
             if group is None:

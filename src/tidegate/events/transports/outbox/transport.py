@@ -23,9 +23,8 @@ from tidegate.events.sql.migrations import check_schema, is_upgraded
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.base import Capabilities, PreparesRelay
 from tidegate.events.transports.memory import add_job_source
-from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxStatus
+from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxDeadLetters, OutboxStatus
 from tidegate.events.transports.outbox.database import OutboxDatabase
-from tidegate.events.transports.outbox.dead_letters import OutboxDeadLetters
 from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
 from tidegate.events.transports.outbox.handlers.registry import Registry
 from tidegate.events.transports.outbox.notifier import announce_write

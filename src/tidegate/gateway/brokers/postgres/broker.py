@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import secrets
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing, contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import sqlalchemy as sa
@@ -12,7 +13,7 @@ import sqlalchemy as sa
 from tidegate.activity import Sleeper
 from tidegate.backends.postgres.schema import BROKER_VERSION, quote_name
 from tidegate.backends.postgres.shared import SharedPostgres
-from tidegate.backends.postgres.staging import Stage, StagingStore
+from tidegate.backends.postgres.staging import Stage, StagedCall, StagingStore
 from tidegate.backends.sql.database import Database
 from tidegate.backends.sql.missing_tables import BrokerTablesMissing
 from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
@@ -36,10 +37,10 @@ from tidegate.gateway.brokers.postgres.publisher import BatchPublisher
 from tidegate.gateway.brokers.postgres.rows import (
     Event,
     decode_event,
+    encode_batch,
     encode_policy,
     prepare_append,
 )
-from tidegate.gateway.brokers.postgres.stage import AppendStage
 from tidegate.gateway.brokers.postgres.sweep import Sweeper
 from tidegate.gateway.brokers.postgres.tail import Tail
 from tidegate.gateway.cluster.base import ClusterStores
@@ -52,7 +53,7 @@ from tidegate.gateway.position import NONE, is_position, number_of, pack, unpack
 from tidegate.tasks import TaskOwner
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager
 
     from sqlalchemy.ext.asyncio import AsyncConnection
@@ -68,6 +69,8 @@ SELECT current_setting('server_version_num')::integer / 10000, (
 _SHARES_DATABASE: Final = """
 SELECT CASE WHEN pg_try_advisory_xact_lock($1) THEN false
             ELSE pg_has_role($2::name, current_user, 'USAGE') END"""
+_CURRENT_STAGE: Final[ContextVar[AppendStage | None]] = ContextVar("tidegate_stage", default=None)
+_STAGED_NAMES: Final = [f"staged_{index}" for index in range(len(encode_batch((), ())))]
 
 
 class _Running(NamedTuple):
@@ -354,3 +357,59 @@ def _create_database(url: str) -> Database:
     if database.dialect != "postgresql":
         raise ConfigError("a PostgreSQL broker URL must be postgresql://USER:PASSWORD@HOST/NAME")
     return database
+
+
+class AppendStage(Stage):
+    """Hands appends to the outbox relay, which commits them together with its rows.
+
+    Consecutive appends are merged into one, from the first checkpoint to the last.
+    """
+
+    def __init__(self, broker: object, schema: str, on_stored: Callable[[], None]) -> None:
+        self._broker = broker
+        self._on_stored = on_stored
+        # As text, because sa.Function does not quote a mixed-case schema.
+        prefix = quote_name(schema).replace(":", r"\:")
+        call = sa.text(f"{prefix}.tidegate_broker_append(:{', :'.join(_STAGED_NAMES)})")
+        self._function = sa.type_coerce(call, sa.ARRAY(sa.LargeBinary))
+        self._events: list[Event] = []
+        self._fence: list[str] = []
+        self._collecting = False
+
+    @staticmethod
+    def find(broker: object) -> AppendStage | None:
+        """Return the stage that collects the current task's appends to ``broker``."""
+        self = _CURRENT_STAGE.get()
+        return self if self and self._collecting and self._broker is broker else None
+
+    @contextmanager
+    def collect(self) -> Iterator[None]:
+        """See `Stage.collect`."""
+        self._events, self._fence, self._collecting = [], [], True
+        token = _CURRENT_STAGE.set(self)
+        try:
+            yield
+        finally:
+            self._collecting = False
+            _CURRENT_STAGE.reset(token)
+
+    def add(self, events: Sequence[Event], fence: list[str]) -> list[PublishResult]:
+        """Keep events, and return results without positions."""
+        self._events += events
+        self._fence = [*(self._fence or fence)[:-1], fence[-1]]
+        return [
+            PublishResult(channel=event.request.channel, position="", epoch="", prev="")
+            for event in events
+        ]
+
+    def take(self) -> StagedCall | None:
+        """See `Stage.take`."""
+        if not self._fence:
+            return None
+        values = encode_batch(self._events, self._fence)
+        self._events, self._fence = [], []
+        return StagedCall(self._function, dict(zip(_STAGED_NAMES, values, strict=True)))
+
+    def committed(self) -> None:
+        """See `Stage.committed`."""
+        self._on_stored()
