@@ -8,14 +8,13 @@ import os
 import re
 import time
 from contextlib import AsyncExitStack, ExitStack
-from pathlib import Path
 from statistics import quantiles
 from typing import TYPE_CHECKING
 
 import uvloop
 from redis.asyncio import Redis
 
-from bench.harness import Benchmark, Goal, Options, Report, Summary, Table
+from bench.harness import Benchmark, Goal, Options, Report, Summary, Table, read_resident_kib
 from tests.redis_servers import RedisServer, redis_server
 from tests.servers import ServedProcess, serve_process
 from tidegate import Gateway
@@ -41,11 +40,6 @@ def _info(redis: RedisServer, field: str) -> float:
 
 def _redis_cpu_us(redis: RedisServer) -> float:
     return (_info(redis, "used_cpu_user") + _info(redis, "used_cpu_sys")) * 1e6
-
-
-def _resident_kib(node: ServedProcess) -> int:
-    status = Path(f"/proc/{node.process.pid}/status").read_text(encoding="utf-8")
-    return int(status.partition("VmRSS:")[2].split()[0])
 
 
 async def _bare_rate(url: str, channels: int, events: int) -> float:
@@ -202,10 +196,10 @@ async def measure_nodes(
         )
         figures = await _measure_latency(gateway, survivor, count // 10) if shared else {}
         await _connect_all(clients[:200], doomed, 50)
-        before = _resident_kib(doomed)
+        before = read_resident_kib(doomed.process.pid)
         await _connect_all(clients[200:], doomed, 50)
         await asyncio.sleep(1)
-        growth = _resident_kib(doomed) - before
+        growth = read_resident_kib(doomed.process.pid) - before
         figures[f"node KiB per idle stream, {scenario}"] = growth / (count - 200)
 
         doomed.process.kill()

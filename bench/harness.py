@@ -181,11 +181,21 @@ def read_peak_mib() -> float:
     return int(status.partition("VmHWM:")[2].split()[0]) / 1024
 
 
+def _list_children(pid: int) -> list[int]:
+    return [*map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
+
+
+def read_resident_kib(pid: int) -> int:
+    """Return the resident memory of a process and its children."""
+    status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
+    own = int(status.partition("VmRSS:")[2].split()[0])
+    return own + sum(map(read_resident_kib, _list_children(pid)))
+
+
 def read_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process and its children."""
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     clock = ~pid << 3 | 2  # clock_getcpuclockid(3), which Python does not expose
-    return time.clock_gettime(clock) + sum(read_cpu_seconds(int(child)) for child in children)
+    return time.clock_gettime(clock) + sum(map(read_cpu_seconds, _list_children(pid)))
 
 
 def measure_cpu_percent(pid: int, seconds: float) -> float:

@@ -1,7 +1,8 @@
 """What `Live` costs on PostgreSQL with default settings, beside the least a durable design does.
 
 The applications run at once under stock uvicorn, each with a database of its own. They are measured
-unused, then with idle streams, and then in turn while another process commits.
+unused, then with idle streams, and then in turn while another process commits. Last, each gets ten
+times as many streams, to measure their memory.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ from bench.harness import (
     in_new_process,
     interleave,
     read_cpu_seconds,
+    read_resident_kib,
 )
+from bench.streams.place import raise_open_files
 from tests.databases import DatabaseServer, postgres_server
 from tests.postgres_servers import query
 from tests.redis_servers import HOST, free_port
@@ -92,9 +95,9 @@ def _start_site(stack: ExitStack, postgres: DatabaseServer, workers: int) -> _Si
     return _Site(url, port, served.process.pid, workers)
 
 
-def _open_streams(stack: ExitStack, site: _Site, count: int) -> selectors.BaseSelector:
+def _open_streams(stack: ExitStack, site: _Site, users: range) -> selectors.BaseSelector:
     streams = stack.enter_context(selectors.DefaultSelector())
-    for user in range(count):
+    for user in users:
         stream = stack.enter_context(socket.create_connection((HOST, site.port), 60))
         stream.sendall(f"GET /live?user={user} HTTP/1.1\r\nHost: {HOST}\r\n\r\n".encode())
         if not (head := stream.recv(65536)).startswith(b"HTTP/1.1 200"):
@@ -115,6 +118,13 @@ def _measure_idle(sites: dict[str, _Site], label: str, seconds: float) -> dict[s
             f"{label}: server CPU, % of a core": 100 * (cpu - before[name][1]) / seconds,
         }
     return figures
+
+
+def _measure_memory(site: _Site, users: range) -> Figures:
+    before = read_resident_kib(site.pid)
+    with ExitStack() as stack:
+        _open_streams(stack, site, users)
+        return {"KiB per idle stream": (read_resident_kib(site.pid) - before) / len(users)}
 
 
 def _write(site: _Site, events: int, users: int) -> tuple[dict[int, float], Figures]:
@@ -185,6 +195,8 @@ def _list_goals(name: str, own: dict[str, Summary], floor: dict[str, Summary]) -
 
 def _run(options: Options) -> Report:
     settle, window = options.size(20, 1), options.size(10, 1)
+    users = range(options.size(200, 10))
+    raise_open_files()
     with postgres_server(durable=True) as postgres, ExitStack() as stack:
         postgres.execute("CREATE ROLE server SUPERUSER LOGIN")
         postgres.execute("ALTER SYSTEM SET shared_preload_libraries = pg_stat_statements")
@@ -193,7 +205,7 @@ def _run(options: Options) -> Report:
         sites = {name: _start_site(stack, postgres, count) for name, count in WORKERS.items()}
         time.sleep(settle)
         unused = _measure_idle(sites, "unused", window)
-        streams = {n: _open_streams(stack, s, options.size(200, 10)) for n, s in sites.items()}
+        streams = {n: _open_streams(stack, s, users) for n, s in sites.items()}
         time.sleep(settle)
         idle = _measure_idle(sites, "idle streams", window)
         cases = {
@@ -201,9 +213,11 @@ def _run(options: Options) -> Report:
             for name, site in sites.items()
         }
         passes = interleave(cases, passes=options.passes, warm_up=False)
+        others = range(users.stop, 11 * users.stop)
+        memory = {name: _measure_memory(site, others) for name, site in sites.items()}
     figures = {}
     for name, samples in passes.items():
-        whole = [unused[name] | idle[name] | one for one in samples]
+        whole = [unused[name] | idle[name] | one | memory[name] for one in samples]
         figures[name] = {row: Summary.of([one[row] for one in whole]) for row in whole[0]}
     floor = figures["floor"]
     rows: list[list[str | Summary]] = [
