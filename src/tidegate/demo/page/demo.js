@@ -67,6 +67,13 @@ async function keepOrdering() {
 $("#commit").onclick = () => act("commit", ({ reference }) => `Committed ${reference}.`);
 $("#rollback").onclick = () =>
   act("rollback", ({ reference }) => `Inserted ${reference}, then rolled back. No client receives it.`);
+for (const { section, button } of panes) {
+  const name = section.querySelector("h2").textContent;
+  button.addEventListener("click", () =>
+    notify(section.dataset.state === "offline"
+      ? `${name} is offline. Commit an order, then reconnect it.`
+      : `${name} resumes after the last event that it received.`));
+}
 
 pollTable();
 keepOrdering();
