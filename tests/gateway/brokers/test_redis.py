@@ -83,6 +83,19 @@ async def test_tls_acl_user_database_and_prefix(tmp_path, monkeypatch):
         await assert_delivers(Gateway(f"rediss://app:p%40ss@127.0.0.1:{port}/2?prefix=shop:&{tls}"))
 
 
+@pytest.mark.slow
+async def test_tls_connection_closed_by_the_server_logs_no_loop_error(tmp_path, caplog):
+    certificate, key = make_certificate(tmp_path)
+    port, sink = free_port(), RecordingSink()
+    tls = f"tls-port {port}", f"tls-cert-file {certificate}", f"tls-key-file {key}"
+    with redis_server(*tls, "tls-auth-clients no") as redis:
+        async with running(f"rediss://127.0.0.1:{port}?ssl_cert_reqs=none", sink) as broker:
+            await broker.subscribe(["a"])
+            redis.drop_connections()
+            await eventually(lambda: redis.command("PUBSUB", "SHARDNUMSUB", TOPIC)[1])
+    assert [record.message for record in caplog.records if record.name == "asyncio"] == []
+
+
 def test_unix_socket_and_restart_on_another_event_loop():
     with redis_server("unixsocket redis.sock") as redis:
         gateway = Gateway(f"redis+unix://{redis.folder}/redis.sock")
