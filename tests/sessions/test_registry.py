@@ -102,6 +102,8 @@ async def test_the_channels_have_the_options_given():
         {"max_subscribers": 0},
         {"max_queued": 0},
         {"max_ring_bytes": 0},
+        {"heartbeat": 0},
+        {"max_age": -1},
     ],
 )
 def test_invalid_options_are_rejected(options):

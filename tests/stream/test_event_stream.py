@@ -193,9 +193,10 @@ def test_invalid_source_is_rejected(source):
 
 
 @pytest.mark.parametrize("option", ["heartbeat", "write_timeout"])
-def test_durations_are_positive(channel, option):
-    with pytest.raises(ValueError, match="must be positive"):
-        EventStream(channel, make_request(), **{option: 0})
+@pytest.mark.parametrize("seconds", [0, -1, None])
+def test_durations_are_positive(channel, option, seconds):
+    with pytest.raises(ValueError, match=f"{option} must be positive, in seconds, not {seconds}"):
+        EventStream(channel, make_request(), **{option: seconds})
 
 
 def test_invalid_epoch_is_rejected():

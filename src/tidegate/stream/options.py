@@ -26,7 +26,10 @@ class StreamOptions(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         for name in ("heartbeat", "write_timeout", "max_age"):
-            if (seconds := getattr(self, name)) is not None and seconds <= 0:
+            seconds = getattr(self, name)
+            if seconds is None and name == "max_age":
+                continue
+            if seconds is None or seconds <= 0:
                 raise ValueError(f"{name} must be positive, in seconds, not {seconds}")
 
     def to_arguments(self) -> dict[str, Any]:
