@@ -277,9 +277,9 @@ class SyncFollowing(Generic[S]):
         return False
 
 
-def _arguments(place: Cursor) -> tuple[str, str | None]:
+def _arguments(cursor: Cursor) -> tuple[str, str | None]:
     """Return the arguments for ``reopen``. Only a bare number takes a separate epoch."""
-    return place.text, place.epoch if place.plain else None
+    return cursor.text, cursor.epoch if cursor.plain else None
 
 
 def _apply(view: StreamView[S], event: StreamEvent, patience: LoadBackoff) -> bool:

@@ -77,8 +77,8 @@ class Insert:
             created = self._predict_keys() or keys  # a field's pre_save() may have set the key
         elif self._query.on_conflict is None and self._returns_key():
             result = execute()
-            places = [self._returned.index(field.column) for field in self._key]
-            created = self._prepare_keys([[row[place] for place in places] for row in result])
+            indexes = [self._returned.index(field.column) for field in self._key]
+            created = self._prepare_keys([[row[index] for index in indexes] for row in result])
         else:
             created, result = self._execute()
         tracker.read_arrivals(links, created)

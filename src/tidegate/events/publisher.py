@@ -142,11 +142,11 @@ class Senders:
         ``None`` item is a dropped event.
         """
         results: list[list[SendResult]] = [[] for _ in frames]
-        routed = [(place, *one) for place, one in enumerate(frames) if one is not None]
+        routed = [(index, *one) for index, one in enumerate(frames) if one is not None]
         for name, part in _in_turn(routed):
             answers = await self._ask(name, [frame for _, frame, _ in part], tx)
-            for (place, _, _), answer in zip(part, answers, strict=True):
-                results[place].append(answer)
+            for (index, _, _), answer in zip(part, answers, strict=True):
+                results[index].append(answer)
         _raise_first((one for several in results for one in several), results)
         return results
 

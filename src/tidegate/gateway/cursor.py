@@ -49,7 +49,7 @@ _FORM = re.compile(
 _PAIRS: Final = tuple((a + b).encode() for a in ALPHABET for b in ALPHABET)
 
 
-class Slot(msgspec.Struct, eq=False, gc=False):
+class CursorSlot(msgspec.Struct, eq=False, gc=False):
     """An encoded channel position. Immutable and shared between cursors.
 
     Attributes:
@@ -61,7 +61,7 @@ class Slot(msgspec.Struct, eq=False, gc=False):
     check: int
 
     def __repr__(self) -> str:
-        return f"Slot({self.text!r})"
+        return f"CursorSlot({self.text!r})"
 
 
 @lru_cache(maxsize=256)  # a resume needs it for the cursor and for the channel
@@ -77,10 +77,10 @@ def epoch_hash(epoch: str) -> str:
     return pack(blake2b(raw, digest_size=_HASH_BYTES, person=b"tidegate epoch").digest())
 
 
-def make_slot(prefix: str, epoch_text: str, position: str) -> Slot:
+def make_slot(prefix: str, epoch_text: str, position: str) -> CursorSlot:
     """Build a slot from a `name_hash`, an `epoch_hash` and the last position ("" if none)."""
     text = (prefix + epoch_text + (position or ZERO)).encode()
-    return Slot(text, checksum(text))
+    return CursorSlot(text, checksum(text))
 
 
 def checksum(text: bytes) -> int:
@@ -93,7 +93,7 @@ class CursorWriter:
 
     __slots__ = ("_slots", "_sum")
 
-    def __init__(self, slots: Sequence[Slot]) -> None:
+    def __init__(self, slots: Sequence[CursorSlot]) -> None:
         if not 1 <= len(slots) <= MAX_SLOTS:
             raise ValueError(f"a cursor must have 1 to {MAX_SLOTS} slots, not {len(slots)}")
         self._slots = list(slots)
@@ -103,7 +103,7 @@ class CursorWriter:
         """Return an independent copy."""
         return CursorWriter(self._slots)
 
-    def replace(self, index: int, slot: Slot) -> None:
+    def replace(self, index: int, slot: CursorSlot) -> None:
         """Replace one channel's slot and update the checksum in O(1)."""
         slots = self._slots
         self._sum = (self._sum + slot.check - slots[index].check) % PRIME

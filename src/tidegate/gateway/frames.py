@@ -19,7 +19,7 @@ from tidegate.channel.names import (
     STREAM_OPEN,
 )
 from tidegate.gateway.brokers.base import ENVELOPE_BYTES
-from tidegate.gateway.cursor import PRIME, Slot, checksum
+from tidegate.gateway.cursor import PRIME, CursorSlot, checksum
 from tidegate.gateway.position import ZERO
 from tidegate.serialization import dump_json
 from tidegate.sse.raw import encode_raw
@@ -39,7 +39,7 @@ _NO_ID: Final = "\0"
 _NO_TIME: Final = -1
 
 
-class ChannelLocation(Slot, eq=False, gc=False):
+class ChannelLocation(CursorSlot, eq=False, gc=False):
     """An epoch and position, which is also their slot in a cursor. Immutable and shared.
 
     Attributes:

@@ -170,7 +170,9 @@ class GatewayService:
             raise RuntimeError("this Gateway was entered before and is still running")
         if not self._broker.capabilities.shared:
             warn_if_several_workers(
-                _log, "the Gateway's broker", 'Use Gateway("redis://...") or run one worker.'
+                _log,
+                "the Gateway's broker",
+                'Use Gateway("redis://...") or run one worker process.',
             )
         self._entered = True
         self._pacer = Pacer()

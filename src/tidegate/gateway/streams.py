@@ -119,8 +119,8 @@ class StreamSubscription(GatewaySubscription):
         return self._finish_opening(stream, headers)
 
     def _finish_opening(self, stream: Subscription, headers: Mapping[str, str]) -> Opened:
-        if stream.denied and (place := self.place) is not None:
-            place.channels = tuple(name for name in place.channels if name not in stream.denied)
+        if stream.denied and (slot := self.place) is not None:
+            slot.channels = tuple(name for name in slot.channels if name not in stream.denied)
         return Opened(feed=stream, stream_id=stream.stream_id, headers=headers)
 
     def _join_group(

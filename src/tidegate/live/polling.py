@@ -1,4 +1,4 @@
-"""The stream route under WSGI, where an open stream would hold a worker."""
+"""The stream route under WSGI, where an open stream would hold a WSGI worker."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _LOG: Final = logging.getLogger("tidegate.live")
 _INTERVAL_MS: Final = 2000
 _TIMEOUT: Final = 2.0
 _READ_SECONDS: Final = 1.75
-"""A slow replay then returns what it has, before the worker stops waiting."""
+"""A slow replay then returns what it has, before the request stops waiting."""
 
 _NO_STORE: Final = {"cache-control": "private, no-store, no-transform", **NO_CACHE_HEADERS}
 _EVENT_HEADERS: Final = {"content-type": "text/event-stream", **_NO_STORE}
@@ -135,7 +135,7 @@ def _is_event_source(environ: Mapping[str, Any]) -> bool:
 
 
 def _refuse(environ: Mapping[str, Any], problem: str) -> PollResponse:
-    """Like `tidegate.stream.refuse`, with a short delay: the next poll may reach another worker."""
+    """Like `tidegate.stream.refuse`, with a short delay: another process may answer next."""
     if _is_event_source(environ):
         frame = stream_error(int(time.time() * 1000), kind="broker_unavailable", error=problem)
         body = retry_bytes(_INTERVAL_MS) + control_bytes(frame)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _MAX_LOGINS: Final = 16
 """Well below FastAPI's 40 threads. If all of those wait for a database connection, the requests
-that hold one cannot finish, so clients that reconnect after a restart would block the worker."""
+that hold one cannot finish, so clients that reconnect after a restart would block the process."""
 
 _LOGIN_WAIT_SECONDS: Final = 30.0
 _logins: Final[RunVar[asyncio.Semaphore]] = RunVar("tidegate logins")

@@ -1,4 +1,4 @@
-"""Keeps one client from using all of a worker's streams."""
+"""Keeps one client from using all of a server process's streams."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 _NEAR_LIMIT: Final = 0.125
-"""The free fraction of the worker's capacity below which shares apply."""
+"""The free fraction of the process's capacity below which shares apply."""
 
 _MAX_SHARE: Final = 0.25
 """A holder is then refused once it has this fraction of the streams that are still free."""
@@ -63,27 +63,27 @@ class StreamShares:
 
 
 class ShareSlot:
-    """An `AdmissionSlot` that takes a holder's share in addition to the gateway's ``place``."""
+    """An `AdmissionSlot` that takes a holder's share in addition to the gateway's ``slot``."""
 
-    __slots__ = ("_holder", "_place", "_shares")
+    __slots__ = ("_holder", "_shares", "_slot")
 
-    def __init__(self, shares: StreamShares, holder: Hashable, place: AdmissionSlot) -> None:
-        self._shares, self._holder, self._place = shares, holder, place
+    def __init__(self, shares: StreamShares, holder: Hashable, slot: AdmissionSlot) -> None:
+        self._shares, self._holder, self._slot = shares, holder, slot
 
     def take(self) -> None:
         """See `AdmissionSlot.take`."""
-        self._place.take()  # first, so that a revoked client is not told to retry
+        self._slot.take()  # first, so that a revoked client is not told to retry
         try:
             self._shares.take(self._holder)
         except OpeningRefused:
-            self._place.ended()
+            self._slot.ended()
             raise
 
     def began(self, stream: AdmittedStream) -> None:
         """See `AdmissionSlot.began`."""
-        self._place.began(stream)
+        self._slot.began(stream)
 
     def ended(self) -> None:
         """See `AdmissionSlot.ended`."""
         self._shares.release(self._holder)
-        self._place.ended()
+        self._slot.ended()

@@ -366,7 +366,7 @@ class EventStream(Response):
             options=self._options,
             name=self.stream_id,
             drain=drain,
-            place=self._slot,
+            slot=self._slot,
             max_age=seconds,
             with_token=with_token,
             # Only used at expiry. A separate jittered integer costs 32 bytes per stream.

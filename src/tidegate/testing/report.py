@@ -36,8 +36,8 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
             found = str(error) or "timed out"
         else:
             last = traceback.extract_tb(error.__traceback__)[-1:]
-            place = "".join(f" ({frame.filename}:{frame.lineno})" for frame in last)
-            found = f"{type(error).__name__}: {error}{place}"
+            location = "".join(f" ({frame.filename}:{frame.lineno})" for frame in last)
+            found = f"{type(error).__name__}: {error}{location}"
         return f"{self.check}: {self.rule}\n    found: {found}"
 
 

@@ -322,7 +322,7 @@ async def test_slot_is_released_before_socket_is_drained(
     place = SimpleNamespace(
         began=lambda _: told.append("began"), ended=lambda: told.append("ended")
     )
-    client = add(feed_of(channel), buffer=4096, place=place)
+    client = add(feed_of(channel), buffer=4096, slot=place)
     engine = client.record.engine
     channel.publish("n", "x" * 600_000)
     await eventually(lambda: client.record.blocked is not None)

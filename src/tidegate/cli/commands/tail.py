@@ -419,11 +419,11 @@ class Printer:
         if self._as_json:
             line = compact(event.envelope)
         else:
-            place = f"{event.id!s:>6} {format_timestamp(event.meta)}"
+            prefix = f"{event.id!s:>6} {format_timestamp(event.meta)}"
             if event.channel is not None:
-                place += f" {event.channel}"
+                prefix += f" {event.channel}"
             kind = bold(printable(event.type), self._styled)
-            line = f"{dim(printable(place), self._styled)} {kind} {compact(event.data)}"
+            line = f"{dim(printable(prefix), self._styled)} {kind} {compact(event.data)}"
         write_line(line)
 
     def control(self, event: StreamEvent) -> None:

@@ -183,14 +183,14 @@ class _Spans:
         """Return the publisher's span."""
         trace = self._trace
         if came is not None:
-            place = trace.SpanContext(
+            span_context = trace.SpanContext(
                 int(came.trace_id, 16),
                 int(came.span_id, 16),
                 is_remote=True,
                 trace_flags=trace.TraceFlags(int(came.flags, 16)),
                 trace_state=trace.TraceState.from_header([came.state]) if came.state else None,
             )
-            return trace.NonRecordingSpan(place)
+            return trace.NonRecordingSpan(span_context)
         return trace.INVALID_SPAN
 
     def handle(self, delivery: Delivery, came: TraceContext | None) -> Any:

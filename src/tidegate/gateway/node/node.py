@@ -41,7 +41,7 @@ if TYPE_CHECKING:
         PublishRequest,
         Snapshot,
     )
-    from tidegate.gateway.cursor import ParsedCursor, Slot
+    from tidegate.gateway.cursor import CursorSlot, ParsedCursor
     from tidegate.gateway.namespaces import Namespaces
     from tidegate.gateway.node.local import LocalChannel
     from tidegate.gateway.subscription.counts import NodeStatistics
@@ -608,14 +608,14 @@ class Node:
 
 def _carry_denied_slots(
     denied: Iterable[str], followers: Iterable[ChannelFollower], cursor: ParsedCursor | None
-) -> list[Slot]:
+) -> list[CursorSlot]:
     """Return the cursor slots of denied channels, to carry along in the stream's cursor.
 
     Without them, a client that regains access would silently skip events. ``cursor`` is ``None`` if
     the client's cursor was invalid.
     """
     taken = {name_hash(follower.channel.name) for follower in followers}
-    slots: list[Slot] = []
+    slots: list[CursorSlot] = []
     for name in denied:
         hashed = name_hash(name)
         if hashed in taken:

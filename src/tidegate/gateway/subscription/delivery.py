@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from tidegate.channel.frames import EvictionReason, ResyncReason, StreamErrorKind, Threshold
-    from tidegate.gateway.cursor import Slot
+    from tidegate.gateway.cursor import CursorSlot
     from tidegate.gateway.frames import ChannelLocation
     from tidegate.gateway.subscription.counts import NodeCounts
     from tidegate.gateway.subscription.follower import ChannelFollower
@@ -176,7 +176,7 @@ class BaseSubscription(Generic[_Host]):
         # The client's own limits; `lead` raises those of the backlog.
         self._caps = _intern_caps(request.max_queued, request.max_queued_bytes)
         self.denied: Mapping[str, str] = _NO_DENIALS
-        self.carried: Sequence[Slot] = ()
+        self.carried: Sequence[CursorSlot] = ()
         self.on_ready: Callable[[], None] | None = None
         self.evicted = False
         # In cursor order. Set by `begin`, emptied by `_leave`.

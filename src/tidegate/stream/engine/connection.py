@@ -133,7 +133,7 @@ class Connection:
         options: StreamOptions,
         name: str,
         drain: Drain | None,
-        place: AdmissionSlot | None,
+        slot: AdmissionSlot | None,
         expires: float | None,
         with_token: bool,
         retry_ms: int,
@@ -172,14 +172,14 @@ class Connection:
         self._retry_ms = retry_ms
         # Notified when it closes. `_over` clears each before notifying it.
         self._drain = drain
-        self._slot = place
+        self._slot = slot
         self._on_end = on_end
         if feed is not None:
             feed.on_ready = self.on_ready
         if drain is not None:
             drain.add(self)
-        if place is not None:
-            place.began(self)
+        if slot is not None:
+            slot.began(self)
 
     # -- closing and eviction ------------------------------------------------------------
 
@@ -513,9 +513,9 @@ class Connection:
         drain, self._drain = self._drain, None
         if drain is not None:
             drain.discard(self)
-        place, self._slot = self._slot, None
-        if place is not None:
-            self._notify(place.ended)
+        slot, self._slot = self._slot, None
+        if slot is not None:
+            self._notify(slot.ended)
         on_end, self._on_end = self._on_end, None
         if on_end is not None:
             _log.debug("stream %s closed", self.name)

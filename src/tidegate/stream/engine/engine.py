@@ -165,7 +165,7 @@ class Engine:
         options: StreamOptions,
         name: str = "",
         drain: Drain | None = None,
-        place: AdmissionSlot | None = None,
+        slot: AdmissionSlot | None = None,
         max_age: float | None = None,
         with_token: bool = False,
         retry_ms: int = 3000,
@@ -182,7 +182,7 @@ class Engine:
             options: supplies ``heartbeat`` and ``write_timeout``.
             name: stream id for logging.
             drain: closes the stream at shutdown.
-            place: the admission slot, already acquired.
+            slot: the admission slot, already acquired.
             max_age: seconds until the stream closes gracefully.
             with_token: report `max_age` to the client as expired credentials.
             retry_ms: reconnect delay sent at `max_age`.
@@ -197,7 +197,7 @@ class Engine:
             options=options,
             name=name,
             drain=drain,
-            place=place,
+            slot=slot,
             expires=None if max_age is None else now + max_age,
             with_token=with_token,
             retry_ms=retry_ms,

@@ -118,9 +118,9 @@ def _assert_same(request: PublishRequest, result: PublishResult, event: Publicat
     wanted = dict(request.tags or {})
     assert dict(event.tags or {}) == wanted, f"tags {wanted} became {event.tags}"
     assert event.version == request.version, f"version {request.version} became {event.version}"
-    place = (event.position, event.prev, event.epoch)
-    assert place == (result.position, result.prev, result.epoch), (
-        f"the result says {result}, the event {place}"
+    link = (event.position, event.prev, event.epoch)
+    assert link == (result.position, result.prev, result.epoch), (
+        f"the result says {result}, the event {link}"
     )
 
 
@@ -202,9 +202,9 @@ async def cancelled_publishes_leave_a_chain(harness: BrokerHarness) -> None:
         results += stored(await broker.publish(requests_for(channel, ["end"])), 1)
         page = await broker.history(channel)
         assert_linked(page.publications, prev="")
-        places = {event.position: event.prev for event in page.publications}
+        previous = {event.position: event.prev for event in page.publications}
         for result in results:
-            assert places.get(result.position) == result.prev, "an acknowledged event is missing"
+            assert previous.get(result.position) == result.prev, "an acknowledged event is missing"
         assert page.head.position == results[-1].position, "the head is not the last event"
 
 

@@ -40,26 +40,26 @@ async def a_snapshot_only_moves_forward(harness: BrokerHarness) -> None:
     async with harness.broker() as (broker, _):
         channel = harness.channel()
         results = stored(await broker.publish(requests_for(channel, range(6), size=2)), 6)
-        places = [result.position for result in results]
-        ahead = make_position(number_of(places[-1]) + 1, b"\0\0\0\0")
+        positions = [result.position for result in results]
+        ahead = make_position(number_of(positions[-1]) + 1, b"\0\0\0\0")
         await _refused(broker, channel, ahead, "ahead of the head")
         await _refused(broker, channel, "no position", "that is malformed")
         assert await broker.get_snapshot(channel) is None, "a refused snapshot was stored"
         # The event need not be retained.
-        await broker.put_snapshot(channel, b"1", places[1])
-        await broker.put_snapshot(channel, b"2", places[1])
-        await broker.put_snapshot(channel, b"3", places[4])
-        await _refused(broker, channel, places[1], "behind the stored one")
+        await broker.put_snapshot(channel, b"1", positions[1])
+        await broker.put_snapshot(channel, b"2", positions[1])
+        await broker.put_snapshot(channel, b"3", positions[4])
+        await _refused(broker, channel, positions[1], "behind the stored one")
         await _refused(broker, channel, ahead, "ahead of the head")
         kept = await broker.get_snapshot(channel)
         assert kept is not None, "the snapshot is gone"
-        assert (kept.state, kept.position) == (b"3", places[4]), (
+        assert (kept.state, kept.position) == (b"3", positions[4]), (
             "a rejected snapshot replaced the stored one"
         )
-        await broker.put_snapshot(channel, b"4", places[5])
+        await broker.put_snapshot(channel, b"4", positions[5])
         # Positions from the old epoch are invalid in the new one.
         await broker.remove_history(channel)
-        await _refused(broker, channel, places[5], "from an old epoch")
+        await _refused(broker, channel, positions[5], "from an old epoch")
         (result,) = stored(await broker.publish(requests_for(channel, ["new"])), 1)
         put = await broker.put_snapshot(channel, b"5", result.position)
         assert put.epoch == result.epoch, "the snapshot has the wrong epoch"

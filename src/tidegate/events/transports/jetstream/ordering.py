@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _MAX_SUBJECTS: Final = 50_000
 
 
-class Delivery(msgspec.Struct):
+class HeldMessage(msgspec.Struct):
     """An unacknowledged message that this worker holds.
 
     Attributes:
@@ -63,7 +63,7 @@ class Survey:
         self._held: dict[int, int] = {}
 
     @staticmethod
-    def build_response(held: Iterable[Delivery]) -> dict[int, int]:
+    def build_response(held: Iterable[HeldMessage]) -> dict[int, int]:
         """Map sequences to the hashes of their subjects."""
         return {one.seq: zlib.crc32(one.subject.encode()) for one in held if one.seq}
 
@@ -90,7 +90,7 @@ class KeyOrder:
         self._after = self._last_seq = self._last_serial = 0
 
     def receive(self, seq: int, serial: int, *, redelivered: bool) -> int:
-        """Note the consumer's delivery number ``serial``, and return `Delivery.after`."""
+        """Note the consumer's delivery number ``serial``, and return `HeldMessage.after`."""
         if redelivered or serial != self._last_serial + 1 or seq <= self._last_seq:
             self._after = seq - 1
         self._last_seq, self._last_serial = seq, -1 if redelivered else serial
@@ -111,18 +111,18 @@ class KeyOrder:
         self.floor = floor
         self._passed = {subject: seq for subject, seq in self._passed.items() if seq > floor}
 
-    def check(self, delivery: Delivery) -> bool | None:
+    def check(self, delivery: HeldMessage) -> bool | None:
         """Return whether a subject's oldest waiting message is ready; ``None`` needs `look_up`."""
         passed = self._get_passed(delivery)
         if passed >= delivery.after or delivery.blocker >= delivery.seq:
             return True
         return False if passed < delivery.blocker else None
 
-    async def look_up(self, delivery: Delivery) -> None:
+    async def look_up(self, delivery: HeldMessage) -> None:
         """Ask the stream for the subject's first message that has not passed."""
         start = self._get_passed(delivery) + 1
         found = await self._stream.get(next_by_subj=delivery.subject, seq=start)
         delivery.blocker = found.seq if found else delivery.seq
 
-    def _get_passed(self, delivery: Delivery) -> int:
+    def _get_passed(self, delivery: HeldMessage) -> int:
         return max(self.floor, self._passed.get(delivery.subject, 0))

@@ -30,7 +30,7 @@ from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.patterns import Pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.jetstream.dead_letters import store_letter
-from tidegate.events.transports.jetstream.ordering import Delivery, KeyOrder, Survey
+from tidegate.events.transports.jetstream.ordering import HeldMessage, KeyOrder, Survey
 from tidegate.events.transports.jetstream.store import ONLY_FOR, read_floor, translate_errors
 
 if TYPE_CHECKING:
@@ -78,8 +78,8 @@ class Subscription(GroupSubscription):
         self._surveys = f"{store.connection.url.prefix}.held.v1.{self._name}"
         self._survey: Survey | None = None
         self._order = KeyOrder(store.events)
-        self._held: dict[bytes, Delivery] = {}
-        self._waiting: dict[bytes, Delivery] = {}  # held and not yet submitted
+        self._held: dict[bytes, HeldMessage] = {}
+        self._waiting: dict[bytes, HeldMessage] = {}  # held and not yet submitted
         self._acks: list[bytes] = []
         self._waiting_bytes = self._requested = 0
         self._pulled_at = self._refreshed_at = self._surveyed_at = 0.0
@@ -280,7 +280,9 @@ class Subscription(GroupSubscription):
             self._waiting_bytes += len(data or b"")
             after = 0 if subject.startswith(self._store.unkeyed_prefix) else after
             generation = self._store.events.generation
-            delivery = Delivery(message_id, seq, after, subject, reply, data, count > 1, generation)
+            delivery = HeldMessage(
+                message_id, seq, after, subject, reply, data, count > 1, generation
+            )
             self._held[message_id] = self._waiting[message_id] = delivery
 
     async def _on_announcement(self, message: Incoming) -> None:
@@ -308,7 +310,7 @@ class Subscription(GroupSubscription):
             await map_concurrently(self._order.look_up, unknown)
             self._wakeup.set()
 
-    async def _submit(self, delivery: Delivery) -> None:
+    async def _submit(self, delivery: HeldMessage) -> None:
         store, attempts, retry_in = self._store, 0, None
         if delivery.data is None and (found := await store.events.get(seq=delivery.seq)):
             store.events.check_generation(self._generation)

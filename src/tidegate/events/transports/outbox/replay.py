@@ -17,7 +17,7 @@ from tidegate.backends.sql.database import as_utc
 from tidegate.errors import UnknownPayload
 from tidegate.events.codec import decode
 from tidegate.events.transports.outbox.relay.journal import Batch
-from tidegate.events.transports.outbox.replay_plan import Delivery
+from tidegate.events.transports.outbox.replay_plan import ReplayRow
 from tidegate.events.transports.outbox.row import REQUEUED, accepted_targets
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
@@ -52,7 +52,7 @@ class Replay:
         outbox, history, plan = self._tables.outbox, self._tables.history, self._plan
         start = since  # the earliest publish time of a selected event
 
-        def want(one: Delivery, targets: Sequence[str]) -> None:
+        def want(one: ReplayRow, targets: Sequence[str]) -> None:
             nonlocal start
             if chosen := [name for name in targets if transport in (None, name)]:
                 plan.add(one, chosen)
@@ -94,8 +94,8 @@ class Replay:
             if rows:
                 yield rows, finished
 
-    async def _load(self, page: list[Delivery]) -> dict[Delivery, Any]:
-        found: dict[Delivery, Any] = {}
+    async def _load(self, page: list[ReplayRow]) -> dict[ReplayRow, Any]:
+        found: dict[ReplayRow, Any] = {}
         outbox, history = self._tables.outbox, self._tables.history
         for table in outbox, history:
             if own := {one.id: one for one in page if one.completed == (table is history)}:
@@ -112,7 +112,7 @@ class Replay:
 
     async def _scan(
         self, table: sa.Table, event_type: str | None, *conditions: sa.ColumnElement[bool]
-    ) -> AsyncIterator[Delivery]:
+    ) -> AsyncIterator[ReplayRow]:
         if event_type is not None:
             conditions += (table.c.event_type == event_type,)
         # "+ 0" makes the database use the conditions' index instead of walking the primary key.
@@ -141,14 +141,14 @@ class Replay:
             return (await connection.execute(query)).all()
 
 
-def _describe(row: Any, *, completed: bool) -> Delivery:
+def _describe(row: Any, *, completed: bool) -> ReplayRow:
     created = as_utc(row.created_at)
     try:
         published = decode(row.frame, now=lambda: created).published_at
     except UnknownPayload:
         published = created
     targets = row.targets.split() if completed else accepted_targets(row.targets, row.delivered)
-    return Delivery(
+    return ReplayRow(
         *(created, published, row.id, completed, completed and row.targets.endswith(REQUEUED)),
         *(row.event_id, row.event_type, row.event_key, row.channels, tuple(targets)),
     )

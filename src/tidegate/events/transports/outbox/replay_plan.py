@@ -30,7 +30,7 @@ CREATE TABLE sent (target, id, PRIMARY KEY (target, id)) WITHOUT ROWID;
 """
 
 
-class Delivery(NamedTuple):
+class ReplayRow(NamedTuple):
     """A row without its payload."""
 
     created_at: datetime
@@ -61,7 +61,7 @@ class Plan:
         """Delete the database."""
         self._db.close()
 
-    def add(self, row: Delivery, wanted: Iterable[str] = ()) -> None:
+    def add(self, row: ReplayRow, wanted: Iterable[str] = ()) -> None:
         """Add a row, and select its event for some targets."""
         times = row.created_at.timestamp(), row.published_at.timestamp()
         values = *times, row.id, row.completed, msgspec.msgpack.encode(row)
@@ -69,12 +69,12 @@ class Plan:
         pairs = [(row.event, target) for target in wanted]
         self._db.executemany("INSERT OR IGNORE INTO wanted VALUES (?, ?)", pairs)
 
-    def is_wanted(self, row: Delivery) -> bool:
+    def is_wanted(self, row: ReplayRow) -> bool:
         """Return whether a row's event has yet to be queued for some target."""
         query = "SELECT 1 FROM wanted WHERE event = ?"
         return self._db.execute(query, [row.event]).fetchone() is not None
 
-    def take_targets(self, row: Delivery) -> list[str]:
+    def take_targets(self, row: ReplayRow) -> list[str]:
         """Return the targets of a row that still want its event, and mark them as served."""
         delete = "DELETE FROM wanted WHERE event = ? AND target = ?"
         return [one for one in row.targets if self._db.execute(delete, (row.event, one)).rowcount]
@@ -89,15 +89,15 @@ class Plan:
         query = "SELECT 1 FROM sent WHERE target = ? AND id = ?"
         return self._db.execute(query, (target, row_id)).fetchone() is not None
 
-    def read(self) -> Iterator[Delivery]:
+    def read(self) -> Iterator[ReplayRow]:
         """Yield the rows in order. Only those that one statement inserted are held in memory."""
         bodies = self._db.execute("SELECT body FROM delivery ORDER BY created, published, id")
-        rows = (msgspec.msgpack.decode(body, type=Delivery) for (body,) in bodies)
+        rows = (msgspec.msgpack.decode(body, type=ReplayRow) for (body,) in bodies)
         for _, statement in groupby(rows, lambda one: one.created_at):
             yield from _sort_statement(list(statement))
 
 
-def _sort_statement(rows: list[Delivery]) -> list[Delivery]:
+def _sort_statement(rows: list[ReplayRow]) -> list[ReplayRow]:
     """Correct the order of publishing by the rows' ids, where those are reliable.
 
     One statement queues delayed rows by their due time, which their publish times do not show.
@@ -107,14 +107,14 @@ def _sort_statement(rows: list[Delivery]) -> list[Delivery]:
     one_target = all(one.completed and not one.requeued for one in rows) and (
         len({name for one in rows for name in one.targets}) == 1
     )
-    places: defaultdict[object, list[int]] = defaultdict(list)
-    for place, one in enumerate(rows):
+    indexes: defaultdict[object, list[int]] = defaultdict(list)
+    for index, one in enumerate(rows):
         if one_target or not one.completed:
-            places[None].append(place)
+            indexes[None].append(index)
         elif not one.requeued and (one.key is not None or len(one.targets) == 1):
-            places[one.targets, one.key or one.channels].append(place)
-    for own in places.values():
-        by_id = sorted((rows[place] for place in own), key=lambda one: one.id)
-        for place, one in zip(own, by_id, strict=True):
-            rows[place] = one
+            indexes[one.targets, one.key or one.channels].append(index)
+    for own in indexes.values():
+        by_id = sorted((rows[index] for index in own), key=lambda one: one.id)
+        for index, one in zip(own, by_id, strict=True):
+            rows[index] = one
     return rows

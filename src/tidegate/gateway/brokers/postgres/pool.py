@@ -56,8 +56,8 @@ class Pool:
         self, function: str, *arguments: object, columns: str = "*", check: bool = False
     ) -> Any:
         """Return the rows of one of the broker's SQL functions; see `fetch`."""
-        places = ", ".join(f"${index + 1}" for index in range(len(arguments)))
-        statement = f"SELECT {columns} FROM @{function}({places})"  # noqa: S608
+        placeholders = ", ".join(f"${index + 1}" for index in range(len(arguments)))
+        statement = f"SELECT {columns} FROM @{function}({placeholders})"  # noqa: S608
         return await self.fetch(statement, *arguments, reuse=True, check=check)
 
     async def fetch(

@@ -215,7 +215,7 @@ class CheckpointSender(Sender):
         """Append an entry per frame and channel. A ``repair`` names one channel for each item."""
         entries, records, owners = [], [], []
         journaled = bool(self._partitions.checkpoints)
-        for place, (item, frame) in enumerate(zip(items, frames, strict=True)):
+        for item_index, (item, frame) in enumerate(zip(items, frames, strict=True)):
             own = item.is_own(frame)
             for channel in (self.has_channels and frame.channels) or ("",):
                 if (repair and repair[item].channel != channel) or (
@@ -223,7 +223,7 @@ class CheckpointSender(Sender):
                 ):
                     continue
                 entries.append(Entry(frame, channel))
-                owners.append((place, own))
+                owners.append((item_index, own))
                 if journaled:
                     row, event_id = item.row, item.event_id if self._history else ""
                     size = len(row.frame) if own else 0  # or repair it with a gap
@@ -231,12 +231,12 @@ class CheckpointSender(Sender):
         results: list[BaseException | None] = [None] * len(items)
         number = None if repair else self._progress.batch + 1
         answers = await self._partitions.append(entries, records, number) if entries else []
-        for (place, own), entry, error in zip(owners, entries, answers, strict=True):
+        for (item_index, own), entry, error in zip(owners, entries, answers, strict=True):
             if own:
-                item = items[place]
+                item = items[item_index]
                 (item.accepted if error is None else item.refused).append(entry.channel)
             if error is not None:
-                results[place] = _decisive(results[place], error)
+                results[item_index] = _decisive(results[item_index], error)
         return results
 
     async def _append_gaps(self, gaps: list[Sent], number: int | None) -> Results:

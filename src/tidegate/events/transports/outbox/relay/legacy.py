@@ -11,6 +11,8 @@ database that lacks `Tables.added`.
 A deployment stops needing this once its database is upgraded and its last legacy relay has stopped.
 The support ends with the next increase of ``SCHEMA_VERSION``, because legacy relays refuse a newer
 schema. Then delete this module, use `Lease` directly, and treat ``is_upgraded`` as always true.
+Outside this module, that flag only decides whether the added tables are used: by `Relay` for the
+journal, by `OutboxTransport` for durable handlers, and by `OutboxAdmin` in its queries.
 """
 
 from __future__ import annotations

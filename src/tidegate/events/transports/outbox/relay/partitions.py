@@ -134,8 +134,8 @@ class Partitions:
         if count == 1:
             groups[0] = list(range(len(entries)))
         else:
-            for place, entry in enumerate(entries):
-                groups.setdefault(partition_of(entry.channel, count), []).append(place)
+            for offset, entry in enumerate(entries):
+                groups.setdefault(partition_of(entry.channel, count), []).append(offset)
         unconfirmed = TransportUnavailable("its partition is unavailable or has to be repaired")
         results: list[BaseException | None] = [unconfirmed] * len(entries)
         before = list(self.checkpoints)
@@ -159,13 +159,16 @@ class Partitions:
     ) -> dict[int, list[int]]:
         """Fill in ``results``; return the entries that were stored without their checkpoint."""
         appends, plans = [], []
-        for index, places in groups.items():
+        for index, offsets in groups.items():
             if (expected := self.checkpoints[index]) is None:
                 continue
-            self.checkpoints[index], new = None, places  # unknown until the append has succeeded
+            self.checkpoints[index], new = None, offsets  # unknown until the append has succeeded
             if stored := self.stored.get(index):
-                new = [place for place in places if records[place].fingerprint() not in stored]
-            accepted = [*self.batch.entries.get(index, ()), *[records[place] for place in places]]
+                new = [offset for offset in offsets if records[offset].fingerprint() not in stored]
+            accepted = [
+                *self.batch.entries.get(index, ()),
+                *[records[offset] for offset in offsets],
+            ]
             unrecorded = self.unrecorded.get(index, set())
             position = None if number is None else CheckpointValue.of(number, accepted, unrecorded)
             after = (  # a repair keeps the batch number until `advance`
@@ -173,18 +176,22 @@ class Partitions:
                 if position
                 else expected.intermediate()
             )
-            appends.append(Append([entries[place] for place in new], index, expected, after.value))
+            appends.append(
+                Append([entries[offset] for offset in new], index, expected, after.value)
+            )
             plans.append((index, new, accepted, position, after))
         failed, self.failed = self.failed, True  # also if the call is cancelled
         answers = await self._target.append(self._source, appends) if appends else []
         self.failed, rest = failed, {}
         for (index, new, accepted, position, after), answer in zip(plans, answers, strict=True):
-            errors = {place: one for place, one in zip(new, answer, strict=True) if one is not None}
-            for place in errors or groups[index]:
-                results[place] = errors.get(place)
+            errors = {
+                offset: one for offset, one in zip(new, answer, strict=True) if one is not None
+            }
+            for offset in errors or groups[index]:
+                results[offset] = errors.get(offset)
             if errors:
                 self.failed = True
-                if others := [place for place in groups[index] if place not in errors]:
+                if others := [offset for offset in groups[index] if offset not in errors]:
                     rest[index] = others
                 continue
             self.checkpoints[index] = after
