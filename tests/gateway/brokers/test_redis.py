@@ -15,6 +15,7 @@ from tests.redis_servers import free_port, redis_cluster, redis_sentinel, redis_
 from tests.servers import eventually
 from tidegate import Gateway
 from tidegate.backends.redis import connection
+from tidegate.backends.redis.client import RedisUrl
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.namespaces import Namespaces
@@ -84,15 +85,38 @@ async def test_tls_acl_user_database_and_prefix(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-async def test_tls_connection_closed_by_the_server_logs_no_loop_error(tmp_path, caplog):
+async def test_tls_eof_while_reading_is_paused_logs_no_error(tmp_path, caplog):
+    class SlowListener:
+        busy = True
+
+        def on_push(self, _, push):
+            while self.busy and push[0] == b"smessage":
+                yield
+
+        def on_closed(self):
+            pass
+
+    async def let_it_arrive():  # Too short a wait could hide the fault, but cannot fail the test.
+        await asyncio.sleep(0.05)
+
     certificate, key = make_certificate(tmp_path)
-    port, sink = free_port(), RecordingSink()
+    port, listener = free_port(), SlowListener()
+    url = RedisUrl.parse(f"rediss://127.0.0.1:{port}?ssl_cert_reqs=none")
     tls = f"tls-port {port}", f"tls-cert-file {certificate}", f"tls-key-file {key}"
     with redis_server(*tls, "tls-auth-clients no") as redis:
-        async with running(f"rediss://127.0.0.1:{port}?ssl_cert_reqs=none", sink) as broker:
-            await broker.subscribe(["a"])
-            redis.drop_connections()
-            await eventually(lambda: redis.command("PUBSUB", "SHARDNUMSUB", TOPIC)[1])
+        pubsub = connection.PipelinedConnection(30, listener=listener)
+        async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+            tasks.create_task(pubsub.run(url, url.addresses[0]))
+            await pubsub.wait_connected()
+            pubsub.send("SSUBSCRIBE", "topic")
+            await pubsub.call("PING")
+            for _ in range(2):  # the second message pauses reading
+                redis.command("SPUBLISH", "topic", "x")
+                await let_it_arrive()
+            redis.drop_connections("pubsub")
+            await let_it_arrive()
+            listener.busy = False
+    assert isinstance(pubsub.error, ConnectionError)
     assert [record.message for record in caplog.records if record.name == "asyncio"] == []
 
 
