@@ -58,13 +58,23 @@ def test_migrate_zero_uninstalls(create_project, database):
     project = create_project(database)
     project.adopt()
     project.execute("""
+import asyncio, os
 from django.core.management import call_command
 from django.db import connection
 from tidegate.django import publish
+from tidegate.live.service import LiveService
 
-for _ in range(2):
+async def relay():
+    service = LiveService(os.environ["DATABASE_URL"])
+    async with service.lifespan(), service.gateway.subscribe("a", from_beginning=True) as events:
+        while (await asyncio.wait_for(anext(events), 60)).type != "b":
+            pass
+
+for was_served in False, True:
     call_command("migrate", "tidegate")
     publish("a", "b")
+    if was_served:
+        asyncio.run(relay())
     call_command("migrate", "tidegate", "zero")
     assert connection.introspection.table_names() == ["django_migrations"]
     if connection.vendor == "postgresql":
@@ -72,6 +82,23 @@ for _ in range(2):
         cursor.execute("SELECT proname FROM pg_proc WHERE starts_with(proname, 'tidegate')")
         assert cursor.fetchall() == []
 """)
+
+
+def test_migrate_zero_keeps_tables_that_db_upgrade_has_taken_over(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    output = project.execute("""
+import asyncio, os
+from django.core.management import call_command
+from django.db import connection
+from tidegate.events.sql import upgrade
+
+call_command("migrate", "tidegate")
+asyncio.run(upgrade(os.environ["DATABASE_URL"]))
+call_command("migrate", "tidegate", "zero")
+assert "tidegate_outbox" in connection.introspection.table_names()
+""")
+    assert "Kept Tidegate's tables" in output
 
 
 @pytest.mark.parametrize("database", DATABASES)

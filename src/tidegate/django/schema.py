@@ -17,6 +17,7 @@ _TABLE: Final = re.compile(r"\s*(?:CREATE TABLE|CREATE (?:UNIQUE )?INDEX \w+ ON|
 def create_tables(connection: Any) -> None:
     """Create the tables and functions that are missing. `tidegate db upgrade` may have run."""
     from tidegate.events.sql.migrations import schema_sql  # noqa: PLC0415
+    from tidegate.events.sql.tables import CREATED_BY_DJANGO  # noqa: PLC0415
 
     if connection.vendor not in VENDORS:
         return
@@ -25,11 +26,14 @@ def create_tables(connection: Any) -> None:
         for statement in schema_sql(connection.vendor).split(";")[:-1]:
             if not (table := _TABLE.match(statement)) or table[1] not in existing:
                 cursor.execute(statement)
+        if {"tidegate_schema", "tidegate_relay_schema"}.isdisjoint(existing):
+            cursor.execute("INSERT INTO tidegate_relay_schema VALUES (%s)", [CREATED_BY_DJANGO])
 
 
 def drop_tables(connection: Any) -> None:
-    """Drop the tables and functions, unless `tidegate db upgrade` also manages them."""
+    """Drop the tables and functions, unless another service may use them."""
     from tidegate.events.sql.migrations import build_drop_sql  # noqa: PLC0415
+    from tidegate.events.sql.tables import CREATED_BY_DJANGO  # noqa: PLC0415
 
     # A tenant's schema may have none, and its search path would lead to the shared ones.
     existing = connection.introspection.table_names()
@@ -37,11 +41,12 @@ def drop_tables(connection: Any) -> None:
         return
     with connection.cursor() as cursor:
         cursor.execute("SELECT version FROM tidegate_relay_schema")
-        if cursor.fetchall():  # only that command writes this row
+        versions = [version for (version,) in cursor.fetchall()]
+        if versions and CREATED_BY_DJANGO not in versions:  # no row: no relay has ever used them
             _LOG.warning(
-                "Kept Tidegate's tables, because `tidegate db upgrade` has run on them and another "
-                "service may use them. `tidegate db sql --dialect %s --drop` prints the SQL that "
-                "drops them.",
+                "Kept Tidegate's tables, because another service may use them: they are from an "
+                "earlier release, or `tidegate db upgrade` has run on them. `tidegate db sql "
+                "--dialect %s --drop` prints the SQL that drops them.",
                 connection.vendor,
             )
             return

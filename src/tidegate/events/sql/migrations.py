@@ -17,7 +17,7 @@ from tidegate.backends.postgres.schema import (
 from tidegate.backends.sql.database import DIALECTS, Database
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.publish_function import build_publish_function
-from tidegate.events.sql.tables import RELAY_VERSION, SCHEMA_VERSION, Tables
+from tidegate.events.sql.tables import CREATED_BY_DJANGO, RELAY_VERSION, SCHEMA_VERSION, Tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -186,7 +186,7 @@ def _upgrade(connection: sa.Connection, database: Database) -> None:
     tables = Tables(sa.MetaData(schema=database.schema))
     for table, version in (tables.version, SCHEMA_VERSION), (tables.relay_version, RELAY_VERSION):
         table.create(connection, checkfirst=True)
-        if _read_version(connection, database, table, version) is None:
+        if not _read_version(connection, database, table, version):
             connection.execute(table.insert().values(version=version))
     create_missing_tables(connection, tables)
     if database.dialect == "postgresql":
@@ -194,6 +194,9 @@ def _upgrade(connection: sa.Connection, database: Database) -> None:
         broker = sa.Table("tidegate_broker_schema", tables.metadata, sa.Column("version"))
         _read_version(connection, database, broker, BROKER_VERSION)
         connection.execute(_do(build_publish_function(database.schema)))
+    # Last, because a running relay locks this table's rows.
+    versions = tables.relay_version
+    connection.execute(versions.delete().where(versions.c.version == CREATED_BY_DJANGO))
 
 
 def _read_version(

@@ -15,6 +15,13 @@ SCHEMA_VERSION: Final = 1
 RELAY_VERSION: Final = 1
 """Of `Tables.added`. Separate, because running processes refuse a higher `SCHEMA_VERSION`."""
 
+CREATED_BY_DJANGO: Final = 0
+"""An extra row in ``tidegate_relay_schema``, which allows Django's migration to drop the tables.
+
+The migration inserts it if it creates them, and ``tidegate db upgrade`` deletes it. Every release
+reads only the highest version, and so ignores it.
+"""
+
 _ID: Final = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
 _TIME: Final = sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
 _BLOB: Final = sa.LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
