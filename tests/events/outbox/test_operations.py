@@ -101,6 +101,8 @@ async def test_the_outbox_commands(tmp_path, cli, monkeypatch):
     assert "No relay is running" in (output := await cli("outbox", "status"))
     assert "may be asleep" in output
     assert r"2   dead    item  \x1b[2J" in await cli("outbox", "list")
+    newest = await cli("outbox", "list", "--newest", "--limit", "1", "--json")
+    assert [row["id"] for row in json.loads(newest)] == [3]
     assert "--all" in await cli("outbox", "purge", status=2)
     assert "no dead row" in await cli("outbox", "requeue", "77", status=1)
     assert "--since" in await cli("outbox", "replay", "--since", "yesterday", status=2)

@@ -82,6 +82,7 @@ def list_rows(
     event_type: _Type = None,
     after: Annotated[int, typer.Option(min=0, max=_MAX_ID, help="Start after this row id.")] = 0,
     limit: Annotated[int, typer.Option(min=1, max=100_000, help="The most rows to show.")] = 50,
+    newest: Annotated[bool, typer.Option("--newest", help="Start with the newest row.")] = False,
     config: ConfigOption = None,
     url: UrlOption = None,
     as_json: JsonOption = False,
@@ -90,7 +91,9 @@ def list_rows(
     rows = _run(
         config,
         url,
-        lambda admin: admin.records(status, event_type=event_type, after=after, limit=limit),
+        lambda admin: admin.records(
+            status, event_type=event_type, after=after, limit=limit, newest_first=newest
+        ),
     )
     if as_json:
         print_json(rows)
@@ -106,7 +109,8 @@ def list_rows(
         ],
     )
     if len(rows) == limit:
-        write_line(f"For the next page, pass --after {rows[-1].id}.")
+        next_page = f"For the next page, pass --after {rows[-1].id}."
+        write_line("For older rows, raise --limit." if newest else next_page)
 
 
 @outbox.command()

@@ -157,8 +157,9 @@ class OutboxAdmin:
         event_type: str | None = None,
         after: int = 0,
         limit: int = 50,
+        newest_first: bool = False,
     ) -> list[OutboxRecord]:
-        """List rows in id order.
+        """List rows in id order, or in reverse.
 
         The status ``completed`` lists the history; ``queued`` and ``unclaimed`` list jobs.
         """
@@ -166,7 +167,8 @@ class OutboxAdmin:
             return []
         table, conditions = self._filter(status, ids, event_type)
         query = sa.select(*(column for column in table.c if column.name != "frame"))
-        query = query.where(table.c.id > after, *conditions).order_by(table.c.id).limit(limit)
+        order = table.c.id.desc() if newest_first else table.c.id
+        query = query.where(table.c.id > after, *conditions).order_by(order).limit(limit)
         async with self._database.connect() as connection:
             rows = (await connection.execute(query)).mappings().all()
             owners = [
