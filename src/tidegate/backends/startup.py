@@ -20,7 +20,8 @@ _LOG_INTERVAL: Final = 10.0
 
 # The backends raise ConfigError for most wrong settings. These remain.
 _WRONG_SQLSTATES: Final = ("0A", "22", "28", "3D", "3F", "42")  # values, login, names, privileges
-_WRONG_MYSQL_CODES: Final = (1044, 1045, 1049, 1130, 1142, 1251, 1698, 3159)
+# MySQL 8.4 answers some unknown users with 1524, as if their authentication plugin were missing.
+_WRONG_MYSQL_CODES: Final = (1044, 1045, 1049, 1130, 1142, 1251, 1524, 1698, 3159)
 _WRONG_TEXT: Final = re.compile(  # from PgBouncer, TLS and SQLite, which have no distinct codes
     r"authentication failed|no such (user|database)|certificate.verify.failed|wrong.version.number"
     r"|rejected SSL|needs the root certificate|unable to open database file|is not a database",
