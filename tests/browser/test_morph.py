@@ -74,9 +74,17 @@ async def read_fields(page):
     return await page.locator(FIELDS).evaluate_all("all => all.map(one => one.value)")
 
 
-@pytest.mark.parametrize("seeds", [450, pytest.param(20_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(450),
+        # In parts, because all of them take longer than one test may.
+        *(pytest.param(range(n, n + 2000), marks=pytest.mark.long) for n in range(0, 20_000, 2000)),
+    ],
+    ids=lambda seeds: f"{seeds.start}-{seeds.stop}",
+)
 async def test_random_responses_and_script_changes(page, seeds):
-    await page.evaluate("n => { for (let seed = 0; seed < n; seed++) runRandom(seed, 12) }", seeds)
+    await page.evaluate("seeds => seeds.forEach(seed => runRandom(seed, 12))", list(seeds))
 
 
 @pytest.mark.parametrize("kind", [*ROWS, *DOUBTFUL_ROWS])
