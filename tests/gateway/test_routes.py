@@ -717,7 +717,7 @@ async def test_head_matches_get_for_unavailable_broker():
         ) as client,
         gateway.subscribe("here"),
     ):
-        # The node asks now and then whether it is back.
+        # A probe that the broker answered would end the outage.
         broker.failures["heads"] = unavailable()
         gateway.node.on_disconnected()
         for query, status in [

@@ -204,7 +204,7 @@ async def test_resume_during_outage_is_a_retryable_error(monkeypatch, accept, st
         broker.holding = True
         await h.publish("a", *range(3))
         broker.gates["history"] = asyncio.Event()
-        # The node asks now and then whether it is back.
+        # A probe that the broker answered would end the outage.
         broker.failures["heads"] = unavailable()
         h.node.on_disconnected()
         async with Wire(h, "a", request={"tail": 2}, headers=[(b"Accept", accept)]) as wire:

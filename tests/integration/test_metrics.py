@@ -7,7 +7,7 @@ import httpx
 import pytest
 from starlette.applications import Starlette
 
-from tests.gateway.support import HeldBroker
+from tests.gateway.support import HeldBroker, unavailable
 from tests.integration.scraping import scrape, scraped
 from tests.servers import open_stream, read_until, serve_app, serve_process
 from tidegate import Gateway
@@ -182,8 +182,11 @@ def test_mounted_gateway_reports_broker_faults(http):
             },
         )
 
+        # A probe that the broker answered would end the outage.
+        broker.failures["heads"] = unavailable()
         url.call(gateway.node.on_disconnected)
         scraped(url, {("broker_up",): 0, ("broker_reconnects_total",): 0})
+        broker.failures.clear()
         url.call(gateway.node.on_reconnected)
         scraped(url, {("broker_up",): 1, ("broker_reconnects_total",): 1, ("drain_active",): 0})
         url.call(gateway.drain)

@@ -1,6 +1,9 @@
+from unittest import mock
+
 import httpx
 import pytest
 
+from tests.gateway.support import unavailable
 from tests.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.server import ServerSettings, create_app
 from tidegate.server.guard import COOKIE
@@ -41,9 +44,11 @@ async def test_draining_is_alive_but_not_ready():
 async def test_broker_outage_is_alive_but_not_ready():
     async with Served() as served:
         node = served.app.state.gateway.node
-        node.on_disconnected()
-        assert (await served.client.get("/healthz")).json() == {"status": "alive"}
-        refused(await served.client.get("/readyz"), 503, "broker_unavailable")
+        # A probe that the broker answered would end the outage.
+        with mock.patch.object(node.broker, "heads", side_effect=unavailable()):
+            node.on_disconnected()
+            assert (await served.client.get("/healthz")).json() == {"status": "alive"}
+            refused(await served.client.get("/readyz"), 503, "broker_unavailable")
         node.on_reconnected()
         assert (await served.client.get("/readyz")).json() == {"status": "ready"}
 
