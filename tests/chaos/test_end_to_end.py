@@ -42,6 +42,7 @@ def test_every_kind_of_fault(leg, tmp_path):
     ("without", "fault", "violation"),
     [
         ("repair", "restore_backup", "silent gap|resync instead of repair"),
+        ("stream-repair", "restore_backup", "missed by a worker"),
         ("replay", "kill_node", "needless resync"),
         ("continuity-check", "drop_pubsub", "broken continuity"),
         ("retry-after-timeout", "lose_request", "silent gap"),

@@ -2,16 +2,21 @@
 
 import os
 from contextlib import nullcontext
+from functools import partial
 from unittest.mock import patch
 
 
-def disable_repair():
+def disable_repair(*, channels):
+    """Break either channels or consumer streams, so that it is known who will miss an event."""
     from tidegate.events.transports.outbox.relay.checkpoint_sender import CheckpointSender
 
-    async def resend(*args, **kwargs):
-        pass
+    resend = CheckpointSender._resend
 
-    return patch.object(CheckpointSender, "_resend", resend)
+    async def resend_to_others(sender, *args):
+        if sender.has_channels != channels:
+            await resend(sender, *args)
+
+    return patch.object(CheckpointSender, "_resend", resend_to_others)
 
 
 def disable_replay():
@@ -77,7 +82,8 @@ def disable_relay_wake():
 
 
 DEFECTS = {
-    "repair": disable_repair,
+    "repair": partial(disable_repair, channels=True),
+    "stream-repair": partial(disable_repair, channels=False),
     "replay": disable_replay,
     "continuity-check": disable_continuity_check,
     "retry-after-timeout": disable_retry_after_timeout,
