@@ -8,6 +8,7 @@ import {
   isElement,
   isIgnored,
   isTag,
+  memoize,
   readText,
   readTrees,
   serialize,
@@ -72,11 +73,14 @@ function bindElements(
     if (!left.size) return;
     const free = isWrapped ? listFree(walk(listFree(copies))) : listFree(copies);
     const candidates = groupBy(free, ({ name }) => name);
+    const findOwners = indexTexts([...left]);
     const rated = [...left].flatMap((tree) =>
       (candidates.get(tree.name) ?? [])
         .map((copy) => ({ tree, copy, score: rate(tree, copy) }))
         .filter(({ score }) => score >= (isWrapped ? 2 : 0)),
     );
+    // Rows without keys can look more like each other than like what scripts have made of them.
+    for (const one of rated) if (findOwners(one.copy).has(one.tree)) one.score++;
     for (const { tree, copy } of rated.sort((a, b) => b.score - a.score)) take(tree, copy);
   }
   // Modals and menus are often moved to the end of the body.
@@ -85,6 +89,17 @@ function bindElements(
     const [copy] = moved && !owned.has(moved) ? readTrees([moved]) : [];
     if (copy?.name === tree.name && rate(tree, copy) >= 2) take(tree, copy);
   }
+}
+
+/** Returns a function that finds the trees that alone have one of an element's texts. */
+function indexTexts(trees: Tree[]): (copy: Tree) => Set<Tree> {
+  const listTexts = (tree: Tree) =>
+    walk([tree]).flatMap((one) => (!isTag(one) && readText(one)) || []);
+  const owners = groupBy(trees, listTexts);
+  return memoize((copy) => {
+    const groups = listTexts(copy).map((text) => owners.get(text) ?? []);
+    return new Set(groups.filter(({ length }) => length === 1).flat());
+  });
 }
 
 /** Rates how likely `copy` is `tree` as scripts have left it. Below 0, it is something else. */

@@ -225,6 +225,12 @@ MERGES = {
         '<p title="b">x</p>',
     ),
     "removed handler": ('<p onclick="a()">x</p>', "", "<p>x</p>", "<p>x</p>"),
+    "changed rows without keys": (
+        "<li>Ash<em>9:00</em><i>New</i></li><li>Elm<em>9:00</em><i>New</i></li>",
+        "$('i').remove(); $('li + li em').textContent = 'now'",
+        "<li>Elm<em>9:00</em><i>New</i></li>",
+        "<li>Elm<em>now</em><i>New</i></li>",
+    ),
     "removed element": (
         "<p>a</p><p>b</p><i>1</i>",
         "$('p').remove()",
