@@ -88,6 +88,14 @@ class Reader:
         """Return whether a compared column has changed, or none is compared."""
         return not self._compared or old[self._end :] != new[self._end :]
 
+    def rebase(self, old: Row, new: Row) -> Row:
+        """Return ``new`` with the values that ``old`` had in the rows on its path."""
+        values = list(new)
+        for n, name in enumerate(self._names, self._start):
+            if "." in name or name in self._link.fields:
+                values[n] = old[n]
+        return tuple(values)
+
     def decode(self, row: Row) -> dict[str, Any]:
         """Return a row's values by name, as its model's fields convert them."""
         values = {}

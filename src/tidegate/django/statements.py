@@ -10,6 +10,7 @@ from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import EmptyResultSet, FullResultSet
+from django.db.models import DO_NOTHING
 from django.db.models.expressions import Col, ColPairs
 from django.db.models.lookups import Exact, In, Lookup
 from django.db.models.sql import DeleteQuery, Query
@@ -26,7 +27,7 @@ from tidegate.django.keys import (
     lock_rows,
     reads_snapshots,
 )
-from tidegate.django.watches import Role, index_tables, read_database_action
+from tidegate.django.watches import Role, find_route, index_tables, read_database_action
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
@@ -84,6 +85,9 @@ def run_update(
             if stays
             else _compile_value(compiler, *assigned[key.column])
         )
+    # Django's update() writes the base table last, which could deadlock with a delete's locks.
+    if query.related_updates or any(link.columns & changed for link in links):
+        _lock_base_rows(connection, model, links, where, deleting=False)
     keys, rows = lock_rows(
         connection,
         model,
@@ -130,15 +134,69 @@ def run_delete(
     if (where := _compile(compiler, compiler.query.where)) is None:
         return execute()
     connection = compiler.connection
+    _lock_base_rows(connection, table.model, links, where, deleting=True)
     keys, _ = lock_rows(connection, table.model, where, deleting=True)
+    # Children are locked before any read, so that they cannot move between it and the cascade.
+    children = list(_lock_cascades(table, keys)) if cascades else []
+    for link in links if keys else ():
+        _lock_undeclared_cascade(link, keys)
     tracker.batch.merges |= cascades
     tracker.read_before(links, keys, None)
-    for child, child_keys, changed in _lock_cascades(table, keys) if cascades else ():
+    for child, child_keys, changed in children:
         found = list_delete_links(child) if changed is None else list_update_links(child, changed)
         tracker.read_before([link for link in found if link.watch.bulk], child_keys, changed)
     count = _execute_narrowed(compiler, keys, execute)
     tracker.read_after(gone=keys if count == len(keys) else None)
     return count
+
+
+def _lock_base_rows(
+    connection: Any, model: Any, links: Sequence[Link], where: SQL, *, deleting: bool
+) -> None:
+    """Lock the matching rows' parts in those parent classes' tables that choose a channel.
+
+    Call it before locking the rows themselves, because ``save()`` writes the base table first.
+    """
+    watches = {link.watch for link in links if link.role in {Role.OWN, Role.PART}}
+    for base in reversed(model._meta.all_parents) if watches else ():
+        table = index_tables().get(base._meta.db_table)  # a second base class may be unwatched
+        stored = table.links if table else []
+        if any(one.watch in watches and one.role is Role.PART and one.columns for one in stored):
+            child, match = model, where
+            for hop in find_route(model, base):
+                target = _qualify(connection, hop.model, hop.target)
+                child, match = hop.model, _match_in(connection, target, child, hop.column, match)
+            match = _find_candidates(connection, base, match)
+            lock_rows(connection, base, match, deleting=deleting, store=True)
+
+
+def _lock_undeclared_cascade(link: Link, keys: Keys) -> None:
+    """Lock a path's rows, parents first, if the database may delete them without Django."""
+    if link.role is not Role.PATH:
+        return
+    connection = keys.connection
+    children = [link.watch.model, *(hop.model for hop in link.hops[:-1])]
+    steps = list(zip(children, link.hops, strict=True))
+    if not any(
+        key.column == hop.column and getattr(key.remote_field, "on_delete", None) is DO_NOTHING
+        for child, hop in steps
+        for key in child._meta.local_concrete_fields
+    ):
+        return
+    for child, hop in reversed(steps):
+        parents = keys.match(connection.ops.quote_name(hop.model._meta.db_table))
+        column = _qualify(connection, child, hop.column)
+        where = _match_in(connection, column, hop.model, hop.target, parents)
+        keys, _ = lock_rows(
+            connection, child, _find_candidates(connection, child, where), deleting=True
+        )
+
+
+def _match_in(connection: Any, value: SQL, model: Any, column: str, where: SQL) -> SQL:
+    """Return the condition that a column of some matching row has this value."""
+    table = connection.ops.quote_name(model._meta.db_table)
+    select = f"SELECT {_qualify(connection, model, column).text} FROM {table} WHERE {where.text}"
+    return SQL(f"{value.text} IN ({select})", where.params)
 
 
 def _lock_cascades(root: Table, keys: Keys) -> Iterator[tuple[Table, Keys, set[str] | None]]:
@@ -225,13 +283,18 @@ def _skip_locked_strangers(compiler: Any, model: Any, where: SQL) -> SQL:
     A locking read would wait for each locked row that it scans.
     """
     connection, conditions = compiler.connection, compiler.query.where
-    if connection.vendor != "mysql" or reads_snapshots(connection) or "RAND(" in where.text:
-        return where
-    if conditions.connector == "AND" and not conditions.negated:
+    if connection.vendor == "mysql" and conditions.connector == "AND" and not conditions.negated:
         for one in conditions.children:
             listed = isinstance(one, Exact | In) and _is_repeatable(one)
             if listed and getattr(getattr(one.lhs, "target", None), "primary_key", False):
                 return where
+    return _find_candidates(connection, model, where)
+
+
+def _find_candidates(connection: Any, model: Any, where: SQL) -> SQL:
+    """Add the keys that match now, so that MySQL's locking read scans no other rows."""
+    if connection.vendor != "mysql" or reads_snapshots(connection) or "RAND(" in where.text:
+        return where
     found = find_keys(connection, model, where, f" LIMIT {MYSQL_BATCH + 1}")
     if len(found) > MYSQL_BATCH:
         return where

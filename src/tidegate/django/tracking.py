@@ -202,7 +202,12 @@ class Tracker:
                 current = () if deleted else reader.read_again(chunk)
                 after = {reader.identify(row): row for row in current}
                 for old in chunk:
-                    if (new := after.get(reader.identify(old))) is not None:
+                    new = after.get(reader.identify(old))
+                    if new is not None and role is Role.PATH and not reading.deleting:
+                        # The row was not locked. If its own values differ, their writer has
+                        # published that move, with the old path.
+                        yield reader.rebase(old, new), new, False
+                    elif new is not None:
                         yield old, new, role is not Role.PATH and reader.differs(old, new)
                     elif reading.deleting or role is Role.OWN:
                         # Any other row was not locked, and its deleter has published that.
@@ -246,10 +251,11 @@ class Tracker:
         doomed, channels = self._list_doomed(watch), watch.events.list_channels
         if doomed and (key := _name_key(old, watch.events.keys)) in doomed:
             # Django clears a row's relations before it deletes the row, and may delete its parent
-            # first. Only the first of these statements still knows the row's channels.
+            # first. Only the first of these statements still knows the row's path.
             first = doomed[key] = doomed[key] or old
             if new is not None:
                 return
+            old = old | {name: first[name] for name in old if "." in name and old[name] is None}
             if not set(channels(old)) <= set(channels(first)):  # it has moved meanwhile
                 self.batch.get_changes(watch).add(old, None)
             old = first

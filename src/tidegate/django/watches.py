@@ -151,7 +151,7 @@ class Watch:
                 fields[hops[:depth]].add(name)
         family = [self.model, *self.model._meta.all_parents, *_list_subclasses(self.model)]
         for member in dict.fromkeys(one._meta.concrete_model for one in family):
-            hops = _route(self.model, member)
+            hops = find_route(self.model, member)
             yield Link(
                 self, Role.PART if hops else Role.OWN, hops, frozenset(columns.get(hops, ()))
             )
@@ -162,7 +162,7 @@ class Watch:
                     and relation.name not in self._ignore
                 ):
                     key = relation.remote_field.through._meta.get_field(relation.m2m_field_name())
-                    to_owner = _route(self.model, key.target_field.model)
+                    to_owner = find_route(self.model, key.target_field.model)
                     yield Link(self, Role.RELATION, (*to_owner, _go_back(key)))
         for hops, names in columns.items():
             if hops:
@@ -232,10 +232,10 @@ def _find_source(model: Any, path: str) -> Source:
                 f"The channel field {path!r} leads to {key.related_model!r}, which is not loaded. "
                 "Add its app to INSTALLED_APPS."
             )
-        hops += [*_route(stored, key.model), _go_forward(key)]
+        hops += [*find_route(stored, key.model), _go_forward(key)]
         model, stored = key.related_model._meta.concrete_model, key.target_field.model
     found = _get_field(model, last, path)
-    inherited, column = list(_route(stored, found.model)), found.column
+    inherited, column = list(find_route(stored, found.model)), found.column
     while inherited and inherited[-1].target == column:  # a child repeats its parent's key
         column = inherited.pop().column
     return Source((*hops, *inherited), column, found)
@@ -257,7 +257,7 @@ def _get_field(model: Any, name: str, path: str) -> Any:
     return found
 
 
-def _route(start: Any, end: Any) -> tuple[Hop, ...]:
+def find_route(start: Any, end: Any) -> tuple[Hop, ...]:
     """Return the hops between two concrete models, of which one inherits from the other."""
     if issubclass(start, end):
         return tuple(_go_forward(step.join_field) for step in start._meta.get_path_to_parent(end))

@@ -142,6 +142,18 @@ class Probe(models.Model):
         managed = False
 
 
+class Rack(models.Model):
+    room = models.IntegerField()
+
+
+@broadcasts("device:{rack.room}:{owner}")
+class Device(models.Model):
+    """A test adds its foreign key constraint, with ON DELETE CASCADE."""
+
+    rack = models.ForeignKey(Rack, models.DO_NOTHING, db_constraint=False)
+    owner = models.IntegerField(default=0)
+
+
 if hasattr(models, "DB_CASCADE"):  # Django 6.1
 
     class Forum(models.Model):

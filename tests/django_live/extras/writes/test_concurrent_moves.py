@@ -1,0 +1,109 @@
+"""Another transaction moves a watched row during a write. Run by test_writes.py."""
+
+import threading
+from contextlib import contextmanager
+
+from django.db import connection, transaction
+from django.test import TransactionTestCase
+
+from tidegate.django import suppress
+from tidegate.testing import capture_published
+from writes.models import Bug, Card, Device, Rack, Team
+from writes.test_examples import create_board, execute, publishes
+from writes.test_random import start_thread
+
+
+def is_blocking():
+    """Return whether another connection waits for a row lock."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+            if connection.vendor == "postgresql"
+            else "SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_current_waits'"
+        )
+        return int(cursor.fetchone()[-1]) > 0
+
+
+@contextmanager
+def uncommitted(write, then=lambda: None):
+    """Write in another transaction, which commits when the block waits for it or has ended."""
+    written, ended = threading.Event(), threading.Event()
+
+    def hold():
+        with suppress(), transaction.atomic():
+            try:
+                write()
+            finally:
+                written.set()
+            while not is_blocking() and not ended.wait(0.01):
+                pass
+            then()
+
+    join = start_thread(hold)
+    written.wait()
+    try:
+        yield
+    finally:
+        ended.set()
+        join()
+
+
+if connection.vendor != "sqlite":  # which has one writer at a time
+
+    class ConcurrentMoves(TransactionTestCase):
+        def setUp(self):
+            self.board, self.other = create_board(None), create_board(None)
+            self.bug = Bug.objects.create(board=self.board)
+
+        def move_card(self):
+            Card.objects.update(board=self.other)
+
+        def raise_severity(self):
+            Bug.objects.update(severity=1)
+
+        def test_subclass_delete_waits_for_its_base_row(self):
+            with publishes(f"bugs:{self.other.team_id}:0 bug.deleted"), uncommitted(self.move_card):
+                self.bug.delete()
+
+        def test_subclass_move_waits_for_its_base_row(self):
+            expected = [f"bugs:{self.other.team_id}:{n} bug.updated" for n in (0, 1)]
+            with publishes(*expected), uncommitted(self.move_card):
+                self.raise_severity()
+
+        def test_base_row_is_locked_first(self):
+            """save() writes the base table first, so the opposite order would deadlock."""
+            for write in lambda: Bug.objects.update(severity=2, points=1), self.bug.delete:
+                with uncommitted(self.move_card, then=self.raise_severity):
+                    write()
+            assert not Card.objects.exists()
+
+        def test_nullable_cascade_reaches_the_new_channel(self):
+            with capture_published() as events, uncommitted(self.raise_severity):
+                self.board.delete()
+            found = [(event.channel, event.type) for event in events]
+            assert (f"bugs:{self.board.team_id}:1", "bug.deleted") in found, found
+
+        def test_undeclared_cascade_waits_for_its_rows(self):
+            execute(
+                "ALTER TABLE writes_device ADD CONSTRAINT in_rack "
+                "FOREIGN KEY (rack_id) REFERENCES writes_rack (id) ON DELETE CASCADE"
+            )
+            self.addCleanup(execute, "ALTER TABLE writes_device DROP CONSTRAINT in_rack")
+            device = Device.objects.create(rack=Rack.objects.create(room=1))
+            with (
+                publishes("device:1:2 device.deleted"),
+                uncommitted(lambda: Device.objects.update(owner=2)),
+            ):
+                device.rack.delete()
+
+        def test_row_moves_between_the_reads_of_a_parent_move(self):
+            def interrupt(run, sql, *arguments):
+                if sql.startswith("UPDATE") and "writes_board" in sql:
+                    start_thread(self.raise_severity)()
+                return run(sql, *arguments)
+
+            old, self.board.team = self.board.team_id, Team.objects.create()
+            theirs = f"bugs:{old}:0 bug.updated", f"bugs:{old}:1 bug.updated"
+            ours = f"bugs:{old}:1 bug.updated", f"bugs:{self.board.team_id}:1 bug.updated"
+            with publishes(*theirs, *ours), connection.execute_wrapper(interrupt):
+                self.board.save()
