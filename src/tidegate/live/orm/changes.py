@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from tidegate.live.orm.watch import Reader
 
     _Values = dict[Any, Any]
-    """A watched row, by the names in `ModelEvents.needed` and by the compared columns."""
+    """A watched row, by `Reader.names` and by the compared columns."""
     _Assigned = Set[sa.Column[Any]] | None
     """The columns that an update sets, or ``None`` for a delete."""
 
@@ -41,6 +41,9 @@ class _Affected:
     """What is known about one watched row."""
 
     old: _Values | None = None  # None if it is new, or if no statement could move it
+    # `old` was read for a parent's write, without a lock. Another transaction may move the row
+    # after that, so it is read again before a write to the row itself.
+    unlocked: bool = False
     created: bool = False
     # If false, it has an event only if it is gone, has moved or differs in a compared column.
     written: bool = False
@@ -123,13 +126,16 @@ class Changes:
         for reader, key in self._filter(plan.owners):
             keys = [pick(row, key) for row in rows]
             compared = self._choose_compared(reader, assigned)
-            if assigned is None or assigned & reader.moving or compared or not certain:
-                # On MySQL, only a locking read returns current values.
-                own = lock if certain or not locked or self._is_mysql else None
-                found = self._remember_keys(reader, plan.table, keys, own)
-                locked |= (
-                    bool(own) and plan.table in reader.mapper.tables and len(found) == len(rows)
-                )
+            may_move = bool(assigned is None or assigned & reader.moving or not certain)
+            if may_move or compared:
+                # An upsert has locked what it needs. But on MySQL, only a locking read returns
+                # current values.
+                is_upsert = locked and not (certain or self.is_flush)
+                tables = []
+                if self._is_mysql or not is_upsert:
+                    tables = reader.list_locked_tables(plan.table, may_move=may_move)
+                found = self._remember_keys(reader, keys, tables, lock)
+                locked |= plan.table in tables and len(found) == len(rows)
                 keys += found  # the database may spell them differently than the application
             if certain and not compared and (assigned is None or assigned - reader.ignored):
                 self._mark(reader, keys)
@@ -237,40 +243,65 @@ class Changes:
         return others if set(others) <= set(known) else []
 
     def _list_names(self, reader: Reader) -> list[Any]:
-        return [*reader.events.needed, *self._compared.get(reader, ())]
+        return [*reader.names, *self._compared.get(reader, ())]
 
     def _read(
-        self, reader: Reader, conditions: Iterable[Any], lock: tuple[sa.Table, Lock] | None = None
+        self,
+        reader: Reader,
+        conditions: Iterable[Any],
+        tables: Sequence[sa.Table] = (),
+        lock: Lock | None = None,
     ) -> dict[Key, _Values]:
         names, size = self._list_names(reader), len(reader.key)
         query = reader.select(self._compared.get(reader, ()))
-        if lock is not None and lock[0] in reader.mapper.tables:
-            self.lock_database(lock[0])
-            query = add_lock(query.order_by(*reader.key), *lock)
+        if tables:
+            self.lock_database(tables[0])
+            query = add_lock(query.order_by(*reader.key), tables, lock)
         return {
             row[:size]: dict(zip(names, row, strict=True))
             for condition in conditions
             for row in self.execute(query.where(condition))
         }
 
-    def _remember(self, reader: Reader, rows: dict[Key, _Values]) -> None:
+    def _remember(
+        self, reader: Reader, rows: dict[Key, _Values], *, unlocked: bool = False
+    ) -> None:
         affected = self._affected.setdefault(reader, {})
         for key, values in rows.items():
             row = affected.setdefault(key, _Affected())
             if row.old is None and not row.created:
-                row.old = values
+                row.old, row.unlocked = values, unlocked
+            elif row.old is not None and row.unlocked and not unlocked:
+                # Only the first read's paths precede the parent's write. If the row has another
+                # parent by now, either version may be the one that clients know, so notify both.
+                first = row.old
+                paths = {path: first[path] for path in reader.foreign_keys}
+                kept = {
+                    path: first[path]
+                    for path, columns in reader.foreign_keys.items()
+                    if not any(_differ(first[column], values[column]) for column in columns)
+                }
+                row.old, row.unlocked = values | kept, False
+                if len(kept) < len(paths):
+                    self._get_set(reader).add_move(values | paths, row.old, key)
 
     def _remember_keys(
-        self, reader: Reader, table: sa.Table, keys: list[Key], lock: Lock | None
+        self, reader: Reader, keys: list[Key], tables: list[sa.Table], lock: Lock
     ) -> list[Key]:
         """Read the old values that are not known yet, and return the keys of those rows."""
         affected = self._affected.get(reader, {})
         unread = [
             key
             for key in keys
-            if (row := affected.get(key)) is None or (row.old is None and not row.created)
+            if (row := affected.get(key)) is None
+            or row.unlocked
+            or (row.old is None and not row.created)
         ]
-        rows = self._read(reader, match_in_chunks(reader.key, unread), lock and (table, lock))
+        rows = self._read(reader, match_in_chunks(reader.key, unread), tables, lock)
+        if tables:
+            # A query that waited for a lock sees the row's new parent only if that existed before.
+            orphans = [key for key, values in rows.items() if _lacks_parent(reader, values)]
+            rows |= self._read(reader, match_in_chunks(reader.key, orphans), tables, lock)
         self._remember(reader, rows)
         return [*rows]
 
@@ -318,7 +349,7 @@ class Changes:
             self.read_rows(plan, plan.key, [pick(row, plan.key) for row in rows], lock)
         for reader, parent, keys in children:
             conditions = map(parent.find_children, match_in_chunks(parent.aliased_key, keys))
-            self._remember(reader, self._read(reader, conditions))
+            self._remember(reader, self._read(reader, conditions), unlocked=True)
         if cascades and self._enforces_foreign_keys():
             for cascade, action, keys in cascades:
                 moves = zip(rows, successors, strict=True) if successors else None
@@ -390,11 +421,18 @@ class Changes:
                 changes.add(old, new, key)
             else:
                 # The row was not locked. If its own values differ, their writer has published that.
-                paths = {name: old[name] for name in reader.events.channel_fields if "." in name}
+                paths = {path: old[path] for path in reader.foreign_keys}
                 changes.add_move(new | paths, new, key)
         # The database spells these keys differently than the application did.
         for key, new in current.items():
             changes.add(None if any_created else new, new, key)
+
+
+def _lacks_parent(reader: Reader, row: _Values) -> bool:
+    return any(
+        row[path] is None and all(row[column] is not None for column in columns)
+        for path, columns in reader.foreign_keys.items()
+    )
 
 
 def _differ(old: object, new: object) -> bool:

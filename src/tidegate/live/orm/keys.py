@@ -109,11 +109,11 @@ def substitute(expression: Any, row: Row) -> Any:
     return visitors.replacement_traverse(expression, {}, replace)
 
 
-def add_lock(query: sa.Select[Any], table: Any, lock: Lock | None) -> sa.Select[Any]:
-    """Lock the selected rows of one table, no more strongly than the statement will."""
+def add_lock(query: sa.Select[Any], tables: Any, lock: Lock | None) -> sa.Select[Any]:
+    """Lock the selected rows of one or more tables, no more strongly than the statement will."""
     if lock is None:
         return query
-    return query.with_for_update(of=table, key_share=lock == "update")
+    return query.with_for_update(of=tables, key_share=lock == "update")
 
 
 def take_write_lock(connection: sa.Connection, table: sa.Table) -> None:

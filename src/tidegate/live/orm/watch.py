@@ -64,6 +64,9 @@ class Reader:
         moving: the columns whose change can move a row to another channel.
         sent: the columns that an event's data depends on.
         parents: the other tables that the channels depend on.
+        foreign_keys: for each path in a template, the row's own columns where it starts.
+        names: what `select` returns: `ModelEvents.needed`, which starts with the key, and then
+            the foreign keys.
 
     Raises:
         ConfigError: a template's path is invalid.
@@ -75,12 +78,17 @@ class Reader:
         self.key_types = [find_python_type(column) for column in self.key]
         self.parents: list[Parent] = []
         self.moving = set(self.key)
-        self._values = {}
+        self.foreign_keys: dict[str, set[sa.Column[Any]]] = {}
+        self._values: dict[Any, Any] = {}
         for name in self.events.needed:
             value = self._resolve_path(name) if "." in name else mapper.columns[name]
             self._values[name] = _read_leniently(value)
             if name in self.events.channel_fields and "." not in name:
                 self.moving |= list_columns(value)
+        for columns in self.foreign_keys.values():
+            self.moving |= columns
+            self._values |= {column: _read_leniently(column) for column in columns}
+        self.names = [*self._values]
         self._criteria = []
         if mapper.single and mapper.polymorphic_on is not None:
             kinds = [one.polymorphic_identity for one in mapper.self_and_descendants]
@@ -91,10 +99,22 @@ class Reader:
         self._query = self._build_query(self._values.values())
 
     def select(self, compared: Iterable[sa.Column[Any]] = ()) -> sa.Select[Any]:
-        """Return a query for `ModelEvents.needed`, which starts with the key, and more columns."""
+        """Return a query for `names`, and more columns."""
         if not compared:
             return self._query
         return self._build_query([*self._values.values(), *map(_read_leniently, compared)])
+
+    def list_locked_tables(self, written: sa.Table, *, may_move: bool) -> list[sa.Table]:
+        """Return the tables to lock before a write, base class first, as a flush writes them.
+
+        With joined inheritance, another transaction can move a row through a table other than the
+        written one. That matters if this write may move or delete the row too.
+        """
+        columns = self.moving - {*self.key} if may_move else ()
+        wanted = {written, *(column.table for column in columns)}
+        inherited = [one.local_table for one in self.mapper.iterate_to_root()]
+        tables: list[Any] = [*dict.fromkeys([*reversed(inherited), written])]
+        return [table for table in tables if table in wanted and table in self.mapper.tables]
 
     def _build_query(self, values: Iterable[Any]) -> sa.Select[Any]:
         labelled = [value.label(f"v{index}") for index, value in enumerate(values)]
@@ -118,7 +138,7 @@ class Reader:
         if last not in mapper.columns:
             raise _explain_column(mapper, last, path)
         used = [*(hop.relation.primaryjoin for hop in hops), mapper.columns[last]]
-        self.moving |= list_columns(*hops[0].relation.local_columns)
+        self.foreign_keys[path] = list_columns(*hops[0].relation.local_columns)
         for depth in range(len(hops)):
             self._add_parents(hops[: depth + 1], list_columns(*used[depth : depth + 2]))
         query = _join(sa.select(getattr(source, last)), hops).where(hops[0].condition)
