@@ -17,6 +17,14 @@ on_servers = pytest.mark.parametrize(
     ["postgresql", pytest.param("mariadb", marks=pytest.mark.backends)],
     indirect=True,
 )
+on_mysql = pytest.mark.parametrize(
+    "database_url",
+    [
+        pytest.param("mariadb", marks=pytest.mark.backends),
+        pytest.param("mysql", marks=pytest.mark.long),
+    ],
+    indirect=True,
+)
 
 WAITING = sa.text("SELECT count(*) FROM pg_locks WHERE NOT granted")
 TO_USER_2 = "UPDATE cards SET user_id = 2"
@@ -84,18 +92,50 @@ def test_deleting_an_object_of_a_subclass(boards):
 
 
 @on_servers
-def test_deleting_a_row_that_moves_to_a_new_parent(boards):
-    boards.engine.update_execution_options(isolation_level="READ COMMITTED")
-    move = ["INSERT INTO boards VALUES (9, 2)", "UPDATE cards SET board_id = 9"]
-    events = race(boards, move, lambda session, bug, _: session.delete(bug))
-    assert events == deleted_from(user=1, owner=2)
-
-
-@on_servers
-def test_a_parent_outside_the_snapshot_does_not_hide_the_other_channels(boards):
+@pytest.mark.parametrize("options", [{}, {"isolation_level": "READ COMMITTED"}])
+def test_deleting_a_row_that_moves_to_a_new_parent(boards, options):
+    boards.engine.update_execution_options(**options)
     move = ["INSERT INTO boards VALUES (9, 2)", "UPDATE cards SET board_id = 9, user_id = 2"]
     events = race(boards, move, lambda session, bug, _: session.delete(bug))
-    assert ("user:2", "card.deleted") in events
+    assert events == deleted_from(user=2, owner=2)
+
+
+@on_mysql
+@pytest.mark.parametrize("board", [2, 9], ids=["new org", "new board and org"])
+@pytest.mark.parametrize("kind", ["insert", "move", "statement", "update"])
+def test_writing_under_a_parent_that_is_newer_than_the_snapshot(boards, board, kind):
+    def write(session, bug, _):
+        if board == 2:
+            session.execute(sa.update(boards.Board).filter_by(id=2).values(org_id=9))
+        if kind == "insert":
+            session.add(boards.Card(id=2, board_id=board))
+        elif kind == "move":
+            bug.board_id = board
+        elif kind == "statement":
+            session.execute(sa.update(boards.Card).values(board_id=board))
+        else:
+            bug.version = 1
+
+    first = ["INSERT INTO orgs VALUES (9, 7)", "INSERT INTO boards VALUES (9, 9)"]
+    first += [f"UPDATE cards SET board_id = {board}"] * (kind == "update")
+    action = "created" if kind == "insert" else "updated"
+    assert ("owner:7", f"card.{action}") in race(boards, first, write)
+
+
+@on_mysql
+@pytest.mark.parametrize(
+    "change", ["orgs SET owner = 1", "orgs SET owner = NULL", "boards SET org_id = NULL"]
+)
+def test_parents_in_the_snapshot_are_not_locked(boards, change):
+    with boards.engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE orgs MODIFY owner integer NULL")
+        connection.exec_driver_sql("ALTER TABLE boards MODIFY org_id integer NULL")
+        connection.exec_driver_sql(f"UPDATE {change}")
+    with Session(boards.engine) as session, boards.engine.begin() as other:
+        session.get_one(boards.Bug, 1).user = 2
+        session.flush()
+        for table in "boards", "orgs":
+            assert other.exec_driver_sql(f"SELECT id FROM {table} FOR UPDATE NOWAIT").rowcount == 3
 
 
 @on_servers

@@ -9,6 +9,7 @@ from tidegate.django.keys import (
     MAX_IN_MEMORY,
     SQL,
     Keys,
+    combine,
     fetch,
     list_keys,
     reads_snapshots,
@@ -37,7 +38,8 @@ class Reader:
     """Builds and runs the queries for one link.
 
     A row is a tuple of the raw primary key, the channel fields, the other keys and sent fields,
-    and the ``compared`` columns. Other tables are read by subqueries, which lock nothing.
+    and the ``compared`` columns. Other tables are read by subqueries, which lock nothing unless
+    the transaction's snapshot lacks a row that they need.
 
     Args:
         connection: Django's.
@@ -144,6 +146,9 @@ class Reader:
     def _read(self, where: SQL, limit: str = "") -> list[Row]:
         suffix = limit + (self._latest if self._link.role is Role.OWN else "")
         select = self._build_query(where)
+        if self._latest:
+            rows = fetch(self._connection, SQL(select.text + suffix, select.params))
+            return self._complete_paths(rows, where, suffix)
         with run(self._connection, SQL(select.text + suffix, select.params)) as cursor:
             try:
                 return list(cursor.fetchall())
@@ -158,12 +163,44 @@ class Reader:
             for row in fetch(self._connection, SQL(select.text + suffix, select.params))
         ]
 
-    def _build_query(self, where: SQL, *, sent: bool = True, as_text: bool = False) -> SQL:
+    def _complete_paths(self, rows: list[Row], where: SQL, suffix: str) -> list[Row]:
+        """Read those rows again that refer to a parent which is newer than MySQL's snapshot.
+
+        Only a locking read sees such a parent. Locks on parents can deadlock, and MySQL may run a
+        subquery for a row that does not match, so a query without them comes first.
+        """
+        paths = [(n, one) for n, one in enumerate(self._sources.values(), self._start) if one.hops]
+        missing = [
+            SQL(
+                f"{self._select(Source(path.hops[:depth], hop.column))} IS NOT NULL AND "
+                f"{self._select(Source(path.hops[: depth + 1], hop.target))} IS NULL"
+            )
+            for n, path in paths
+            if any(row[n] is None for row in rows)
+            for depth, hop in enumerate(path.hops)
+        ]
+        if not missing:
+            return rows
+        hidden = combine("AND", where, combine("OR", *missing))
+
+        def read(*, lock_parents: bool) -> list[Row]:
+            select = self._build_query(hidden, lock_parents=lock_parents)
+            return fetch(self._connection, SQL(select.text + suffix, select.params))
+
+        if not read(lock_parents=False):
+            return rows
+        found = {self.identify(row): row for row in read(lock_parents=True)}
+        return [found.get(self.identify(row), row) for row in rows]
+
+    def _build_query(
+        self, where: SQL, *, sent: bool = True, as_text: bool = False, lock_parents: bool = False
+    ) -> SQL:
         connection, model = self._connection, self._link.watch.model
         compiler = connection.ops.compiler("SQLCompiler")(None, connection, connection.alias)
         columns = [list_keys(connection, model, "t0")]
         for name, source in self._sources.items():
-            column = self._columns[name].select_format(compiler, self._select(source), ())[0]
+            value = self._select(source, " LOCK IN SHARE MODE" if lock_parents else "")
+            column = self._columns[name].select_format(compiler, value, ())[0]
             is_time = source.field.get_internal_type().startswith(("Date", "Time", "Duration"))
             if connection.vendor == "sqlite" or (as_text and is_time):
                 column = select_raw(connection, column)
@@ -175,11 +212,11 @@ class Reader:
         table = self._quote(model._meta.db_table)
         return SQL(f"SELECT {', '.join(columns)} FROM {table} t0 WHERE {where.text}", where.params)
 
-    def _select(self, source: Source) -> str:
+    def _select(self, source: Source, parent_lock: str = "") -> str:
         first, *others = [*(hop.column for hop in source.hops), source.column]
         value = f"t0.{self._quote(first)}"
         for depth, (hop, column) in enumerate(zip(source.hops, others, strict=True), 1):
-            lock = self._latest if source.hops[:depth] == self._link.hops else ""
+            lock = self._latest if source.hops[:depth] == self._link.hops else parent_lock
             value = (
                 f"(SELECT t{depth}.{self._quote(column)} "
                 f"FROM {self._quote(hop.model._meta.db_table)} t{depth} "

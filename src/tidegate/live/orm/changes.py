@@ -253,15 +253,32 @@ class Changes:
         lock: Lock | None = None,
     ) -> dict[Key, _Values]:
         names, size = self._list_names(reader), len(reader.key)
-        query = reader.select(self._compared.get(reader, ()))
-        if tables:
-            self.lock_database(tables[0])
-            query = add_lock(query.order_by(*reader.key), tables, lock)
-        return {
-            row[:size]: dict(zip(names, row, strict=True))
-            for condition in conditions
-            for row in self.execute(query.where(condition))
-        }
+        compared = self._compared.get(reader, ())
+
+        def read(query: sa.Select[Any], conditions: Iterable[Any]) -> dict[Key, _Values]:
+            if tables:
+                self.lock_database(tables[0])
+                query = add_lock(query.order_by(*reader.key), tables, lock)
+            return {
+                row[:size]: dict(zip(names, row, strict=True))
+                for condition in conditions
+                for row in self.execute(query.where(condition))
+            }
+
+        rows = read(query := reader.select(compared), conditions)
+        if not (tables or self._is_mysql):
+            return rows
+        if not (orphans := [key for key, values in rows.items() if _lacks_parent(reader, values)]):
+            return rows
+        # A query that waited for a lock sees the row's new parent only if that existed before.
+        if not self._is_mysql:
+            return rows | read(query, match_in_chunks(reader.key, orphans))
+        # At MySQL's default isolation level, only a locking read sees a parent that is newer than
+        # the transaction's snapshot. Locks on parents can deadlock, so other rows must not take
+        # them. That needs two queries: MySQL also runs the subquery of a CASE branch that it skips.
+        visible = read(query.where(*reader.sees_parents), match_in_chunks(reader.key, orphans))
+        hidden = match_in_chunks(reader.key, [key for key in orphans if key not in visible])
+        return rows | visible | read(reader.select(compared, lock_parents=True), hidden)
 
     def _remember(
         self, reader: Reader, rows: dict[Key, _Values], *, unlocked: bool = False
@@ -298,10 +315,6 @@ class Changes:
             or (row.old is None and not row.created)
         ]
         rows = self._read(reader, match_in_chunks(reader.key, unread), tables, lock)
-        if tables:
-            # A query that waited for a lock sees the row's new parent only if that existed before.
-            orphans = [key for key, values in rows.items() if _lacks_parent(reader, values)]
-            rows |= self._read(reader, match_in_chunks(reader.key, orphans), tables, lock)
         self._remember(reader, rows)
         return [*rows]
 

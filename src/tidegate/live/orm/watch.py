@@ -67,6 +67,7 @@ class Reader:
         foreign_keys: for each path in a template, the row's own columns where it starts.
         names: what `select` returns: `ModelEvents.needed`, which starts with the key, and then
             the foreign keys.
+        sees_parents: for each path, the condition that no row on it is missing.
 
     Raises:
         ConfigError: a template's path is invalid.
@@ -80,6 +81,8 @@ class Reader:
         self.moving = set(self.key)
         self.foreign_keys: dict[str, set[sa.Column[Any]]] = {}
         self._values: dict[Any, Any] = {}
+        self.sees_parents: list[sa.ColumnElement[bool]] = []
+        self._locking_paths: dict[str, Any] = {}
         for name in self.events.needed:
             value = self._resolve_path(name) if "." in name else mapper.columns[name]
             self._values[name] = _read_leniently(value)
@@ -98,11 +101,14 @@ class Reader:
         self.ignored = list_columns(*(mapper.columns[name] for name in self.events.ignored))
         self._query = self._build_query(self._values.values())
 
-    def select(self, compared: Iterable[sa.Column[Any]] = ()) -> sa.Select[Any]:
-        """Return a query for `names`, and more columns."""
-        if not compared:
+    def select(
+        self, compared: Iterable[sa.Column[Any]] = (), *, lock_parents: bool = False
+    ) -> sa.Select[Any]:
+        """Return a query for `names`, and more columns. Any locks on the parents are shared."""
+        if not compared and not lock_parents:
             return self._query
-        return self._build_query([*self._values.values(), *map(_read_leniently, compared)])
+        values = self._values | self._locking_paths if lock_parents else self._values
+        return self._build_query([*values.values(), *map(_read_leniently, compared)])
 
     def list_locked_tables(self, written: sa.Table, *, may_move: bool) -> list[sa.Table]:
         """Return the tables to lock before a write, base class first, as a flush writes them.
@@ -142,7 +148,11 @@ class Reader:
         for depth in range(len(hops)):
             self._add_parents(hops[: depth + 1], list_columns(*used[depth : depth + 2]))
         query = _join(sa.select(getattr(source, last)), hops).where(hops[0].condition)
-        return query.correlate_except(*(hop.target for hop in hops)).scalar_subquery()
+        query = query.correlate_except(*(hop.target for hop in hops))
+        self.sees_parents.append(_sees_parents(hops))
+        locking = query.with_for_update(read=True)
+        self._locking_paths[path] = _read_leniently(locking.scalar_subquery())
+        return query.scalar_subquery()
 
     def _add_parents(self, hops: list[_Hop], columns: set[sa.Column[Any]]) -> None:
         first, last = hops[0], hops[-1]
@@ -245,6 +255,17 @@ def _join(query: sa.Select[Any], hops: list[_Hop]) -> sa.Select[Any]:
     for hop in hops[1:]:
         query = query.join(hop.target, hop.condition)
     return query
+
+
+def _sees_parents(hops: list[_Hop], source: Any = None) -> sa.ColumnElement[bool]:
+    """Return the condition that each foreign key on a path is null or refers to a visible row."""
+    hop, *later = hops
+    columns = [*hop.relation.local_columns]
+    found = sa.exists().select_from(hop.target).where(hop.condition).correlate_except(hop.target)
+    if later:
+        found = found.where(_sees_parents(later, hop.target))
+    keys = columns if source is None else _adapt(source, columns)
+    return sa.or_(*(key.is_(None) for key in keys), found)
 
 
 def _adapt(alias: Any, columns: Iterable[Any]) -> list[Any]:

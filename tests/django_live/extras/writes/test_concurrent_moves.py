@@ -2,13 +2,14 @@
 
 import threading
 from contextlib import contextmanager
+from unittest import mock
 
 from django.db import connection, transaction
 from django.test import TransactionTestCase
 
 from tidegate.django import suppress
 from tidegate.testing import capture_published
-from writes.models import Bug, Card, Device, Rack, Team
+from writes.models import Board, Bug, Card, Device, Rack, Team
 from writes.test_examples import create_board, execute, publishes
 from writes.test_random import start_thread
 
@@ -40,7 +41,7 @@ def uncommitted(write, then=lambda: None):
             then()
 
     join = start_thread(hold)
-    written.wait()
+    assert written.wait(60)
     try:
         yield
     finally:
@@ -107,3 +108,70 @@ if connection.vendor != "sqlite":  # which has one writer at a time
             ours = f"bugs:{old}:1 bug.updated", f"bugs:{self.board.team_id}:1 bug.updated"
             with publishes(*theirs, *ours), connection.execute_wrapper(interrupt):
                 self.board.save()
+
+
+if connection.vendor == "mysql":
+
+    class RepeatableRead(TransactionTestCase):
+        """Plain reads see the snapshot of the transaction's first query."""
+
+        def setUp(self):
+            self.addCleanup(connection.close)
+            self.enterContext(
+                mock.patch.dict(
+                    connection.settings_dict["OPTIONS"], isolation_level="repeatable read"
+                )
+            )
+            connection.close()
+            self.card = Card.objects.create(board=create_board(1))
+
+        @contextmanager
+        def after_snapshot(self, write):
+            """Run the block in a transaction that does not see what `write` commits."""
+            with transaction.atomic():
+                assert Board.objects.count() == 1
+                start_thread(suppress()(write))()
+                assert Board.objects.count() == 1
+                yield
+
+        def create_other_board(self):
+            Board.objects.create(pk=999, team=Team.objects.create(pk=999, owner=7))
+
+        def test_insert_under_a_new_parent(self):
+            with publishes("owner:7 card.created"), self.after_snapshot(self.create_other_board):
+                Card.objects.create(board_id=999)
+
+        def test_move_to_a_new_parent(self):
+            with (
+                publishes("owner:1 card.updated", "owner:7 card.updated"),
+                self.after_snapshot(self.create_other_board),
+            ):
+                Card.objects.update(board_id=999)
+
+        def test_move_of_the_parent_to_a_new_ancestor(self):
+            with (
+                publishes("owner:1 card.updated", "owner:7 card.updated"),
+                self.after_snapshot(self.create_other_board),
+            ):
+                Board.objects.filter(pk=self.card.board_id).update(team_id=999)
+
+        def test_delete_of_a_row_that_moved_to_a_new_parent(self):
+            with (
+                publishes("owner:7 card.deleted"),
+                self.after_snapshot(lambda: Card.objects.update(board=create_board(7))),
+            ):
+                self.card.delete()
+
+        def test_parents_in_the_snapshot_are_not_locked(self):
+            def lock_parents():
+                with transaction.atomic():
+                    for model in Board, Team:
+                        assert model.objects.select_for_update(nowait=True)
+
+            Card.objects.create(board=create_board(None))
+            Card.objects.create(board=Board.objects.create())
+            with transaction.atomic():
+                Card.objects.update(lane=1)
+                for card in Card.objects.all():  # MySQL plans a query for one row differently
+                    Card.objects.filter(pk=card.pk).update(lane=2)
+                start_thread(lock_parents)()
