@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import DeclarativeBase, Session
+from sqlalchemy.orm import DeclarativeBase, Session, relationship
 
 from tests.live.boards import Boards
 from tests.live.helpers import on_postgres, take_events
@@ -136,6 +136,58 @@ def test_parents_in_the_snapshot_are_not_locked(boards, change):
         session.flush()
         for table in "boards", "orgs":
             assert other.exec_driver_sql(f"SELECT id FROM {table} FOR UPDATE NOWAIT").rowcount == 3
+
+
+@pytest.fixture
+def page(engine):
+    """A model whose relationships have more criteria, or no constraint. Book 1 is archived."""
+
+    class Base(DeclarativeBase):
+        pass
+
+    class Book(Base):
+        __tablename__ = "books"
+        id = sa.Column(sa.Integer, primary_key=True)
+        owner, archived = sa.Column(sa.Integer), sa.Column(sa.Integer)
+
+    class Page(Base):
+        __tablename__ = "pages"
+        id = sa.Column(sa.Integer, primary_key=True)
+        book_id = sa.Column(sa.ForeignKey("books.id"))
+        source_id, removed = sa.Column(sa.Integer), sa.Column(sa.Integer)
+        book = relationship(
+            Book,
+            primaryjoin=sa.and_(book_id == Book.id, Book.archived == 0, removed.is_(None)),
+        )
+        source = relationship(Book, primaryjoin=source_id == Book.id, foreign_keys=source_id)
+
+    live = Live(engine)
+    live.watch(Page, ["owner:{book.owner}", "source:{source.owner}"])
+    Base.metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(sa.insert(Book).values(id=1, owner=1, archived=1))
+    return Page
+
+
+@on_mysql
+def test_a_new_parent_is_found_through_a_relationship_with_criteria(engine, page):
+    with Session(engine) as session:
+        assert session.get(page, 1) is None  # takes the snapshot
+        first = ["INSERT INTO books VALUES (2, 7, 0)"]
+        events = overlap(session, first, lambda: session.add(page(id=1, book_id=2)))
+    assert events == {("owner:7", "page.created")}
+
+
+@on_mysql
+def test_an_excluded_or_deleted_parent_is_not_locked(engine, page):
+    with Session(engine) as session, engine.begin() as other:
+        session.add(page(id=1, book_id=1, source_id=9))
+        session.flush()
+        other.exec_driver_sql("SET innodb_lock_wait_timeout = 1")
+        assert other.exec_driver_sql("INSERT INTO books VALUES (10, 1, 0)").rowcount == 1
+        session.commit()  # the insert's own constraint check has locked book 1
+        session.execute(sa.update(page).values(source_id=11))
+        assert other.exec_driver_sql("UPDATE books SET owner = 2").rowcount == 2
 
 
 @on_servers

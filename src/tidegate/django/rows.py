@@ -16,7 +16,7 @@ from tidegate.django.keys import (
     run,
     select_raw,
 )
-from tidegate.django.watches import Role, Source
+from tidegate.django.watches import Role, Source, find_route
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -45,13 +45,19 @@ class Reader:
         connection: Django's.
         link: leads to the written table.
         compared: columns of that table, for `differs`.
+        deleting: whether its rows are about to be deleted.
     """
 
-    def __init__(self, connection: Any, link: Link, compared: Collection[str] = ()) -> None:
+    def __init__(
+        self, connection: Any, link: Link, compared: Collection[str] = (), *, deleting: bool = False
+    ) -> None:
         self._connection, self._link, watch = connection, link, link.watch
         self._quote = connection.ops.quote_name
         # The written rows are locked already, and only a locking read sees their latest version.
         self._latest = " FOR UPDATE" if reads_snapshots(connection) else ""
+        self._written = {link.hops}  # the routes to those rows
+        if deleting and self._latest and link.role is Role.OWN:  # the base rows go with them
+            self._written |= {find_route(watch.model, one) for one in watch.model._meta.all_parents}
         self._sources = watch.sources
         self._names = list(watch.sources)
         events = watch.events
@@ -178,6 +184,7 @@ class Reader:
             for n, path in paths
             if any(row[n] is None for row in rows)
             for depth, hop in enumerate(path.hops)
+            if hop.is_constrained  # otherwise the parent may not exist, and a lock covers its gap
         ]
         if not missing:
             return rows
@@ -216,7 +223,7 @@ class Reader:
         first, *others = [*(hop.column for hop in source.hops), source.column]
         value = f"t0.{self._quote(first)}"
         for depth, (hop, column) in enumerate(zip(source.hops, others, strict=True), 1):
-            lock = self._latest if source.hops[:depth] == self._link.hops else parent_lock
+            lock = self._latest if source.hops[:depth] in self._written else parent_lock
             value = (
                 f"(SELECT t{depth}.{self._quote(column)} "
                 f"FROM {self._quote(hop.model._meta.db_table)} t{depth} "

@@ -143,7 +143,7 @@ class Tracker:
             compared: Collection[str] = ()
             if watch.ignored and link.role in {Role.OWN, Role.PART}:
                 compared = [one for one in columns if (meta.db_table, one) not in watch.ignored]
-            reader = Reader(batch.connection, link, compared)
+            reader = Reader(batch.connection, link, compared, deleting=changed is None)
             reading = _Reading(link, keys, reader, changed is None, next(_times))
             rekeyed = any(one.column in columns for one in keys.fields)
             whole = changed is None or rekeyed or bool(self._list_doomed(watch))

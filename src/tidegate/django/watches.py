@@ -30,6 +30,7 @@ class Hop(NamedTuple):
     column: str
     model: Any
     target: str
+    is_constrained: bool  # by a foreign key in the database
 
 
 class Source(NamedTuple):
@@ -265,11 +266,11 @@ def find_route(start: Any, end: Any) -> tuple[Hop, ...]:
 
 
 def _go_forward(key: Any) -> Hop:
-    return Hop(key.column, key.target_field.model, key.target_field.column)
+    return Hop(key.column, key.target_field.model, key.target_field.column, key.db_constraint)
 
 
 def _go_back(key: Any) -> Hop:
-    return Hop(key.target_field.column, key.model, key.column)
+    return Hop(key.target_field.column, key.model, key.column, key.db_constraint)
 
 
 def _list_subclasses(model: Any) -> Iterator[Any]:

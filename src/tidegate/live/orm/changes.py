@@ -442,8 +442,9 @@ class Changes:
 
 
 def _lacks_parent(reader: Reader, row: _Values) -> bool:
+    # Not all columns need a value: some may only be in the relationship's other criteria.
     return any(
-        row[path] is None and all(row[column] is not None for column in columns)
+        row[path] is None and any(row[column] is not None for column in columns)
         for path, columns in reader.foreign_keys.items()
     )
 

@@ -67,7 +67,7 @@ class Reader:
         foreign_keys: for each path in a template, the row's own columns where it starts.
         names: what `select` returns: `ModelEvents.needed`, which starts with the key, and then
             the foreign keys.
-        sees_parents: for each path, the condition that no row on it is missing.
+        sees_parents: for each path, the condition that the snapshot hides no row on it.
 
     Raises:
         ConfigError: a template's path is invalid.
@@ -149,7 +149,7 @@ class Reader:
             self._add_parents(hops[: depth + 1], list_columns(*used[depth : depth + 2]))
         query = _join(sa.select(getattr(source, last)), hops).where(hops[0].condition)
         query = query.correlate_except(*(hop.target for hop in hops))
-        self.sees_parents.append(_sees_parents(hops))
+        self.sees_parents.append(~_hides_parent(hops))
         locking = query.with_for_update(read=True)
         self._locking_paths[path] = _read_leniently(locking.scalar_subquery())
         return query.scalar_subquery()
@@ -257,15 +257,26 @@ def _join(query: sa.Select[Any], hops: list[_Hop]) -> sa.Select[Any]:
     return query
 
 
-def _sees_parents(hops: list[_Hop], source: Any = None) -> sa.ColumnElement[bool]:
-    """Return the condition that each foreign key on a path is null or refers to a visible row."""
+def _hides_parent(hops: list[_Hop], source: Any = None) -> sa.ColumnElement[bool]:
+    """Return the condition that a row on a path must exist, but that the query does not see it.
+
+    Only a foreign key constraint proves that. A relationship may also find nothing because of its
+    other criteria, or because it refers to a row that was deleted.
+    """
     hop, *later = hops
-    columns = [*hop.relation.local_columns]
-    found = sa.exists().select_from(hop.target).where(hop.condition).correlate_except(hop.target)
+    conditions: list[sa.ColumnElement[bool]] = []
+    joined: Any = hop.relation.local_remote_pairs or ()
+    if pairs := [(a, b) for a, b in joined if isinstance(a, sa.Column) and a.references(b)]:
+        keys, referred = zip(*pairs, strict=True)
+        keys = keys if source is None else tuple(_adapt(source, keys))
+        table = referred[0].table.alias()
+        equal = [table.corresponding_column(r) == k for r, k in zip(referred, keys, strict=True)]
+        exists = sa.exists().select_from(table).where(*equal).correlate_except(table)
+        conditions.append(sa.and_(*(key.is_not(None) for key in keys), ~exists))
     if later:
-        found = found.where(_sees_parents(later, hop.target))
-    keys = columns if source is None else _adapt(source, columns)
-    return sa.or_(*(key.is_(None) for key in keys), found)
+        parent = sa.exists().select_from(hop.target).correlate_except(hop.target)
+        conditions.append(parent.where(hop.condition, _hides_parent(later, hop.target)))
+    return sa.or_(sa.false(), *conditions)
 
 
 def _adapt(alias: Any, columns: Iterable[Any]) -> list[Any]:

@@ -162,6 +162,14 @@ if connection.vendor == "mysql":
             ):
                 self.card.delete()
 
+        def test_delete_of_a_subclass_whose_base_row_moved(self):
+            bug, team = Bug.objects.create(), self.card.board.team_id
+            with (
+                publishes(f"bugs:{team}:0 bug.deleted", "owner:1 card.deleted"),
+                self.after_snapshot(lambda: Card.objects.update(board=self.card.board)),
+            ):
+                bug.delete()
+
         def test_parents_in_the_snapshot_are_not_locked(self):
             def lock_parents():
                 with transaction.atomic():
