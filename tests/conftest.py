@@ -86,6 +86,15 @@ def postgres():
 
 
 @pytest.fixture(scope="session")
+def postgres18():
+    """A shared PostgreSQL 18 server, for tests marked `backends`."""
+    from tests.databases import postgres18_server
+
+    with postgres18_server() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
 def mariadb():
     """A shared MariaDB server, for tests marked `backends`."""
     from tests.databases import mariadb_server

@@ -10,6 +10,7 @@ import secrets
 import shutil
 import signal
 import socket
+import stat
 import subprocess
 import tempfile
 import time
@@ -119,9 +120,9 @@ class _MariaDB(DatabaseServer):
 
 
 @contextmanager
-def postgres_server(durable: bool = False) -> Iterator[DatabaseServer]:
+def postgres_server(durable: bool = False, initdb: str | None = None) -> Iterator[DatabaseServer]:
     """Run PostgreSQL, with fsync off unless `durable`."""
-    initdb = _find_program("initdb", package="postgresql")
+    initdb = initdb or _find_program("initdb", package="postgresql")
     with _create_directory() as directory:
         data = str(directory / "data")
         options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale"]
@@ -137,6 +138,20 @@ def postgres_server(durable: bool = False) -> Iterator[DatabaseServer]:
             f"--fsync={'on' if durable else 'off'}",
         ]
         with _Postgres(command, port, directory) as server:
+            yield server
+
+
+@contextmanager
+def postgres18_server() -> Iterator[DatabaseServer]:
+    """Run the PostgreSQL 18 that `scripts/bootstrap.sh postgres18` installs."""
+    prefix = Path(__file__).parents[1] / ".tools/postgres18"
+    if not (prefix / "bin/initdb").exists():
+        raise RuntimeError("PostgreSQL 18 was not found. Run scripts/bootstrap.sh postgres18.")
+    with _create_directory() as directory:
+        is_closed = any(not one.stat().st_mode & stat.S_IXOTH for one in prefix.parents)
+        if os.geteuid() == 0 and is_closed:  # to `nobody`; the installation is relocatable
+            prefix = shutil.copytree(prefix, directory / "copy", symlinks=True)
+        with postgres_server(initdb=str(prefix / "bin/initdb")) as server:
             yield server
 
 
