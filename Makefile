@@ -29,6 +29,10 @@ GATED := $(GATED),$(EVENTS)/envelope.py,$(EVENTS)/inspector.py,$(EVENTS)/lossles
 GATED := $(GATED),$(EVENTS)/retry.py,$(EVENTS)/router.py,$(EVENTS)/middleware/*
 GATED_TESTS := tests/sse tests/channel tests/events
 
+# `make test-orms` runs these on the other versions of Django and SQLAlchemy.
+WRITE_TESTS := watch statements unusual_writes unseen_writes event_order write_properties concurrent_moves
+WRITE_TESTS := $(WRITE_TESTS:%=tests/live/test_%.py) tests/django_live/test_writes.py tests/capture
+
 # Debian installs nginx here, which is not on an ordinary user's PATH.
 export PATH := $(PATH):/usr/sbin
 # Test processes start faster with a bytecode cache.
@@ -66,6 +70,11 @@ test-slow: venv-slow ## run the other tests on SQLite, PostgreSQL, Redis and Chr
 .PHONY: test-backends
 test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, NATS, proxies and other ASGI servers
 	$(SEEDED_PY) $(PYTEST) -m "backends and not long" $(ARGS)
+
+.PHONY: test-orms
+test-orms: ## run the write tests on the newest Django and on SQLAlchemy 2.0
+	@scripts/bootstrap.sh databases orms
+	PYTHONHASHSEED=$(SEED_NUMBER) .venv/orms/bin/python $(PYTEST) $(QUICK_AND_SLOW) $(WRITE_TESTS) $(ARGS)
 
 .PHONY: test-long
 test-long: venv-backends ## run the full-size randomized, load and soak tests
@@ -184,7 +193,7 @@ venv-brokers:
 	@scripts/bootstrap.sh databases nats
 
 venv-backends:
-	@scripts/bootstrap.sh compiler browser curl databases backends nats promtool proxies uwsgi npm
+	@scripts/bootstrap.sh compiler browser curl databases backends postgres18 nats promtool proxies uwsgi npm
 
 venv-bench:
 	@scripts/bootstrap.sh compiler databases nats bench

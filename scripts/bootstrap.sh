@@ -18,6 +18,9 @@
 #   databases   PostgreSQL and Redis
 #   backends    MariaDB and PgBouncer
 #   mysql       MySQL 8 from conda-forge, installed into .tools with micromamba, mamba or conda
+#   postgres18  PostgreSQL 18, installed like mysql
+#   orms        .venv/orms, with the versions of Django and SQLAlchemy in requirements/orms.txt;
+#               needs CPython >= 3.12 from the PATH, otherwise from conda-forge
 #   nats        nats-server 2.12 or later from the PATH, otherwise from conda-forge or built with Go
 #   promtool    Prometheus's rule checker
 #   proxies     nginx and Caddy
@@ -36,6 +39,8 @@ cd "$(dirname "$0")/.."
 
 VENV=.venv
 LOCK=requirements/dev.txt
+ORMS_VENV=$VENV/orms
+ORMS_LOCK=requirements/orms.txt
 STAMPS=$VENV/.tidegate-stamps # a file with the fingerprint for each installed group
 NATS_MODULE=github.com/nats-io/nats-server/v2@v2.14.7
 CENTRIFUGO_MODULE=github.com/centrifugal/centrifugo/v6@v6.9.1
@@ -164,6 +169,14 @@ need_mysql() {
     find_conda >/dev/null ||
         die "missing: MySQL 8; install micromamba, or link its mysqld as .tools/mysql/bin/mysqld"
     conda_install mysql mysql-server=8.4 || die "conda could not install mysql-server (see above)"
+}
+
+# Write capture uses RETURNING OLD from this version on.
+need_postgres18() {
+    [ -x .tools/postgres18/bin/initdb ] && return 0
+    find_conda >/dev/null ||
+        die "missing: PostgreSQL 18; install micromamba, or link its bin directory as .tools/postgres18/bin"
+    conda_install postgres18 postgresql=18 || die "conda could not install postgresql (see above)"
 }
 
 need_centrifugo() {
@@ -328,6 +341,41 @@ install_uwsgi() {
 
 uwsgi_fresh() { [ -z "$UWSGI" ] || [ -x "$VENV/bin/uwsgi" ]; }
 
+# --- the other versions of the ORMs ------------------------------------------------------------
+
+runs_newest_django() { # INTERPRETER
+    "$1" -I -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 12))' >/dev/null 2>&1
+}
+
+orms_fingerprint() { { fingerprint && cat "$ORMS_LOCK"; } | cksum; }
+
+orms_fresh() {
+    [ -z "$ORMS" ] || { recent "$ORMS_VENV/bin/python" && [ -r "$STAMPS/orms" ] &&
+        [ "$(cat "$STAMPS/orms")" = "$(orms_fingerprint)" ]; }
+}
+
+choose_newer_python() { # sets PY
+    for PY in "$VENV/bin/python" .tools/python/bin/python3; do
+        runs_newest_django "$PY" && return 0
+    done
+    PY=$(find_python runs_newest_django) && return 0
+    find_conda >/dev/null ||
+        die "missing: CPython >= 3.12, for the newest Django; put it on the PATH, or install micromamba"
+    conda_install python python=3.13 || die "conda could not install python (see above)"
+    PY=.tools/python/bin/python3
+}
+
+install_orms() {
+    choose_newer_python
+    say "making $ORMS_VENV with $PY"
+    "$PY" -I -m venv --clear --without-pip "$ORMS_VENV" || die "$PY could not make $ORMS_VENV"
+    grep -viE '^(django|sqlalchemy)==' "$LOCK" >"$ORMS_VENV/constraints.txt"
+    "$VENV/bin/python" -m pip --python "$ORMS_VENV/bin/python" --disable-pip-version-check --no-input \
+        install -q --no-compile -c "$ORMS_VENV/constraints.txt" -r "$ORMS_LOCK" -e '.[all]' ||
+        die "pip could not install $ORMS_LOCK (see above)"
+    orms_fingerprint >"$STAMPS/orms"
+}
+
 # --- JavaScript clients ------------------------------------------------------------------------
 
 npm_fingerprint() {
@@ -350,6 +398,7 @@ install_npm() {
 
 COMPILER=
 NPM=
+ORMS=
 UWSGI=
 PYTHON_GROUPS=
 for need in "$@"; do
@@ -367,6 +416,8 @@ for need in "$@"; do
         databases) need_servers initdb:postgresql redis-server:redis-server ;;
         backends) need_servers mariadbd:mariadb-server pgbouncer:pgbouncer ;;
         mysql) need_mysql ;;
+        postgres18) need_postgres18 ;;
+        orms) ORMS=1 ;;
         nats) need_nats ;;
         promtool) need_servers promtool:prometheus ;;
         proxies) need_servers nginx:nginx caddy:caddy ;;
@@ -383,13 +434,14 @@ case "$NPM$PYTHON_GROUPS" in
     1*) die "the group npm needs Node, which the groups test and dev install; add one of them" ;;
 esac
 
-fresh && uwsgi_fresh && npm_fresh js && npm_fresh tests/interop && exit 0
+fresh && uwsgi_fresh && orms_fresh && npm_fresh js && npm_fresh tests/interop && exit 0
 if command -v flock >/dev/null 2>&1; then
     exec 9>.bootstrap.lock
     flock -w 900 9 || die "another bootstrap has held .bootstrap.lock for 15 minutes"
 fi
 fresh || install_python_side
 uwsgi_fresh || install_uwsgi
+orms_fresh || install_orms
 for folder in js tests/interop; do
     npm_fresh "$folder" || install_npm "$folder"
 done

@@ -1,5 +1,6 @@
 #!/bin/sh
 # Regenerates requirements/dev.txt with the newest versions that pyproject.toml allows.
+# It also moves the two pins of requirements/orms.txt.
 # It omits hashes and index URLs, so it works with any index and platform.
 set -eu
 cd "$(dirname "$0")/.."
@@ -23,6 +24,12 @@ if grep -q ' @ ' "$work/dev.txt"; then
     grep ' @ ' "$work/dev.txt" >&2
     exit 1
 fi
-mkdir -p requirements
+# The newest Django may not support this interpreter.
+$pip install -q --no-deps --only-binary :all: --python-version 3.13 --target "$work/orms" django 'sqlalchemy==2.0.*'
+{
+    sed '/==/,$d' requirements/orms.txt
+    $pip freeze --path "$work/orms"
+} >"$work/orms.txt"
+mv "$work/orms.txt" requirements/orms.txt
 mv "$work/dev.txt" requirements/dev.txt
 echo "lock: $(grep -c '==' requirements/dev.txt) packages in requirements/dev.txt"
