@@ -13,6 +13,7 @@ VENDORS = {
     "mysql": "mysql",
 }
 TIERS = {"postgres18": "backends", "mariadb": "backends", "mysql": "long"}
+FOR_ALL_DRIVERS = {"plain", "after_trigger", "row_security"}
 # A channel gets single events for up to 100 rows, and batches often hold 1,000 or 10,000. SQLite
 # accepts 32,766 parameters and asyncpg 32,767; `bulk_update_by_keys` has one more than its rows.
 SIZES = [100, 101, 1000, 1001]
@@ -24,12 +25,13 @@ def list_cases(drivers):
     cases = []
     for server, vendor in VENDORS.items():
         for driver in drivers[vendor]:
-            # Outside `long`, a vendor's other drivers get fewer rounds and sizes.
+            # Outside `long`, a vendor's other drivers get fewer scenarios, rounds and sizes.
             is_main = driver == drivers[vendor][0]
             jobs = {}
             for scenario in (name for name in SCENARIOS if vendor in SCENARIOS[name]):
                 rounds = (2 if scenario == "plain" else 1) * (2 if is_main else 1)
-                jobs[scenario] = Job(scenario, rounds=rounds), False
+                is_long = not is_main and scenario not in FOR_ALL_DRIVERS
+                jobs[scenario] = Job(scenario, rounds=rounds), is_long
                 jobs[f"{scenario}-many"] = Job(scenario, seed=2, rounds=20), True
             for size in SIZES + LONG_SIZES:
                 is_long = size not in (SIZES if is_main else SIZES[-1:])
