@@ -163,7 +163,7 @@ def count_misses():
 
 def record(twin, database):
     """Run the twin's programs, and return them with what each step did."""
-    programs = twin.plan()
+    programs, reported = twin.plan(), set()
     for program in programs:
         database.reset()
         before = list_shown_rows(database.read_tables())
@@ -176,7 +176,8 @@ def record(twin, database):
             step.changed, before = {row[:3] for row in before ^ after}, after
             if twin.is_watched:
                 step.events, step.misses = database.take_events(), count_misses() - earlier
-                step.first_misses = step.misses.keys() - (+earlier).keys()
+                step.first_misses = step.misses.keys() - reported
+                reported |= step.first_misses
                 step.warnings = [one.getMessage() for one in warnings]
     return programs
 

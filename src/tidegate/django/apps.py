@@ -11,10 +11,10 @@ from django.core import checks
 from django.core.signals import request_started
 from django.db.models.signals import pre_migrate
 
+from tidegate.capture.django.graph import list_declarations
 from tidegate.django.checks import check_project
 from tidegate.django.databases import prepare_databases
 from tidegate.django.schema import keep_tables_current
-from tidegate.django.watches import index_tables
 
 _TAGS: Final = "tidegate.django.templatetags.tidegate"
 
@@ -28,7 +28,8 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
     def ready(self) -> None:
         """Run before a test runner switches to the test databases."""
         prepare_databases()
-        index_tables()  # raises if a channel's path is invalid
+        for declaration in list_declarations():
+            declaration.find_fields()  # raises if a channel's path is invalid
         checks.register(check_project, "tidegate")
         pre_migrate.connect(keep_tables_current, sender=self)
         request_started.connect(_import_writer)

@@ -5,14 +5,13 @@ from __future__ import annotations
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from django.apps import apps
-from django.db import connections, models, router
+from django.db import connections, models
 from django.db.models import signals
 
-from tidegate.django.compilers import install_compilers
-from tidegate.django.publishing import join_transaction
-from tidegate.django.tracking import Batch
-from tidegate.django.watches import Watch, add_watch, index_tables
+from tidegate.capture.django import internals
+from tidegate.capture.django.graph import Declaration, declare, get_graph
+from tidegate.capture.django.statements import install_compilers
+from tidegate.capture.django.transactions import Batch
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -53,14 +52,14 @@ def broadcasts(
     if isinstance(channel, type):
         raise ConfigError('@broadcasts needs a channel, as in @broadcasts("user:{owner_id}").')
     sent, ignored = ([one] if isinstance(one, str) else list(one) for one in (fields, ignore))
-    build = partial(Watch, channel=channel, fields=sent, name=name, ignore=ignored, bulk=bulk)
+    build = partial(Declaration, channel=channel, fields=sent, name=name, ignore=ignored, bulk=bulk)
 
     def decorate(model: _Model) -> _Model:
         if not isinstance(model, models.base.ModelBase):
             raise ConfigError(f"{model!r} is not a Django model. Put @broadcasts above one.")
+        internals.check_internals()
         _watch_tree(model, model, build)
         signals.class_prepared.connect(partial(_watch, model, build), weak=False)
-        _make_saves_atomic(model)
         _merge_inherited_tables(model)
         install_compilers()
         return model
@@ -68,52 +67,37 @@ def broadcasts(
     return decorate
 
 
-def _watch_tree(decorated: Any, model: Any, build: Callable[[Any], Watch]) -> None:
+def _watch_tree(decorated: Any, model: Any, build: Callable[[Any], Declaration]) -> None:
     _watch(decorated, build, model)
     if model._meta.abstract:
         for subclass in model.__subclasses__():
             _watch_tree(decorated, subclass, build)
 
 
-def _watch(decorated: Any, build: Callable[[Any], Watch], sender: Any, **_: object) -> None:
+def _watch(decorated: Any, build: Callable[[Any], Declaration], sender: Any, **_: object) -> None:
     """Watch the decorated model or, if it is abstract, its first concrete descendants."""
-    index_tables.cache_clear()  # a new model may be a subclass, or complete a relation
+    get_graph.cache_clear()  # a new model may be a subclass, or complete a relation
     family = [base for base in sender.__mro__ if issubclass(base, decorated)]
     if [base for base in family if not base._meta.abstract] == [sender]:
-        watch = build(sender)
-        loaded = apps.models_ready and not apps._pending_operations
-        if loaded and sender is decorated:  # otherwise the app checks the paths at startup
-            list(watch.sources)  # raises if a path is invalid
-        add_watch(watch)
-
-
-def _make_saves_atomic(model: Any) -> None:
-    """Include the signal receivers, so that what they publish commits with the row."""
-    own = vars(model).get("save_base")
-
-    @wraps(model.save_base)
-    def save_atomically(self: Any, *args: Any, **options: Any) -> Any:
-        alias = options.get("using") or router.db_for_write(type(self), instance=self)
-        save_base = own.__get__(self) if own else super(model, self).save_base
-        with join_transaction(alias):
-            return save_base(*args, **options | {"using": alias})
-
-    model.save_base = save_atomically
+        declaration = build(sender)
+        if sender is decorated and internals.are_models_loaded():
+            declaration.find_fields()  # raises if a path is invalid; otherwise the app's start does
+        declare(declaration)
 
 
 def _merge_inherited_tables(model: Any) -> None:
     """Publish a save of several tables once, after the last of them and before ``post_save``."""
-    own = vars(model).get("_save_table")
+    own = vars(model).get(internals.SAVE_TABLE)
 
-    @wraps(model._save_table)
+    @wraps(getattr(model, internals.SAVE_TABLE))
     def save_table(self: Any, *args: Any, **options: Any) -> Any:
-        save = own.__get__(self) if own else super(model, self)._save_table
+        save = own.__get__(self) if own else getattr(super(model, self), internals.SAVE_TABLE)
         concrete = self._meta.concrete_model
         given = dict(zip(("raw", "cls", "insert", "update", "using"), args, strict=False)) | options
         if given.get("raw") or not concrete._meta.parents:
             return save(*args, **options)
         state = vars(self._state)
-        batch = state.setdefault(_BATCH, Batch(connections[given["using"]], summarize=False))
+        batch = state.setdefault(_BATCH, Batch(connections[given["using"]], summarizes=False))
         try:
             with batch.share():
                 result = save(*args, **options)
@@ -124,4 +108,4 @@ def _merge_inherited_tables(model: Any) -> None:
             batch.publish()
         return result
 
-    model._save_table = save_table
+    setattr(model, internals.SAVE_TABLE, save_table)

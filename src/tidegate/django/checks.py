@@ -15,13 +15,13 @@ from django.utils.module_loading import import_string
 
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
-from tidegate.django.hazards import (
+from tidegate.capture.django.warnings import (
     leaves_deletes_to_database,
     list_collisions,
     list_unseen_cascades,
 )
 from tidegate.django.mounts import list_mounts
-from tidegate.django.watches import list_watches
+from tidegate.capture.django.graph import list_declarations
 from tidegate.errors import TidegateError
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
         aliases = list_aliases()
     except ImproperlyConfigured as error:
         return [checks.Error(str(error), id="tidegate.E001")]
-    models = [watch.declared for watch in list_watches()]
+    models = [one.model for one in list_declarations()]
     found = [
         checks.Error(
             f"The model is written to the database {alias!r}, which no relay reads.",

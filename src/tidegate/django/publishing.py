@@ -11,7 +11,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 
 from tidegate.django.databases import build_url, is_test_database, list_aliases
-from tidegate.django.recording import Recording
+from tidegate.capture.django.recording import Recording
 from tidegate.errors import SchemaMismatch
 from tidegate.live.recording import is_capturing
 

@@ -6,7 +6,8 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from tidegate.live.engines import build_engine_url
-from tidegate.live.orm.warnings import warn_about_cascades
+from tidegate.capture.sqlalchemy.graph import check_declaration
+from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
 from tidegate.live.service import LiveService
@@ -14,7 +15,7 @@ from tidegate.live.service import LiveService
 if TYPE_CHECKING:
     import sqlalchemy as sa
 
-    from tidegate.live.orm.watch import Watch
+    from tidegate.capture.sqlalchemy.graph import Declaration
 
 
 class Binding:
@@ -34,7 +35,7 @@ class Binding:
         *,
         url: str | None,
         schema: str | None,
-        watches: list[Watch],
+        watches: list[Declaration],
         options: dict[str, Any],
     ) -> None:
         self._engine = engine
@@ -72,4 +73,6 @@ class Binding:
         self.service.check_database = self._check_database
 
     def _check_database(self, connection: sa.Connection) -> None:
+        for declaration in self._watches:
+            check_declaration(declaration)
         warn_about_cascades(connection, self._watches)

@@ -72,4 +72,5 @@ def describe_engine(engine: sa.Engine) -> sa.URL:
                 query["sslrootcert"] = "system"
         elif name in _OPTIONS or name.startswith("ssl"):
             query[name] = ",".join(map(str, value)) if isinstance(value, list | tuple) else value
-    return url.update_query_dict({name: str(value) for name, value in query.items()})
+    # Not update_query_dict, which fails in SQLAlchemy 2.0 if the URL was built with a plain dict.
+    return url.set(query={**url.query, **{name: str(value) for name, value in query.items()}})

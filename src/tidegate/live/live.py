@@ -17,11 +17,12 @@ from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.binding import Binding
 from tidegate.live.frames import LiveEvent
 from tidegate.live.models import ModelEvents
-from tidegate.live.orm import sessions
-from tidegate.live.orm.graph import add_watch
-from tidegate.live.orm.statements import listen_to_statements
-from tidegate.live.orm.warnings import warn_about_collisions
-from tidegate.live.orm.watch import Watch, follow_path
+from tidegate.capture.sqlalchemy import sessions
+from tidegate.capture.sqlalchemy.graph import Declaration, declare
+from tidegate.capture.sqlalchemy.statements import listen_to_statements
+from tidegate.capture.sqlalchemy.warnings import warn_about_collisions
+from tidegate.capture.sqlalchemy.templates import follow_path
+from tidegate.capture.sqlalchemy.internals import check_internals
 from tidegate.live.routes import add_routes, find_router
 from tidegate.live.schema import add_tables, create_with_any_metadata
 
@@ -77,7 +78,7 @@ class Live:
     ) -> None:
         given: Any = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._has_tables = self._in_use = False
-        self._watches: list[Watch] = []
+        self._watches: list[Declaration] = []
         options["broker"] = broker
         bind = partial(Binding, url=url, watches=self._watches, options=options)
         self._find_binding: Callable[[], Binding]
@@ -154,6 +155,7 @@ class Live:
                 f"{model!r:.80} is not a mapped class. Pass a SQLAlchemy model, or a SQLModel "
                 "class with table=True."
             )
+        check_internals()
         # Unlike `mapper.attrs`, these work before the related classes are defined.
         keys = [mapper.get_property_by_column(column).key for column in mapper.primary_key]
         events = ModelEvents(
@@ -170,7 +172,7 @@ class Live:
             self._add_tables(cast("sa.Table", mapper.tables[0]).metadata)
         for one in mapper, *related:
             sessions.listen_to_assignments(one)
-        watch = add_watch(Watch(mapper, events, bulk))
+        watch = declare(Declaration(mapper, events, bulk))
         if watch not in self._watches:
             watch.outboxes.append(self._outbox)
             self._watches.append(watch)

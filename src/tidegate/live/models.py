@@ -167,11 +167,21 @@ class ChangeSet:
         self._keep(tag, left, "updated", old, events.keys)
         self._keep(tag, entered, "updated", new, events.sent)
 
-    def count(self, old: _Values, new: _Values, rows: int, *, moved: bool = False) -> None:
+    def count(
+        self, old: _Values | None, new: _Values | None, rows: int, *, moved: bool = False
+    ) -> None:
         """Count more rows like one just added. Together they must exceed `MAX_ROW_EVENTS`."""
         before, after = (set(self._events.list_channels(row)) for row in (old, new))
         for channel in before ^ after if moved else before | after:
             self._counts[channel] += rows
+
+    def list_sent_rows(self) -> list[_Values]:
+        """Return the rows whose fields `build_frames` will send."""
+        return [
+            change.row
+            for _, channel, change in self._changes
+            if self._counts[channel] <= self._limit and change.names is self._events.sent
+        ]
 
     def build_frames(self) -> Iterator[tuple[Any, LiveEvent, Frame]]:
         """Yield each event with its row's tag and its frame. No value of a row makes this fail."""

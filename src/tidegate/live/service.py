@@ -322,6 +322,8 @@ class LiveService:
         if self.check_database is not None:
             try:
                 await self._outbox.run_sync(self.check_database)
+            except ConfigError:
+                raise
             except TidegateError as error:  # live updates work without it
                 _LOG.warning("The watched models could not be checked: %s", error)
 

@@ -38,8 +38,11 @@ EVENT_COLUMNS: Final = (
     *("slot", "event_id", "event_type", "event_key", "frame", "targets", "channels"),
 )
 
-_MYSQL_BYTES: Final = 6 * 1024 * 1024
-"""Per statement. Escaping can double it, and MariaDB's max_allowed_packet is 16 MiB by default."""
+_STATEMENT_BYTES: Final = 6 * 1024 * 1024
+"""Escaping can double it, and MariaDB's max_allowed_packet is 16 MiB by default."""
+
+_SQLITE_ROWS: Final = 100
+"""Per statement. Before version 3.32, SQLite allows 999 parameters."""
 
 _BINARY: Final = ("event_key", "frame")
 """Sent as Base64 in arrays, which psycopg corrupts if ``standard_conforming_strings`` is off."""
@@ -86,7 +89,8 @@ class Writer:
         self._schema = {"mysql": database.name, "sqlite": "main"}.get(
             database.dialect, table.schema
         )
-        self._compiled: tuple[str, dict[str, Any]] | None = None
+        # For DBAPI connections: by statement, its SQL and its parameters' names and defaults.
+        self._compiled: dict[sa.Insert, tuple[str, list[tuple[str, Any]]]] = {}
 
     def copy(self, source: sa.Table, ids: Sequence[int], *order: Any, **values: Any) -> sa.Insert:
         """Return a statement that appends copies of rows to the queue, with new ids."""
@@ -132,16 +136,12 @@ class Writer:
         options = {"schema_translate_map": {self._table.schema: self._schema}}
         with self._translate_errors():
             if self._database.dialect == "postgresql":
-                arrays = {name: [row[name] for row in rows] for name in (*EVENT_COLUMNS, "status")}
-                for name in _BINARY:
-                    arrays[name] = [_encode_base64(one) for one in arrays[name]]
+                arrays = _build_arrays(rows)
                 connection.execute(self._insert_arrays, arrays, execution_options=options)
             elif self._database.dialect == "mysql":
-                values = [row | {"created_at": self._database.now()} for row in rows]
-                step = max(1, _MYSQL_BYTES // (max(len(row["frame"]) for row in rows) + 512))
-                for start in range(0, len(rows), step):
-                    insert = self._table.insert().values(values[start : start + step])
-                    connection.execute(insert, execution_options=options)
+                for batch in _split(rows, len(rows)):
+                    values = [row | {"created_at": self._database.now()} for row in batch]
+                    connection.execute(self._table.insert().values(values), execution_options=options)
             else:
                 connection.execute(self.insert, rows, execution_options=options)
 
@@ -283,7 +283,7 @@ class Writer:
         dialect, name, autocommit = described
         self._database.follow_test_database()
         if self._database.dialect == "mysql" and self._schema != self._database.name:
-            self._schema, self._compiled = self._database.name, None
+            self._schema, self._compiled = self._database.name, {}
         self._check(rows, dialect, name, autocommit=autocommit)
         if self._schema is None:
             with closing(tx.cursor()) as cursor:
@@ -291,27 +291,47 @@ class Writer:
                     cursor.row_factory = lambda _: tuple  # psycopg 3
                 cursor.execute(_SCHEMAS)
                 self._schema = self._choose_schema(cursor.fetchall(), rows)
-        if self._compiled is None:
-            driver: Any = sa.make_url(f"{dialect}+{_DBAPI_DRIVERS[dialect]}://").get_dialect()
-            compiled = self.insert.compile(
-                dialect=driver(paramstyle="named" if dialect == "sqlite" else "pyformat"),
-                schema_translate_map={self._table.schema: self._schema},
-                render_schema_translate=True,
-            )
-            self._compiled = str(compiled), dict(compiled.params or {})
-        sql, defaults = self._compiled
-        if dialect == "sqlite" and not isinstance(tx, sqlite3.Connection):
-            for parameter in sorted(defaults, key=len, reverse=True):  # Django's placeholders
-                sql = sql.replace(f":{parameter}", f"%({parameter})s")
         with closing(tx.cursor()) as cursor:
-            for row in rows:
-                values = defaults | row
-                if row["due_at"] is not None and dialect != "postgresql":
-                    values["due_at"] = f"{row['due_at']:%Y-%m-%d %H:%M:%S.%f}"
-                cursor.execute(sql, values)
+            for sql, values in self._list_statements(dialect, rows):
+                is_qmark = isinstance(tx, sqlite3.Connection)
+                cursor.execute(sql.replace("%s", "?").replace("%%", "%") if is_qmark else sql, values)
         if self.notifier is not None and hasattr(tx, "in_atomic_block"):
             self.notifier.after_django_commit(tx)
         announce_write(self._database.name)
+
+    def _list_statements(
+        self, dialect: str, rows: list[dict[str, Any]]
+    ) -> Iterator[tuple[str, list[Any]]]:
+        """Yield inserts with positional parameters, which Django's execute wrappers expect."""
+        for batch in _split(rows, _SQLITE_ROWS if dialect == "sqlite" else len(rows)):
+            if dialect == "postgresql" and len(batch) > 1 and not any(r["due_at"] for r in batch):
+                sql, names = self._compile(dialect, self._insert_arrays)
+                arrays = _build_arrays(batch)
+                yield sql, [arrays.get(name, default) for name, default in names]
+                continue
+            sql, names = self._compile(dialect, self.insert)
+            if dialect == "postgresql":
+                yield from ((sql, [row.get(*name) for name in names]) for row in batch)
+                continue
+            start, _, placeholders = sql.partition(" VALUES ")
+            dated = [
+                row | {"due_at": f"{row['due_at']:%Y-%m-%d %H:%M:%S.%f}"} if row["due_at"] else row
+                for row in batch
+            ]
+            values = [row.get(*name) for row in dated for name in names]
+            yield f"{start} VALUES {', '.join([placeholders] * len(batch))}", values
+
+    def _compile(self, dialect: str, insert: sa.Insert) -> tuple[str, list[tuple[str, Any]]]:
+        if insert not in self._compiled:
+            driver: Any = sa.make_url(f"{dialect}+{_DBAPI_DRIVERS[dialect]}://").get_dialect()
+            compiled: Any = insert.compile(
+                dialect=driver(paramstyle="format"),
+                schema_translate_map={self._table.schema: self._schema},
+                render_schema_translate=True,
+            )
+            defaults = compiled.params
+            self._compiled[insert] = str(compiled), [(n, defaults[n]) for n in compiled.positiontup]
+        return self._compiled[insert]
 
     def _check(
         self, rows: list[dict[str, Any]], dialect: str, name: str | None, *, autocommit: bool
@@ -332,6 +352,17 @@ class Writer:
                 "the connection is in AUTOCOMMIT mode, so a rollback would not undo the event. "
                 "Begin a transaction first; in Django, use transaction.atomic().",
             )
+
+
+def _split(rows: list[dict[str, Any]], limit: int) -> Iterator[list[dict[str, Any]]]:
+    """Yield batches of at most ``limit`` rows that fit into one statement."""
+    step = min(limit, _STATEMENT_BYTES // (max(len(row["frame"]) for row in rows) + 512)) or 1
+    return (rows[start : start + step] for start in range(0, len(rows), step))
+
+
+def _build_arrays(rows: list[dict[str, Any]]) -> dict[str, list[Any]]:
+    arrays = {name: [row[name] for row in rows] for name in (*EVENT_COLUMNS, "status")}
+    return arrays | {name: [*map(_encode_base64, arrays[name])] for name in _BINARY}
 
 
 def _encode_base64(value: bytes | None) -> str | None:

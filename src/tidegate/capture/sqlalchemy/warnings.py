@@ -8,21 +8,20 @@ from typing import TYPE_CHECKING, Final
 import sqlalchemy as sa
 
 from tidegate.live.collisions import find_collisions
-from tidegate.live.orm.graph import find_plan, parse_action
-from tidegate.live.orm.keys import find_python_type
-from tidegate.live.orm.watch import follow_path
+from tidegate.capture.sqlalchemy.graph import find_graph, parse_action
+from tidegate.capture.sqlalchemy.paths import find_python_type
+from tidegate.capture.sqlalchemy.templates import follow_path
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tidegate.live.orm.graph import Plan
-    from tidegate.live.orm.watch import Watch
+    from tidegate.capture.sqlalchemy.graph import Declaration
 
 
 _LOG: Final = logging.getLogger("tidegate.live")
 
 
-def warn_about_collisions(watches: Sequence[Watch]) -> None:
+def warn_about_collisions(watches: Sequence[Declaration]) -> None:
     """Log the ambiguous channel names that the last of these watches adds."""
     earlier = _find_collisions(watches[:-1])
     for warning in _find_collisions(watches):
@@ -30,31 +29,25 @@ def warn_about_collisions(watches: Sequence[Watch]) -> None:
             _LOG.warning("%s", warning)
 
 
-def warn_about_cascades(connection: sa.Connection, watches: Sequence[Watch]) -> None:
+def warn_about_cascades(connection: sa.Connection, watches: Sequence[Declaration]) -> None:
     """Log the database's cascading foreign keys that no watch follows."""
-    plans: dict[Plan, None] = {}
-    for watch in watches:
-        for table in watch.mapper.tables:
-            if find_plan(table) is not None:
-                candidates = filter(None, map(find_plan, table.metadata.tables.values()))  # type: ignore[attr-defined]
-                plans |= dict.fromkeys(candidates)
+    graphs = {find_graph(table) for watch in watches for table in watch.mapper.tables}
+    tables = [table for graph in graphs if graph for table in graph.get_tables().values()]
     inspector = sa.inspect(connection)
     followed = {
-        (cascade.child, frozenset(column.name for column in cascade.columns))
-        for plan in plans
-        for cascade in plan.cascades
+        (cascade.hop.source, frozenset(column.name for column in cascade.hop.columns))
+        for table in tables
+        for cascade in table.cascades
         if cascade.on_delete
     }
-    for plan in plans:
-        table = plan.table
+    for table in tables:
         if not inspector.has_table(table.name, table.schema):
             continue
-        read = {column.name for _, parent in plan.children for column in parent.columns}
         for key in inspector.get_foreign_keys(table.name, table.schema):
             columns = frozenset(key["constrained_columns"])
             action = parse_action(key.get("options", {}).get("ondelete"))
-            matters = action == "CASCADE" or (action and (plan.owners or columns & read))
-            if matters and (plan, columns) not in followed:
+            is_read = any(link.is_affected_by(columns) for link in table.links)
+            if (action == "CASCADE" or (action and is_read)) and (table, columns) not in followed:
                 _LOG.warning(
                     "Deleting from %r makes the database write %r (ON DELETE %s), and no page "
                     "will show that change. Declare it with ForeignKey(..., ondelete=%r), map "
@@ -63,7 +56,7 @@ def warn_about_cascades(connection: sa.Connection, watches: Sequence[Watch]) -> 
                 )
 
 
-def _find_collisions(watches: Sequence[Watch]) -> list[str]:
+def _find_collisions(watches: Sequence[Declaration]) -> list[str]:
     templates = []
     for watch in watches:
         types = {}

@@ -9,16 +9,13 @@ from uuid import UUID
 from django.apps import apps
 from django.db import Error, models
 
+from tidegate.capture.django.database import DjangoDatabase
+from tidegate.capture.django.graph import get_graph, list_declarations
 from tidegate.django.databases import read_name
-from tidegate.django.keys import SQL, fetch
-from tidegate.django.statements import list_delete_links, list_update_links
-from tidegate.django.watches import Role, index_tables, list_watches
 from tidegate.live.collisions import find_collisions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    from tidegate.django.watches import Link, Table
 
 
 # For one table: each foreign key's column and parent, and whether it deletes or only updates.
@@ -46,9 +43,9 @@ _ACTIONS: Final = {
 def list_collisions() -> list[str]:
     """Return a warning for each template, or pair of them, whose names are ambiguous."""
     return find_collisions(
-        (template, {name: _find_type(source.field) for name, source in watch.sources.items()})
-        for watch in list_watches()
-        for template in watch.events.templates
+        (template, {name: _find_type(path[-1]) for name, path in one.find_fields().items()})
+        for one in list_declarations()
+        for template in one.events.templates
     )
 
 
@@ -56,8 +53,9 @@ def leaves_deletes_to_database() -> bool:
     """Return whether the models suggest that `list_unseen_cascades` could find something."""
     return any(
         getattr(field.remote_field, "on_delete", None) is models.DO_NOTHING
-        for table in index_tables().values()
-        for field in table.model._meta.local_concrete_fields
+        for model in apps.get_models(include_auto_created=True)
+        if model._meta.db_table in get_graph().tables
+        for field in model._meta.local_concrete_fields
     )
 
 
@@ -82,30 +80,22 @@ def list_unseen_cascades(connection: Any) -> list[str]:
 
 
 def _find_unseen(connection: Any) -> Iterator[tuple[str, str, str]]:
-    tables = index_tables()
+    tables, database = get_graph().tables, DjangoDatabase(connection, is_migrating=False)
+    followed = {
+        (cascade.hop.source.name, cascade.hop.columns[0].name)
+        for table in tables.values()
+        for cascade in table.cascades
+    }
     pending = [name for name, one in tables.items() if any(link.watch.bulk for link in one.links)]
     for name in pending:
-        table = tables.get(name)
-        for column, parent, deletes in fetch(connection, SQL(_ACTIONS[connection.vendor], [name])):
-            if table and table.links:
-                links = list_delete_links(table) if deletes else list_update_links(table, {column})
-                if all(_is_on_path(link, column, tables.get(parent)) for link in links):
-                    continue
-            elif not deletes:
+        links = [link for link in tables[name].links if link.watch.bulk] if name in tables else []
+        for column, parent, deletes in database.fetch(_ACTIONS[connection.vendor], [name]):
+            if not (deletes or any(link.is_affected_by({column}) for link in links)):
                 continue
-            if not _is_declared(name, column):
+            if (name, column) not in followed and not _is_declared(name, column):
                 yield name, column, parent
             elif deletes and parent not in pending:
                 pending.append(parent)  # the database may delete the parent too
-
-
-def _is_on_path(link: Link, column: str, parent: Table | None) -> bool:
-    """Return whether a delete of the parent reads this link's rows anyway."""
-    return not link.watch.bulk or any(
-        (other.watch, other.hops[:-1], other.hops[-1].column) == (link.watch, link.hops, column)
-        for other in (parent.links if parent else ())
-        if other.role is Role.PATH
-    )
 
 
 def _is_declared(table: str, column: str) -> bool:

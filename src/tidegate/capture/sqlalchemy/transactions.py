@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -11,7 +10,10 @@ from weakref import WeakKeyDictionary
 import sqlalchemy as sa
 
 from tidegate.events.transports.outbox.sessions import Delayed, delay, has_published_by_hand
-from tidegate.live.orm.graph import watches_by_table
+from tidegate.capture.catalog import read_facts
+from tidegate.capture.misses import Cause, count_miss
+from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase, is_autocommit
+from tidegate.capture.sqlalchemy.graph import declarations_by_table
 from tidegate.live.raw_sql import warn_about_raw_write
 from tidegate.live.recording import is_capturing, record
 from tidegate.live.suppression import is_suppressed
@@ -21,8 +23,7 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Frame
     from tidegate.live.frames import LiveEvent
-    from tidegate.live.orm.graph import Plan
-    from tidegate.live.orm.watch import Watch
+    from tidegate.capture.sqlalchemy.graph import Declaration
     from tidegate.live.outbox import Outbox
 
 
@@ -41,11 +42,9 @@ class _Transaction:
     captured: list[Numbered] = field(default_factory=list)
     savepoints: list[int] = field(default_factory=list)
     # The watches whose tables it wrote with raw SQL, or called `tidegate_publish` to make up for.
-    unseen: dict[Watch, str] = field(default_factory=dict)
+    unseen: dict[Declaration, str] = field(default_factory=dict)
     calls_function: bool = False
     creates_tables: bool = False  # set during create_all, whose listeners may insert rows
-    # In a migration, the columns of the tables that it has inspected since its last DDL.
-    columns: dict[tuple[str | None, str], set[str]] = field(default_factory=dict)
 
 
 _transactions: Final[WeakKeyDictionary[Any, _Transaction]] = WeakKeyDictionary()
@@ -68,7 +67,8 @@ def listen_to_transactions() -> None:
 def add_events(connection: sa.Connection, events: Sequence[Numbered], *, by_hand: bool) -> None:
     """Queue events in the connection's transaction. Does no I/O, except in a migration."""
     if is_migrating(connection):
-        events = [one for one in events if _has_outbox(connection, one.outbox)]
+        missing = {o for o in {one.outbox for one in events} if not _has_outbox(connection, o)}
+        events = [one for one in events if one.outbox not in missing]
     rows = [Delayed(one.number, one.outbox.write, one.frame) for one in events]
     delay(connection, rows, by_hand=by_hand)
     if is_capturing():
@@ -92,25 +92,12 @@ def record_events(events: Iterable[Numbered]) -> None:
         record(one.event, one.frame)
 
 
-def is_autocommit(connection: sa.Connection) -> bool:
-    """Return whether each statement commits by itself, so that no lock outlasts it."""
-    _open(connection)  # an application may send its own BEGIN from SQLAlchemy's event
-    pooled: Any = connection.connection
-    with suppress(NotImplementedError):
-        if connection.dialect.detect_autocommit_setting(pooled.dbapi_connection):
-            return not (
-                connection.dialect.name == "sqlite" and pooled.driver_connection.in_transaction
-            )
-    return False
-
-
 def note_unseen_write(connection: sa.Connection, tables: Iterable[str]) -> None:
     """Warn at the commit about writes to watched tables, unless it also publishes by hand."""
     for table in tables:
-        for watch in list(watches_by_table.get(table.lower(), ())):
-            if not (
-                watch.warned or is_suppressed() or is_migrating(connection)
-            ) and watch.find_outbox(connection).is_reached_by(connection):
+        for watch in list(declarations_by_table.get(table.lower(), ())):
+            is_wanted = not (is_suppressed() or is_migrating(connection))
+            if is_wanted and watch.find_outbox(connection).is_reached_by(connection):
                 _open(connection).unseen[watch] = table
                 if is_autocommit(connection):
                     _warn_about_unseen(connection)
@@ -121,12 +108,6 @@ def note_function_call(connection: sa.Connection) -> None:
     _open(connection).calls_function = True
 
 
-def note_schema_change(connection: sa.Connection) -> None:
-    """Note a statement that may have changed the schema."""
-    if (transaction := _find(connection)) is not None:
-        transaction.columns.clear()
-
-
 def is_migrating(connection: sa.Connection) -> bool:
     """Return whether Alembic or ``create_all`` is running, so the schema may be an older one."""
     if getattr(sys.modules.get("alembic.op"), "_proxy", None) is not None:
@@ -135,28 +116,9 @@ def is_migrating(connection: sa.Connection) -> bool:
     return transaction is not None and transaction.creates_tables
 
 
-def has_columns(connection: sa.Connection, plan: Plan) -> bool:
-    """Return whether the database has all that observing a write to a table would read."""
-    needed = [column for one in plan.walk() for column in one.list_read_columns()]
-    return all(
-        one.name
-        in _list_columns(connection, connection.schema_for_object(one.table), one.table.name)
-        for one in needed
-    )
-
-
 def _has_outbox(connection: sa.Connection, outbox: Outbox) -> bool:
-    return bool(_list_columns(connection, outbox.schema, "tidegate_outbox"))
-
-
-def _list_columns(connection: sa.Connection, schema: str | None, table: str) -> set[str]:
-    known = _open(connection).columns
-    if (schema, table) not in known:
-        earlier, inspector = dict(known), sa.inspect(connection)
-        columns = inspector.get_columns(table, schema) if inspector.has_table(table, schema) else ()
-        # The inspection is raw SQL too, and has cleared the others.
-        known.update(earlier | {(schema, table): {column["name"] for column in columns}})
-    return known[schema, table]
+    database = SqlalchemyDatabase(connection, {}, is_migrating=True)
+    return read_facts(database, outbox.schema, "tidegate_outbox").exists
 
 
 def _find(connection: sa.Connection) -> _Transaction | None:
@@ -198,8 +160,11 @@ def _warn_about_unseen(connection: sa.Connection) -> None:
     if not (transaction.calls_function or has_published_by_hand(connection)):
         for table in {name for watch, name in transaction.unseen.items() if not watch.warned}:
             warn_about_raw_write(table, "live.publish", "live.suppress()")
+        for table in set(transaction.unseen.values()):
+            count_miss(table, Cause.RAW_SQL)
         for watch in transaction.unseen:
             watch.warned = True
+    transaction.unseen.clear()
 
 
 def _before_create(_: object, connection: object, **__: object) -> None:

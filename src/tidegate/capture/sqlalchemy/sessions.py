@@ -9,17 +9,16 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections import defaultdict
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from uuid import UUID
 
 import sqlalchemy as sa
 from sqlalchemy.orm import (
     ColumnProperty,
     InstanceState,
-    PassiveFlag,
     RelationshipProperty,
     Session,
     SessionTransaction,
@@ -28,10 +27,11 @@ from sqlalchemy.orm import (
 from tidegate.events.transports.outbox import sessions as delayed
 from tidegate.live import suppression
 from tidegate.live.frames import LiveEvent, build_explicit_frame
-from tidegate.live.orm.changes import Changes
-from tidegate.live.orm.keys import normalize
-from tidegate.live.orm.transactions import Numbered, add_events, record_events, take_captured
-from tidegate.live.orm.watch import list_tables
+from tidegate.capture.changes import Changes
+from tidegate.capture.sqlalchemy import internals
+from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase
+from tidegate.capture.sqlalchemy.paths import find_python_type
+from tidegate.capture.sqlalchemy.transactions import Numbered, add_events, is_migrating, record_events, take_captured
 from tidegate.live.suppression import is_suppressed
 
 if TYPE_CHECKING:
@@ -39,9 +39,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import Mapper
 
-    from tidegate.live.orm.graph import Plan
-    from tidegate.live.orm.keys import Key, Row
-    from tidegate.live.orm.watch import Reader
+    from tidegate.capture.graph import Key, Watch
     from tidegate.live.outbox import Outbox
 
 
@@ -71,34 +69,13 @@ class Operation:
         self.flush = flush
         self.is_suppressed = self.is_quiet = is_suppressed()
         self.changes: dict[sa.Connection, Changes] = {}
-        self._prefetched: set[tuple[Plan, bool]] = set()
 
     def get_changes(self, connection: sa.Connection, options: Mapping[str, Any]) -> Changes:
         """Return what collects its effects on a connection."""
         if connection not in self.changes:
-            self.changes[connection] = Changes(connection, options, is_flush=self.flush is not None)
+            database = SqlalchemyDatabase(connection, options, is_migrating=is_migrating(connection))
+            self.changes[connection] = Changes(database, summarizes=self.flush is None)
         return self.changes[connection]
-
-    def list_upcoming(self, plan: Plan, deleted_only: bool) -> list[Row]:
-        """Return the keys of a table's rows that the flush will delete or move. Does so once."""
-        if {(plan, False), (plan, deleted_only)} & self._prefetched:
-            return []
-        self._prefetched.add((plan, deleted_only))
-        by_mapper = defaultdict(list)
-        for state, (is_delete, is_skipped) in self.flush.states.items():
-            if state.key is not None and not is_skipped and (is_delete or not deleted_only):
-                by_mapper[state.mapper].append((state, is_delete))
-        rows = []
-        for mapper, states in by_mapper.items():
-            key = dict(list_tables(mapper)).get(plan.table, ())
-            if set(key) == set(plan.key):
-                names = [name for name, column in mapper.columns.items() if column in plan.moving]
-                rows += [
-                    dict(zip(key, state.identity, strict=True))
-                    for state, is_delete in states
-                    if is_delete or _has_changed(state, names)
-                ]
-        return rows
 
 
 @dataclass(slots=True)
@@ -191,11 +168,11 @@ def group_statements(session: Session, *, is_many: bool) -> Iterator[None]:
 
 def publish_changes(changes: Changes) -> None:
     """Publish the effects of a statement that has run."""
-    connection = changes.connection
+    connection = _get_connection(changes)
     number = delayed.take_number(delayed.list_sessions(connection))
     events = [
-        Numbered(number, reader.watch.find_outbox(connection), event, frame)
-        for reader, _, event, frame in changes.build_frames()
+        Numbered(number, watch.declaration.find_outbox(connection), event, frame)
+        for watch, _, event, frame in changes.take_events()
     ]
     add_events(connection, events, by_hand=False)
     delayed.write_if_flushed(connection)
@@ -205,7 +182,7 @@ def publish_after_error(changes: Changes) -> None:
     """Publish for a batch that failed midway. The application may still commit its first rows."""
     # If the database has aborted the transaction, these reads fail too and nothing can commit.
     with contextlib.suppress(sa.exc.SQLAlchemyError):
-        if changes.connection.in_transaction():
+        if _get_connection(changes).in_transaction():
             publish_changes(changes)
 
 
@@ -239,8 +216,12 @@ def flush_earlier_changes(connection: sa.Connection) -> None:
         state = _get_state(session)
         _stamp_deletes(session)
         is_watched = any(_is_stamped(instance.class_) for instance in state.stamps)
-        if (is_watched or delayed.has_delayed(connection)) and not session._flushing:
+        if (is_watched or delayed.has_delayed(connection)) and not internals.is_flushing(session):
             session.flush()
+
+
+def _get_connection(changes: Changes) -> sa.Connection:
+    return cast("SqlalchemyDatabase", changes.database).connection
 
 
 def _get_state(session: Session) -> _State:
@@ -258,11 +239,6 @@ def _is_flushing(state: _State) -> bool:
     # A unit of work has a transaction only while it runs. It may also fail, or have nothing to do.
     transaction: Any = state.flush and getattr(state.flush.flush, "transaction", None)
     return transaction is not None and transaction.is_active
-
-
-def _has_changed(state: InstanceState[Any], names: list[str]) -> bool:
-    passive = PassiveFlag.PASSIVE_NO_INITIALIZE
-    return any(state.get_history(name, passive).added for name in names)
 
 
 def _joins_caller(session: Session, connection: Any) -> bool:
@@ -316,9 +292,9 @@ def _stamp(session: Session, instance: InstanceState[Any], *, is_first: bool) ->
 
 def _stamp_deletes(session: Session) -> None:
     """Stamp what was deleted since the last call. SQLAlchemy has no event for ``delete``."""
-    if session._deleted:
+    if deleted := internals.get_deleted(session):
         state = _get_state(session)
-        unstamped = takewhile(lambda one: one not in state.deleted, reversed(session._deleted))
+        unstamped = takewhile(lambda one: one not in state.deleted, reversed(deleted))
         for instance in reversed([*unstamped]):
             earlier = state.stamps.get(instance)
             is_quiet = is_suppressed() and (earlier is None or earlier.is_quiet)
@@ -360,39 +336,50 @@ def _after_flush(session: Session, _flush: object) -> None:
     state.flush, state.stamps, state.deleted, state.predates_suppress = None, {}, set(), False
     for connection, changes in operation.changes.items() if operation else ():
         events, orders = [], {}
-        for reader, key, event, frame in changes.build_frames():
-            if reader not in orders:
-                orders[reader] = _index_stamps(reader, stamps)
-            by_key, default = orders[reader]
-            if not (stamp := by_key.get(key, default)).is_quiet:
-                events.append(
-                    Numbered(stamp.number, reader.watch.find_outbox(connection), event, frame)
-                )
+        for watch, key, event, frame in changes.take_events():
+            with changes.database.fail_open(watch.table):
+                if watch not in orders:
+                    orders[watch] = _index_stamps(watch, stamps)
+                by_key, default = orders[watch]
+                if not (stamp := by_key.get(key, default)).is_quiet:
+                    outbox = watch.declaration.find_outbox(connection)
+                    events.append(Numbered(stamp.number, outbox, event, frame))
         add_events(connection, events, by_hand=False)
 
 
 def _index_stamps(
-    reader: Reader, stamps: dict[InstanceState[Any], _Stamp]
+    watch: Watch, stamps: dict[InstanceState[Any], _Stamp]
 ) -> tuple[dict[Key, _Stamp], _Stamp]:
     """Return the stamps of a watch's rows by key, and one for rows that other changes affect."""
     by_key: dict[Key, _Stamp] = {}
     causes = []
-    names = reader.events.keys
+    names, mapper = watch.events.keys, watch.declaration.mapper
+    types = [find_python_type(mapper.columns[name]) for name in names]
     for instance, stamp in stamps.items():
-        if instance.mapper.isa(reader.mapper):
+        if instance.mapper.isa(mapper):
             for key in {instance.identity, tuple(map(instance.dict.get, names))} - {None}:
-                normal = normalize(reader.key_types, key)  # type: ignore[arg-type]
+                normal = _normalize(types, key)  # type: ignore[arg-type]
                 other = by_key.get(normal, stamp)  # one object may replace another
                 by_key[normal] = _Stamp(min(stamp, other).number, stamp.is_quiet and other.is_quiet)
         if not (stamp.is_quiet or instance.pending) and (
-            instance.mapper.base_mapper is not reader.mapper.base_mapper
+            instance.mapper.base_mapper is not mapper.base_mapper
         ):
             causes.append(stamp)
     default = min(causes, default=None) or _Stamp(delayed.take_number(()), is_quiet=False)
-    if causes and reader.parents:
+    if causes and any("." in name for name in watch.events.channel_fields):
         # A quiet change to a row must not hide that its parent has moved or is gone.
         by_key = {key: default if stamp.is_quiet else stamp for key, stamp in by_key.items()}
     return by_key, default
+
+
+def _normalize(types: list[type | None], key: Key) -> Key:
+    """Convert values such as ``"7"`` for an integer column to what the database will return."""
+    values = list(key)
+    for index, kind in enumerate(types):
+        if kind in (int, UUID) and isinstance(values[index], str):
+            with contextlib.suppress(ValueError):
+                values[index] = kind(values[index])
+    return tuple(values)
 
 
 def _before_commit(session: Session) -> None:

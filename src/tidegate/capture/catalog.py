@@ -1,0 +1,219 @@
+"""Asks the database whether a table can be read, and whether ``RETURNING`` would change a write."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from tidegate.capture.database import Database
+    from tidegate.capture.graph import Column, Table
+
+
+_MAX_AGE: Final = 10.0
+"""Seconds. A schema change by another process is noticed after this time, or after an error."""
+
+_MAX_ENTRIES: Final = 10_000
+_SCHEMA_CHANGE: Final = re.compile(r"(?i)\b(?:CREATE|ALTER|DROP|RENAME|GRANT|REVOKE)\s")
+_ROLE_CHANGE: Final = re.compile(
+    r"""(?ix) \b SET \s+ (?:LOCAL\s+|SESSION\s+)* (?:"?ROLE|AUTHORIZATION)\b
+    | \b set_config \s* \( \s* (?!'\w+\.)"""  # unless it sets an application's own variable
+)
+
+# The bits of pg_trigger.tgtype.
+_BEFORE: Final = 2
+_VERBS: Final = {"insert": 4, "delete": 8, "update": 16}
+
+# It names no object that the user may lack a permission for, so it cannot abort the transaction.
+_POSTGRESQL: Final = """
+SELECT CAST(json_build_object(
+  'kind', relkind, 'rules', relhasrules, 'children', relhassubclass,
+  'row_security', row_security_active(c.oid), 'readable', has_table_privilege(c.oid, 'SELECT'),
+  'version', CAST(current_setting('server_version_num') AS integer),
+  'columns', (SELECT json_object_agg(attname, format_type(atttypid, -1)) FROM pg_attribute
+    WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+      AND has_column_privilege(c.oid, attnum, 'SELECT')),
+  'triggers', (SELECT json_agg(DISTINCT tgtype) FROM pg_trigger
+    WHERE NOT tgisinternal AND tgenabled <> 'D'
+      AND (tgrelid = c.oid OR tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid))),
+  'unique', (SELECT json_agg(ARRAY(
+      SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum = ANY(indkey)))
+    FROM pg_index WHERE indrelid = c.oid AND indisunique AND indisvalid
+      AND indpred IS NULL AND indexprs IS NULL)
+) AS text)
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE relname = CAST(CAST(%s AS text) AS name) AND has_schema_privilege(n.oid, 'USAGE')
+  AND coalesce(nspname = CAST(%s AS text), pg_table_is_visible(c.oid))"""
+
+_MYSQL_NO_ACCESS: Final = re.compile(r"\((?:1044|1049|1142|1146),")
+"""The errors for a table or database that is missing or forbidden."""
+
+_MYSQL_TRIGGERS: Final = """
+SELECT event_manipulation FROM information_schema.triggers
+WHERE event_object_schema = coalesce(%s, DATABASE()) AND event_object_table = %s"""
+_SQLITE_TRIGGER: Final = re.compile(r"(?i)\b(INSERT|UPDATE|DELETE)\s+(?:ON|OF)\b")
+_SQLITE_RETURNING: Final = (3, 35)
+
+
+@dataclass(frozen=True)
+class Facts:
+    """What the catalog says about one table, for the current database user.
+
+    Attributes:
+        readable: the type of each column that exists and may be read. Outside PostgreSQL, names
+            are in lower case and types are empty.
+        is_plain: false for a view, a virtual or foreign table, or a table with rules.
+        can_return: whether it is plain, and the database has ``RETURNING`` for every statement.
+        triggers: the verbs that have any trigger.
+        after_triggers: those whose trigger may change a row after ``RETURNING`` has read it.
+        before_triggers: those whose trigger may skip a row, or take a lock first.
+        unique: PostgreSQL's unique indexes.
+        has_row_versions: whether PostgreSQL can return ``xmin`` and ``xmax``.
+        has_old: whether ``RETURNING`` can read ``OLD``, as from PostgreSQL 18.
+    """
+
+    readable: Mapping[str, str] = field(default_factory=dict)
+    is_plain: bool = True
+    can_return: bool = False
+    has_row_security: bool = False
+    triggers: frozenset[str] = frozenset()
+    after_triggers: frozenset[str] = frozenset()
+    before_triggers: frozenset[str] = frozenset()
+    unique: tuple[frozenset[str], ...] = ()
+    has_row_versions: bool = False
+    has_old: bool = False
+    ignores_case: bool = True
+
+    @property
+    def exists(self) -> bool:
+        """Whether the table exists, as far as this user can tell."""
+        return self is not _MISSING
+
+    def can_read(self, columns: Iterable[Column]) -> bool:
+        """Return whether a query for these columns would succeed."""
+        names = (name for column in columns for name in column.inputs)
+        return all((n.lower() if self.ignores_case else n) in self.readable for n in names)
+
+
+_MISSING: Final = Facts()
+
+
+class Catalog:
+    """Caches the facts of one engine or Django database, which all its connections share."""
+
+    def __init__(self) -> None:
+        self._entries: dict[tuple[Any, ...], tuple[float, Facts]] = {}
+        # Set for good once the application has used SET ROLE. Its effect may end with any
+        # transaction or savepoint, so from then on each write asks for the current role.
+        self.switches_roles = False
+
+    def get_facts(self, database: Database, table: Table) -> Facts:
+        """Return a table's facts, from the cache if they are recent."""
+        schema, now = database.find_schema(table), time.monotonic()
+        key = database.role if self.switches_roles else None, schema, table.name
+        expiry, facts = self._entries.get(key, (now, None))
+        if facts is None or expiry <= now or database.is_migrating:
+            facts = read_facts(database, schema, table.name)
+            if len(self._entries) >= _MAX_ENTRIES:
+                self.clear()
+            # A migration in another process may add a missing column at any moment.
+            if not database.is_migrating and facts.can_read(table.columns):
+                self._entries[key] = now + _MAX_AGE, facts
+        return facts
+
+    def clear(self) -> None:
+        """Forget all facts."""
+        self._entries.clear()
+
+    def notice_sql(self, sql: str) -> None:
+        """Inspect a statement that the ORM did not generate for a write."""
+        if _ROLE_CHANGE.search(sql):
+            self.switches_roles = True
+        if _SCHEMA_CHANGE.search(sql):
+            self.clear()
+
+
+def read_facts(database: Database, schema: str | None, name: str) -> Facts:
+    """Query the catalog. A missing table has no readable column."""
+    read = {"postgresql": _read_postgresql, "mysql": _read_mysql, "sqlite": _read_sqlite}
+    return read[database.vendor](database, schema, name)
+
+
+def _read_postgresql(database: Database, schema: str | None, name: str) -> Facts:
+    if not (rows := database.fetch_unlogged(_POSTGRESQL, [name, schema])):
+        return _MISSING
+    found = json.loads(rows[0][0])
+    is_plain = found["kind"] in ("r", "p") and not found["rules"]
+    is_inherited = found["children"] and found["kind"] == "r"  # no index spans its children
+    types = found["triggers"] or ()
+
+    def list_verbs(types: Iterable[int]) -> frozenset[str]:
+        return frozenset(verb for one in types for verb, bit in _VERBS.items() if one & bit)
+
+    return Facts(
+        readable=found["columns"] or {},
+        is_plain=is_plain,
+        can_return=is_plain,
+        has_row_security=found["row_security"],
+        triggers=list_verbs(types),
+        after_triggers=list_verbs(one for one in types if not one & _BEFORE),
+        before_triggers=list_verbs(one for one in types if one & _BEFORE),
+        unique=() if is_inherited else tuple(map(frozenset, found["unique"] or ())),
+        has_row_versions=found["readable"] and found["kind"] == "r" and not is_inherited,
+        has_old=found["version"] >= 180_000,  # noqa: PLR2004
+        ignores_case=False,
+    )
+
+
+def _read_mysql(database: Database, schema: str | None, name: str) -> Facts:
+    table = ".".join(map(database.quote, filter(None, [schema, name])))
+    try:  # unlike information_schema, this knows temporary tables
+        columns = database.fetch_unlogged(f"SHOW FULL COLUMNS FROM {table}")
+    except database.errors as error:
+        if not _MYSQL_NO_ACCESS.search(str(error)):
+            raise
+        return _MISSING  # these errors leave the transaction intact
+    verbs = database.fetch_unlogged(_MYSQL_TRIGGERS, [schema, name])
+    return Facts(
+        readable={_decode(row[0]).lower(): "" for row in columns if "select" in _decode(row[7])},
+        triggers=frozenset(_decode(row[0]).lower() for row in verbs),
+    )
+
+
+def _read_sqlite(database: Database, schema: str | None, name: str) -> Facts:
+    database.take_write_lock()
+    prefix = f"{database.quote(schema)}." if schema else ""
+    columns = database.fetch_unlogged(f"PRAGMA {prefix}table_xinfo({database.quote(name)})")
+    if not columns:
+        return _MISSING
+    definitions = database.fetch_unlogged(
+        f"SELECT type, sql, sqlite_version() FROM {prefix}sqlite_master "  # noqa: S608
+        "WHERE tbl_name = %s COLLATE NOCASE AND type <> 'index'",
+        [name],
+    )
+    is_plain, can_return, verbs = True, False, set()
+    for kind, sql, version in definitions:
+        if kind == "trigger":
+            verbs |= {verb.lower() for verb in _SQLITE_TRIGGER.findall(sql)[:1]}
+        elif kind == "view" or sql.upper().startswith("CREATE VIRTUAL"):
+            is_plain = False
+        else:
+            can_return = tuple(map(int, version.split("."))) >= _SQLITE_RETURNING
+    triggers = frozenset(verbs)  # at any time, one may skip the row or write it
+    return Facts(
+        readable={"rowid": ""} | {row[1].lower(): "" for row in columns},
+        is_plain=is_plain,
+        can_return=can_return,
+        triggers=triggers,
+        after_triggers=triggers,
+        before_triggers=triggers,
+    )
+
+
+def _decode(value: str | bytes) -> str:
+    return value if isinstance(value, str) else value.decode()

@@ -1,0 +1,259 @@
+"""Builds and runs our queries on the application's connection, for one statement or flush.
+
+SQL here has ``%s`` for a parameter and ``%%`` for a percent sign. Values stay as the driver returns
+them, so a key always matches itself, whatever the ORM's type would make of it.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from contextlib import contextmanager
+from datetime import date
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate.capture.graph import QUALIFIER
+from tidegate.capture.misses import Cause, report_miss
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from tidegate.capture.catalog import Catalog, Facts
+    from tidegate.capture.graph import Column, Key, Row, Table, Watch
+
+    _Condition = tuple[str, list[Any]]
+
+
+_CHUNK_VALUES: Final = 10_000
+"""SQLite allows about 32,000 parameters."""
+
+_CHUNK_TUPLES: Final = 200
+"""SQLite limits the depth of an expression."""
+
+_DATE_TYPES: Final = ("date", "timestamp with time zone", "timestamp without time zone")
+_OUT_OF_RANGE: Final = date(2, 2, 2)
+"""Replaces a date that Python cannot represent, because decoding that would fail the write."""
+
+
+class Database(ABC):
+    """The application's connection.
+
+    Attributes:
+        vendor: ``postgresql``, ``mysql`` or ``sqlite``.
+        is_migrating: whether the schema may be older than the models, which is then no miss.
+    """
+
+    errors: tuple[type[Exception], ...]
+    """Those that the application must see. After one, its transaction may be unable to commit."""
+
+    def __init__(self, vendor: str, catalog: Catalog, *, is_migrating: bool) -> None:
+        self.vendor, self.catalog, self.is_migrating = vendor, catalog, is_migrating
+        self._facts: dict[Table, Facts] = {}
+        self._has_write_lock = False
+
+    @abstractmethod
+    def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        """Run a query as the application runs its own."""
+
+    @abstractmethod
+    def fetch_unlogged(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        """Run a statement on the driver's cursor, so that tests which count queries are stable."""
+
+    @abstractmethod
+    def holds_locks(self) -> bool:
+        """Return whether a lock outlasts its statement, which it does not under autocommit."""
+
+    @abstractmethod
+    def reads_snapshots(self) -> bool:
+        """Return whether a plain read on MySQL may show older rows than a write would change."""
+
+    def find_schema(self, table: Table) -> str | None:
+        """Return the schema in which the current statement finds a table."""
+        return table.schema
+
+    @cached_property
+    def role(self) -> Row:
+        """The database user whose permissions apply."""
+        query = {"postgresql": "SELECT CAST(current_user AS text)", "mysql": "SELECT CURRENT_ROLE()"}
+        return self.fetch_unlogged(query[self.vendor])[0] if self.vendor in query else ()
+
+    def get_facts(self, table: Table) -> Facts:
+        """Return what the catalog says about a table."""
+        if table not in self._facts:
+            self._facts[table] = self.catalog.get_facts(self, table)
+        return self._facts[table]
+
+    def is_migrated(self, watch: Watch) -> bool:
+        """Return whether every table and column exists that a watch reads."""
+        return all(self.get_facts(table).can_read(table.columns) for table in watch.tables)
+
+    def report(self, table: Table, cause: Cause) -> None:
+        """Report that an event may be missing."""
+        if not (self.is_migrating and cause is Cause.PERMISSION):
+            report_miss(table.name, cause, table.reported)
+
+    @contextmanager
+    def fail_open(self, table: Table) -> Iterator[None]:
+        """Report an exception of our own code as a miss, and let the write continue."""
+        try:
+            yield
+        except self.errors:
+            self.catalog.clear()
+            raise
+        except Exception:  # noqa: BLE001 - also those of the application's types and expressions
+            self.report(table, Cause.ERROR)
+
+    def take_write_lock(self) -> None:
+        """On SQLite, become the only writer. A transaction that has read cannot wait for that."""
+        if self.vendor == "sqlite" and not self._has_write_lock:
+            self._has_write_lock = True
+            try:
+                self.fetch_unlogged("DELETE FROM tidegate_outbox WHERE 0")
+            except self.errors as error:
+                if "no such table" not in str(error):  # inserting the events will report that
+                    raise
+
+    def quote(self, name: str) -> str:
+        """Return an identifier as SQL."""
+        mark = "`" if self.vendor == "mysql" else '"'
+        return mark + name.replace(mark, mark * 2).replace("%", "%%") + mark
+
+    def format_table(self, table: Table) -> str:
+        """Return a table's name with its schema."""
+        return ".".join(map(self.quote, filter(None, [self.find_schema(table), table.name])))
+
+    def format_column(self, column: Column, qualifier: str) -> str:
+        """Return a column's SQL, given the quoted name or alias of its table."""
+        if column.compute is not None:
+            return f"({column.compute(self).replace(QUALIFIER, qualifier)})"
+        return f"{qualifier}.{self.quote(column.name)}"
+
+    def format_values(self, table: Table, columns: Iterable[Column], qualifier: str) -> list[str]:
+        """Return a select list that the driver can always decode."""
+        types, values = self.get_facts(table).readable, []
+        for column in columns:
+            value = self.format_column(column, qualifier)
+            if self.vendor == "sqlite":
+                # No converter applies to an expression. RETURNING would also turn 7 into 7.0 if
+                # the table's first column is REAL.
+                value = f"+{value}"
+            elif types.get(column.name) in _DATE_TYPES:
+                is_outside = f"{value} < '0001-01-01' OR {value} >= '10000-01-01'"
+                value = f"CASE WHEN {is_outside} THEN '{_OUT_OF_RANGE}' ELSE {value} END"
+            values.append(value)
+        return values
+
+    def read(
+        self,
+        table: Table,
+        selected: Sequence[Column],
+        columns: Sequence[Column],
+        keys: Iterable[Key],
+        suffix: str = "",
+    ) -> list[Row]:
+        """Return the rows that have one of ``keys`` in ``columns``, or report why that fails."""
+        if not (distinct := list(dict.fromkeys(keys))):
+            return []
+        if not self.get_facts(table).can_read([*selected, *columns]):
+            self.report(table, Cause.PERMISSION)
+            return []
+        return [
+            row
+            for condition, parameters in self._match(table, columns, distinct)
+            for row in self.select(table, selected, condition + suffix, parameters)
+        ]
+
+    def read_written(
+        self, table: Table, selected: Sequence[Column], keys: Iterable[Key]
+    ) -> list[Row]:
+        """Return rows by key that this transaction has written, and so has locked."""
+        # A snapshot lacks the current values of a row that an update has left as it was.
+        suffix = " FOR UPDATE" if self.reads_snapshots() else ""
+        return self.read(table, selected, table.key, keys, suffix)
+
+    def select(
+        self, table: Table, selected: Sequence[Column], condition: str, parameters: Sequence[Any]
+    ) -> list[Row]:
+        """Return the rows that meet a condition."""
+        values = ", ".join(self.format_values(table, selected, self.quote(table.name)))
+        query = f"SELECT {values} FROM {self.format_table(table)} WHERE {condition}"  # noqa: S608
+        return freeze(self.fetch(query, parameters))
+
+    def _match(
+        self, table: Table, columns: Sequence[Column], keys: list[Key]
+    ) -> Iterator[_Condition]:
+        """Yield conditions that together select these keys. A null matches a null."""
+        by_nulls = defaultdict(list)
+        for key in keys:
+            nulls = tuple([value is None for value in key])
+            by_nulls[nulls].append([value for value in key if value is not None])
+        qualifier = self.quote(table.name)
+        for nulls, group in by_nulls.items():
+            pairs = list(zip(columns, nulls, strict=True))
+            missing = [f"{self.format_column(c, qualifier)} IS NULL" for c, null in pairs if null]
+            if not (given := [column for column, null in pairs if not null]):
+                yield " AND ".join(missing), []
+                continue
+            names = [self.format_column(column, qualifier) for column in given]
+            if self.vendor == "postgresql":
+                types = self.get_facts(table).readable
+                conditions = _match_arrays(names, [types.get(c.name) for c in given], group)
+            else:
+                conditions = _match_lists(names, group)
+            for condition, parameters in conditions:
+                yield " AND ".join([*missing, condition]), parameters
+
+
+def freeze(rows: list[Row]) -> list[Row]:
+    """Replace psycopg2's memory views, which cannot be compared with bytes or sent back."""
+    if not any(memoryview in map(type, row) for row in rows[:100]):
+        return rows
+    return [tuple([bytes(v) if type(v) is memoryview else v for v in row]) for row in rows]
+
+
+def is_out_of_range(value: object) -> bool:
+    """Return whether a value stands for a date such as ``infinity``."""
+    return isinstance(value, date) and value.toordinal() == _OUT_OF_RANGE.toordinal()
+
+
+def _match_lists(names: list[str], keys: list[list[Any]]) -> Iterator[_Condition]:
+    size = _CHUNK_VALUES if len(names) == 1 else _CHUNK_TUPLES
+    for start in range(0, len(keys), size):
+        chunk = keys[start : start + size]
+        if len(names) == 1:
+            condition = f"{names[0]} IN ({', '.join(['%s'] * len(chunk))})"
+        else:  # SQLite uses no index for a list of tuples
+            one = " AND ".join(f"{name} = %s" for name in names)
+            condition = f"({' OR '.join([one] * len(chunk))})"
+        yield condition, [value for key in chunk for value in key]
+
+
+def _match_arrays(
+    names: list[str], types: list[str | None], keys: list[list[Any]]
+) -> Iterator[_Condition]:
+    """Send each column as the text of an array, which every driver and column type accepts."""
+    # A computed column has no known type, and a foreign key may be wider than its target.
+    names = [n if kind else f"CAST({n} AS text)" for n, kind in zip(names, types, strict=True)]
+    kinds = ["bigint" if kind in ("smallint", "integer") else kind or "text" for kind in types]
+    arrays = [f"CAST(CAST(%s AS text) AS {kind.replace('%', '%%')}[])" for kind in kinds]
+    texts = [_format_array(values) for values in zip(*keys, strict=True)]
+    if len(names) == 1:
+        yield f"{names[0]} = ANY({arrays[0]})", texts
+    else:
+        yield f"({', '.join(names)}) IN (SELECT * FROM unnest({', '.join(arrays)}))", texts  # noqa: S608
+
+
+def _format_array(values: Iterable[Any]) -> str:
+    texts = (_format_text(one).replace("\\", "\\\\").replace('"', '\\"') for one in values)
+    return '{"' + '","'.join(texts) + '"}'
+
+
+def _format_text(value: Any) -> str:
+    for wrapped in "adapted", "obj":  # the Binary wrappers of psycopg2 and psycopg
+        value = getattr(value, wrapped, value)
+    if isinstance(value, bytes | bytearray):
+        return f"\\x{value.hex()}"
+    if isinstance(value, int):
+        return str(int(value))  # also of an enum or a boolean
+    return str.__str__(value) if isinstance(value, str) else str(value)

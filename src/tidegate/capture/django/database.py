@@ -1,0 +1,65 @@
+"""Runs capture's queries on a Django connection."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import Error
+
+from tidegate.capture.catalog import Catalog
+from tidegate.capture.cursors import accept_any_text
+from tidegate.capture.database import Database
+from tidegate.errors import SchemaMismatch
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.capture.graph import Row
+
+
+class DjangoDatabase(Database):
+    """One of ``django.db.connections``."""
+
+    errors = (Error, SchemaMismatch, ImproperlyConfigured)
+
+    def __init__(self, connection: Any, *, is_migrating: bool) -> None:
+        super().__init__(connection.vendor, get_catalog(connection), is_migrating=is_migrating)
+        self.connection = connection
+
+    def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        """Run a query through the connection's wrappers, so that it is logged."""
+        with self.connection.cursor() as cursor, accept_any_text(self.connection.connection):
+            cursor.execute(sql, list(parameters))
+            return list(cursor.fetchall())
+
+    def fetch_unlogged(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        """Run a statement on a cursor of the driver."""
+        connection = self.connection
+        connection.validate_no_broken_transaction()
+        with closing(connection.cursor()) as wrapper, connection.wrap_database_errors:
+            wrapper.cursor.execute(sql, list(parameters))
+            return list(wrapper.cursor.fetchall()) if wrapper.cursor.description else []
+
+    def holds_locks(self) -> bool:
+        """Return true, because an observed statement is always in a transaction."""
+        return True
+
+    def reads_snapshots(self) -> bool:
+        """Return whether this is MySQL at ``REPEATABLE READ`` or above."""
+        if self.vendor != "mysql":
+            return False
+        return self.connection.isolation_level not in {"read committed", "read uncommitted"}
+
+
+def get_catalog(connection: Any) -> Catalog:
+    """Return the catalog that the threads' connections of one alias share."""
+    settings = connection.settings_dict
+    return _get_catalog(connection.alias, *(str(settings[name]) for name in ("NAME", "USER", "HOST")))
+
+
+@lru_cache(maxsize=256)
+def _get_catalog(*_identity: str) -> Catalog:
+    return Catalog()

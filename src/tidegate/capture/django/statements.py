@@ -1,0 +1,182 @@
+"""Gives each of Django's connections the three compilers that every write of the ORM crosses."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from django.db import DatabaseError, IntegrityError, connections
+from django.db.backends.signals import connection_created
+
+from tidegate.capture.cursors import HidingCursor, build_returning
+from tidegate.capture.django.graph import find_table
+from tidegate.capture.django.internals import find_origin
+from tidegate.capture.django.raw_sql import in_orm, notice_raw_sql
+from tidegate.capture.django.transactions import Batch, choose_batch, enclose_statement
+from tidegate.capture.django.writes import DjangoWrite
+from tidegate.capture.misses import Cause, report_miss
+from tidegate.capture.observation import Observation
+from tidegate.django.databases import VENDORS
+from tidegate.live.suppression import is_suppressed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tidegate.capture.graph import Table
+    from tidegate.capture.writes import Verb
+
+
+def install_compilers() -> None:
+    """Cover this thread's connections, and those that any thread creates later."""
+    if "create_connection" in vars(connections):
+        return
+    create = connections.create_connection
+    # connection_created alone is too late: a thread's first write has chosen its compiler by then.
+    connections.create_connection = lambda alias: _equip(create(alias))
+    connection_created.connect(_equip)
+    for connection in connections.all(initialized_only=True):
+        _equip(connection)
+
+
+def _equip(connection: Any, **_: object) -> Any:
+    if connection.vendor in VENDORS and not hasattr(connection, "tidegate_run"):
+        connection.tidegate_run = None
+        connection.execute_wrappers.insert(0, _execute)  # Django pops from the end
+        find = connection.ops.compiler
+        connection.ops.compiler = lambda name: _extend(name, find(name))
+    return connection
+
+
+@cache
+def _extend(name: str, base: type) -> type:
+    mixin = _MIXINS.get(name)
+    return base if mixin is None or issubclass(base, mixin) else type(name, (mixin, base), {})
+
+
+class _Run:
+    """One observed call of a compiler. Its connection points to it from `as_sql` to its end."""
+
+    def __init__(self, write: DjangoWrite, batch: Batch) -> None:
+        self.write, self.observation = write, Observation(write, batch.changes)
+        self.appended: str | None = None  # to each statement; None until `as_sql` has run
+        self.rowcount, self.lastrowid = 0, None
+
+
+def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
+    """Execute a statement, as the outermost of a connection's ``execute_wrappers``."""
+    connection, wrapper = context["connection"], context["cursor"]
+    if (run := connection.tidegate_run) is None:
+        result = execute(sql, params, many, context)
+        if not in_orm.get():
+            notice_raw_sql(connection, sql)
+        return result
+    if run.appended and not isinstance(wrapper.cursor, HidingCursor):
+        wrapper.cursor = HidingCursor(wrapper.cursor, run.observation.returned)
+    connection.tidegate_run = None  # the application's wrappers may run statements of their own
+    try:
+        result = execute(sql, params, many, context)
+    finally:
+        connection.tidegate_run = run
+    run.rowcount += wrapper.cursor.rowcount
+    run.lastrowid = getattr(wrapper.cursor, "lastrowid", None)
+    return result
+
+
+class _Compiler:
+    verb: ClassVar[Verb]
+    query: Any
+    connection: Any
+    _run: _Run | None = None
+    _is_running = False
+    """Set while the statement runs, because one of Django's entry points may call the other."""
+
+    def execute_sql(self, *args: Any, **options: Any) -> Any:
+        return self._intercept(partial(super().execute_sql, *args, **options))  # type: ignore[misc]
+
+    def as_sql(self, *args: Any, **options: Any) -> Any:
+        """Compile the statement once, as Django would, and then prepare its observation."""
+        compiled = super().as_sql(*args, **options)  # type: ignore[misc]
+        statements = compiled if self.verb == "insert" else [compiled]
+        if (run := self._run) is None or not all(sql for sql, _ in statements):
+            return compiled
+        if run.appended is None:
+            run.write.is_many = len(statements) > 1
+            expressions, has_own = run.observation.prepare(), run.write.has_returning
+            run.appended = build_returning(expressions, has_returning=has_own) if expressions else ""
+        self.connection.tidegate_run = run
+        extended = [(sql + run.appended, params) for sql, params in statements]
+        return extended if self.verb == "insert" else extended[0]
+
+    def _intercept(self, execute: Callable[[], Any]) -> Any:
+        if self._is_running:
+            return execute()
+        connection = self.connection
+        outer, connection.tidegate_run = connection.tidegate_run, None
+        token, self._is_running = in_orm.set(True), True
+        try:
+            table = None if is_suppressed() else find_table(self.query.model)
+            return execute() if table is None else self._observe(table, execute)
+        finally:
+            connection.tidegate_run, self._run, self._is_running = outer, None, False
+            in_orm.reset(token)
+
+    def _observe(self, table: Table, execute: Callable[[], Any]) -> Any:
+        # The update of an inherited model also runs those of its base classes.
+        has_others = bool(getattr(self.query, "related_updates", None))
+        try:
+            write = DjangoWrite(self, table, self.verb)
+            is_relevant = bool(write.links or write.list_cascades() or has_others)
+            if is_relevant:
+                write.apply_origin(origin := find_origin(self.query.model))
+                batch = choose_batch(self.connection, origin)
+                write.database = batch.database
+                is_relevant = bool(write.links or write.list_cascades() or has_others)
+        except Exception:  # noqa: BLE001 - the write must run
+            report_miss(table.name, Cause.ERROR, table.reported)
+            is_relevant = False
+        if not is_relevant:
+            return execute()
+        with enclose_statement(self.connection):
+            self._run = run = _Run(write, batch) if write.can_cause_events(batch.database) else None
+            try:
+                with batch.share() if has_others else nullcontext():
+                    result = execute()
+            except DatabaseError as error:
+                if not isinstance(error, IntegrityError):
+                    batch.database.catalog.clear()  # outdated facts may be the cause
+                raise
+            self.connection.tidegate_run = None
+            if run is not None and run.appended is not None:
+                run.observation.finish(run.rowcount, run.lastrowid)
+            if not batch.is_shared():
+                batch.publish()
+        return result
+
+
+class _InsertCompiler(_Compiler):
+    verb = "insert"
+
+    def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:
+        """Note the values, because preparing them again would repeat each ``pre_save``."""
+        if self._run is not None:
+            self._run.write.fields, self._run.write.rows = fields, value_rows
+        return super().assemble_as_sql(fields, value_rows)  # type: ignore[misc]
+
+
+class _UpdateCompiler(_Compiler):
+    verb = "update"
+
+    def execute_returning_sql(self, *args: Any, **options: Any) -> Any:  # Django 6.0
+        return self._intercept(partial(super().execute_returning_sql, *args, **options))  # type: ignore[misc]
+
+
+class _DeleteCompiler(_Compiler):
+    verb = "delete"
+
+
+_MIXINS: dict[str, type] = {
+    "SQLInsertCompiler": _InsertCompiler,
+    "SQLUpdateCompiler": _UpdateCompiler,
+    "SQLDeleteCompiler": _DeleteCompiler,
+}

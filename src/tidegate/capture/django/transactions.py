@@ -1,0 +1,140 @@
+"""Decides which of Django's statements are published together, and in which transaction."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
+
+from django.apps import apps
+from django.db import transaction
+
+from tidegate.capture.catalog import read_facts
+from tidegate.capture.changes import Changes
+from tidegate.capture.django.database import DjangoDatabase
+from tidegate.capture.django.raw_sql import in_orm
+from tidegate.django.databases import list_aliases
+from tidegate.django.publishing import write_frames
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from contextlib import AbstractContextManager
+
+    from tidegate.capture.changes import Event
+    from tidegate.capture.django.internals import Origin
+    from tidegate.capture.graph import Key, Watch
+
+
+_shared: Final[ContextVar[Batch | None]] = ContextVar("tidegate batch", default=None)
+
+
+class Batch:
+    """Statements whose changes to a row are merged."""
+
+    def __init__(self, connection: Any, *, summarizes: bool, is_migrating: bool = False) -> None:
+        self.connection = connection
+        self.database = DjangoDatabase(connection, is_migrating=is_migrating)
+        self.changes = Changes(self.database, summarizes=summarizes)
+
+    @contextmanager
+    def share(self) -> Iterator[None]:
+        """Collect the block's statements, which write the tables of one inherited model."""
+        token = _shared.set(self)
+        try:
+            yield
+        finally:
+            _shared.reset(token)
+
+    def is_shared(self) -> bool:
+        """Return whether whoever called `share` will publish."""
+        return _shared.get() is self
+
+    def publish(self) -> None:
+        """Insert the events so far into the outbox."""
+        token = in_orm.set(True)  # these events are not published by hand
+        try:
+            events = self._take_events()
+            if events and (not self.database.is_migrating or self._has_outbox()):
+                write_frames(self.connection.alias, [(one.event, one.frame) for one in events])
+        finally:
+            in_orm.reset(token)
+
+    def _take_events(self) -> list[Event]:
+        return self.changes.take_events()
+
+    def _has_outbox(self) -> bool:
+        is_set_up = apps.is_installed("tidegate.django") and self.connection.alias in list_aliases()
+        return is_set_up and read_facts(self.database, None, "tidegate_outbox").exists
+
+
+class _Deletion(Batch):
+    """The statements of one ``delete()``. Signals run in between, so each of them publishes.
+
+    Django clears a row's relations before it deletes the row, and may delete its parent first. The
+    earlier statements' rows are kept, so the deletion still reaches the row's original channels.
+    """
+
+    def __init__(self, connection: Any, collector: Any, *, is_migrating: bool) -> None:
+        super().__init__(connection, summarizes=False, is_migrating=is_migrating)
+        self._objects = collector.data
+        self._doomed: dict[Watch, set[tuple[str, ...]]] = {}
+        self._announced: set[tuple[Watch, str, str]] = set()
+
+    def _take_events(self) -> list[Event]:
+        events = []
+        for one in self.changes.take_events(skips=self._is_doomed):
+            if one.event.type.endswith(".deleted"):  # each of an object's tables causes one
+                if (identity := (one.watch, one.event.channel, repr(one.key))) in self._announced:
+                    continue
+                self._announced.add(identity)
+            events.append(one)
+        return events
+
+    def _is_doomed(self, watch: Watch, key: Key) -> bool:
+        if watch not in self._doomed:
+            concrete = watch.declaration.concrete
+            names = [field.attname for field in concrete._meta.pk_fields]
+            self._doomed[watch] = {
+                # As text, because an object's key may not have been converted.
+                tuple(str(vars(instance).get(name)) for name in names)
+                for model, instances in self._objects.items()
+                if model._meta.concrete_model is concrete
+                for instance in instances
+            }
+        return tuple(map(str, key)) in self._doomed[watch]
+
+
+def choose_batch(connection: Any, origin: Origin) -> Batch:
+    """Return the batch that a statement belongs to."""
+    shared, collector = _shared.get(), origin.collector
+    if shared is not None and shared.connection is connection:
+        if shared.database.is_migrating == origin.is_migrating:
+            return shared
+    if collector is None:
+        return Batch(connection, summarizes=origin.instance is None, is_migrating=origin.is_migrating)
+    if "tidegate_batch" not in vars(collector):
+        collector.tidegate_batch = _Deletion(connection, collector, is_migrating=origin.is_migrating)
+    batch: Batch = collector.tidegate_batch
+    return batch
+
+
+def enclose_statement(connection: Any) -> AbstractContextManager[None]:
+    """Return a context in which a statement and its events commit together."""
+    return nullcontext() if connection.in_atomic_block else _open_transaction(connection)
+
+
+@contextmanager
+def _open_transaction(connection: Any) -> Iterator[None]:
+    """Open a transaction at the isolation level that the statement alone would have."""
+    # PostgreSQL's drivers apply OPTIONS["isolation_level"] only to the transactions that they begin.
+    is_overridden = connection.vendor == "postgresql" and connection.get_autocommit()
+    driver = connection.connection
+    level = driver.isolation_level if is_overridden else None
+    if level is not None:
+        driver.isolation_level = None
+    try:
+        with transaction.atomic(connection.alias):
+            yield
+    finally:
+        if level is not None and not driver.closed:
+            driver.isolation_level = level

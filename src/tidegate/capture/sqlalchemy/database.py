@@ -1,0 +1,111 @@
+"""Runs capture's queries on a SQLAlchemy connection."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing, suppress
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+import sqlalchemy as sa
+
+from tidegate.backends.sql.database import DIALECTS
+from tidegate.capture.catalog import Catalog
+from tidegate.capture.cursors import accept_any_text
+from tidegate.capture.database import Database
+from tidegate.capture.sqlalchemy.internals import raise_driver_error
+from tidegate.errors import SchemaMismatch
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from tidegate.capture.graph import Row, Table
+
+
+OWN_QUERY: Final = "tidegate_query"
+"""An execution option that marks our queries for our listeners."""
+
+_PLACEHOLDER: Final = re.compile(r"%[s%]")
+_catalogs: Final[WeakKeyDictionary[sa.Dialect, Catalog]] = WeakKeyDictionary()
+
+
+class SqlalchemyDatabase(Database):
+    """A connection, with the execution options of the observed statement."""
+
+    errors = (sa.exc.DBAPIError, sa.exc.PendingRollbackError, SchemaMismatch)
+
+    def __init__(
+        self, connection: sa.Connection, options: Mapping[str, Any], *, is_migrating: bool
+    ) -> None:
+        vendor = DIALECTS[connection.dialect.name]
+        super().__init__(vendor, get_catalog(connection.dialect), is_migrating=is_migrating)
+        self.connection, self.dialect = connection, connection.dialect
+        self.schemas: Mapping[str | None, str | None] = options.get("schema_translate_map") or {}
+        # The connection's own options may ask for a server-side cursor.
+        self.options = {OWN_QUERY: True, "stream_results": False, "no_parameters": False}
+
+    def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        """Run a query through the connection, so that it is logged."""
+        with accept_any_text(self.connection.connection.dbapi_connection):
+            result = self.connection.exec_driver_sql(*self._adapt(sql, parameters), self.options)
+            return list(map(tuple, result))
+
+    def fetch_unlogged(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        """Run a statement on a cursor of the driver."""
+        with closing(self.connection.connection.cursor()) as cursor:
+            try:
+                cursor.execute(*self._adapt(sql, parameters))
+                return list(cursor.fetchall()) if cursor.description else []
+            except BaseException as error:  # noqa: BLE001 - also a cancelled task
+                raise_driver_error(self.connection, error, sql, cursor)  # type: ignore[arg-type]
+
+    def holds_locks(self) -> bool:
+        """Return whether the connection is in a transaction."""
+        return not is_autocommit(self.connection)
+
+    def reads_snapshots(self) -> bool:
+        """Return whether this is MySQL at ``REPEATABLE READ`` or above."""
+        if self.vendor != "mysql":
+            return False
+        level = self.connection.get_execution_options().get("isolation_level")
+        level = (level or self.connection.default_isolation_level or "").upper()
+        return not level.startswith("READ") and self.holds_locks()
+
+    def find_schema(self, table: Table) -> str | None:
+        """Apply ``schema_translate_map``."""
+        return self.schemas.get(table.schema, table.schema)
+
+    def format_for_driver(self, sql: str) -> str:
+        """Convert SQL with ``%s`` and ``%%`` to the driver's style."""
+        style, numbers = self.dialect.paramstyle, count(1)
+        if style in ("format", "pyformat"):
+            return sql
+        mark = {"qmark": "?", "numeric_dollar": "${}", "numeric": ":{}", "named": ":p{}"}[style]
+        return _PLACEHOLDER.sub(lambda m: "%" if m[0] == "%%" else mark.format(next(numbers)), sql)
+
+    def format_from_driver(self, sql: str) -> str:
+        """Convert SQL without parameters from the driver's style."""
+        return sql if self.dialect.paramstyle in ("format", "pyformat") else sql.replace("%", "%%")
+
+    def _adapt(self, sql: str, parameters: Sequence[Any]) -> tuple[str, Any]:
+        if self.dialect.paramstyle == "named":
+            return self.format_for_driver(sql), {f"p{n}": v for n, v in enumerate(parameters, 1)}
+        return self.format_for_driver(sql), tuple(parameters)
+
+
+def get_catalog(dialect: sa.Dialect) -> Catalog:
+    """Return an engine's catalog. Each engine has a dialect object of its own."""
+    return _catalogs.get(dialect) or _catalogs.setdefault(dialect, Catalog())
+
+
+def is_autocommit(connection: sa.Connection) -> bool:
+    """Return whether each statement commits by itself, so that no lock outlasts it."""
+    if not connection.in_transaction():
+        connection.begin()  # an application may send its own BEGIN from SQLAlchemy's event
+    pooled: Any = connection.connection
+    with suppress(NotImplementedError):
+        if connection.dialect.detect_autocommit_setting(pooled.dbapi_connection):
+            is_sqlite = connection.dialect.name == "sqlite"
+            return not (is_sqlite and pooled.driver_connection.in_transaction)
+    return False

@@ -1,0 +1,266 @@
+"""Builds the graph of a ``MetaData`` from the calls of `Live.watch`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapper, RelationshipProperty
+
+from tidegate.capture.graph import Cascade, Column, Role, Table, Watch, add_cascade, add_watch
+from tidegate.capture.misses import Cause, report_miss
+from tidegate.capture.sqlalchemy import internals
+from tidegate.capture.sqlalchemy.paths import Paths, list_columns, list_identities
+from tidegate.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tidegate.capture.graph import Hop
+    from tidegate.live.models import ModelEvents
+    from tidegate.live.outbox import Outbox
+
+
+_GRAPH: Final = "tidegate.graph"
+_WRITING_ACTIONS: Final = ("CASCADE", "SET NULL", "SET DEFAULT")
+
+declarations_by_table: Final[defaultdict[str, WeakSet[Declaration]]] = defaultdict(WeakSet)
+"""By the table's name in lower case, for statements that give nothing else."""
+
+_configurations = 0  # grows when a mapper is defined or configured, which outdates all graphs
+
+
+@dataclass(eq=False)
+class Declaration:
+    """The arguments of `Live.watch`."""
+
+    mapper: Mapper[Any]
+    events: ModelEvents
+    bulk: bool
+    # Several if an application factory repeats the call. The connection decides between them.
+    outboxes: list[Outbox] = field(default_factory=list)
+    warned: bool = False  # about raw SQL
+
+    def find_outbox(self, connection: sa.Connection) -> Outbox:
+        """Return the outbox in the connection's database, or else the first."""
+        reached = (one for one in self.outboxes if one.is_reached_by(connection))
+        return next(reached, self.outboxes[0])
+
+
+class Graph:
+    """The declarations of one ``MetaData``, and their tables. It lives as long as that.
+
+    Attributes:
+        failures: why the last build left out a declaration.
+    """
+
+    def __init__(self) -> None:
+        self.watches: list[Declaration] = []
+        self.failures: dict[Declaration, Exception] = {}
+        self.reported: defaultdict[str, set[str]] = defaultdict(set)
+        self._tables: dict[sa.Table, Table] = {}
+        self._version: tuple[int, int] | None = None  # of `_tables`
+
+    def get_tables(self) -> dict[sa.Table, Table]:
+        """Return the tables, after building them if the models or declarations have changed."""
+        if self._version != (_configurations, len(self.watches)):
+            registries = {one.mapper.registry for one in self.watches}
+            # Core statements work without a related class, but configuring fails permanently.
+            is_complete = not any(map(_lacks_classes, registries))
+            for registry in registries if is_complete else ():
+                registry.configure(cascade=True)
+            version = _configurations, len(self.watches)
+            builder = _Builder(self, uses_relations=is_complete)
+            self._tables, self.failures = builder.build()
+            self._version = version
+            for table in self._tables:  # a path may lead to the tables of another metadata
+                other = table.metadata.info.setdefault(_GRAPH, self)
+                other.watches += [one for one in self.watches if one not in other.watches]
+        return self._tables
+
+
+def declare(new: Declaration) -> Declaration:
+    """Register a declaration, and return it or the equal one that was registered before."""
+    if not sa.event.contains(Mapper, "after_configured", _count_configuration):
+        sa.event.listen(Mapper, "after_configured", _count_configuration)
+        sa.event.listen(Mapper, "after_mapper_constructed", _count_configuration)
+    graph = new.mapper.tables[0].metadata.info.setdefault(_GRAPH, Graph())  # type: ignore[attr-defined]
+    for known in graph.watches:
+        if _describe(known) == _describe(new):
+            return known  # type: ignore[no-any-return]
+    graph.watches.append(new)
+    for mapper in new.mapper.self_and_descendants:
+        for table in mapper.tables if new.bulk else ():
+            declarations_by_table[table.name.lower()].add(new)
+    return new
+
+
+def find_graph(table: Any) -> Graph | None:
+    """Return the graph that may have a table."""
+    return table.metadata.info.get(_GRAPH) if isinstance(table, sa.Table) else None
+
+
+def find_table(table: Any) -> Table | None:
+    """Return the graph's version of a table, or ``None`` if no watched row depends on it."""
+    if (graph := find_graph(table)) is None:
+        return None
+    try:
+        found = graph.get_tables().get(table)
+        for declaration, error in graph.failures.items():
+            if table in declaration.mapper.tables:
+                raise error  # noqa: TRY301 - for the log
+    except Exception:  # noqa: BLE001 - the write must run
+        report_miss(table.name, Cause.ERROR, graph.reported[table.fullname])
+        return None
+    return found
+
+
+def check_declaration(declaration: Declaration) -> None:
+    """Raise the `ConfigError` of a template that proved invalid once all classes were defined."""
+    graph = find_graph(declaration.mapper.tables[0])
+    if graph is not None:
+        graph.get_tables()
+        if isinstance(error := graph.failures.get(declaration), ConfigError):
+            raise error
+
+
+def parse_action(action: str | None) -> str | None:
+    """Return an ``ON DELETE`` or ``ON UPDATE`` action in upper case if it writes the child."""
+    return next((one for one in _WRITING_ACTIONS if (action or "").upper().startswith(one)), None)
+
+
+class _Builder:
+    def __init__(self, graph: Graph, *, uses_relations: bool) -> None:
+        self._graph, self._uses_relations = graph, uses_relations
+        self._tables: dict[sa.Table, Table] = {}
+        self._paths = Paths(self._get_table)
+
+    def build(self) -> tuple[dict[sa.Table, Table], dict[Declaration, Exception]]:
+        failures = {}
+        for declaration in self._graph.watches:
+            has_path = any("." in name for name in declaration.events.needed)
+            try:
+                for mapper in _list_roots(declaration):
+                    if self._uses_relations or not has_path:
+                        self._add_watch(declaration, mapper)
+            except Exception as error:  # noqa: BLE001 - the other declarations still work
+                failures[declaration] = error
+        self._add_cascades()
+        tables = {key: one for key, one in self._tables.items() if one.links or one.cascades}
+        return tables, failures
+
+    def _get_table(self, stored: sa.Table) -> Table:
+        if stored not in self._tables:
+            key = tuple(Column.stored(column.name) for column in stored.primary_key)
+            reported = self._graph.reported[stored.fullname]
+            self._tables[stored] = Table(stored.schema, stored.name, key, reported)
+        return self._tables[stored]
+
+    def _add_watch(self, declaration: Declaration, mapper: Mapper[Any]) -> None:
+        events, paths, stored = declaration.events, self._paths, _choose_table(mapper)
+        table = self._get_table(stored)
+        sources = {name: paths.find_source(mapper, stored, name) for name in events.needed}
+        if not table.primary_key:  # only the mapper knows it
+            table.primary_key = tuple(sources[k].column for k in events.keys if not sources[k].hops)
+        ignored = list_columns(*(mapper.columns[name] for name in events.ignored))
+        watch = Watch(declaration, events, declaration.bulk, table, sources)
+        watch.ignored = {(self._get_table(column.table), column.name) for column in ignored}
+        if mapper.single and mapper.polymorphic_on is not None:
+            watch.discriminator = paths.locate(mapper, stored, mapper.polymorphic_on)
+            watch.identities = list_identities(mapper)
+        family = [one for one in mapper.self_and_descendants if _shares_rows(one, mapper)]
+        routes = paths.list_routes(family, stored)
+        parts = [
+            (Role.BASE if other in mapper.tables else Role.SUBCLASS, hops)
+            for other, hops in routes.items()
+            if hops
+        ]
+        if declaration.bulk and self._uses_relations:
+            parts += [(Role.RELATION, hops) for hops in self._list_relations(family, routes)]
+        add_watch(watch, parts)
+
+    def _list_relations(
+        self, family: list[Mapper[Any]], routes: dict[sa.Table, tuple[Hop, ...]]
+    ) -> Iterator[tuple[Hop, ...]]:
+        """Yield the way to each many-to-many table."""
+        for relation in (one for mapper in family for one in mapper.relationships):
+            pairs: Any = relation.synchronize_pairs
+            if isinstance(relation.secondary, sa.Table) and pairs and pairs[0][0].table in routes:
+                yield *routes[pairs[0][0].table], self._paths.build_hop(pairs)
+
+    def _add_cascades(self) -> None:
+        pending = [
+            stored
+            for stored, table in self._tables.items()
+            if any(link.watch.bulk for link in table.links)
+        ]
+        for child in pending:
+            for constraint in child.foreign_key_constraints:
+                on_delete, on_update = map(parse_action, (constraint.ondelete, constraint.onupdate))
+                names = set(constraint.column_keys) | {one.parent.name for one in constraint.elements}
+                is_read = any(link.is_affected_by(names) for link in self._tables[child].links)
+                if not (on_delete == "CASCADE" or (is_read and (on_delete or on_update))):
+                    continue
+                try:
+                    pairs = [(one.parent, one.column) for one in constraint.elements]
+                except sa.exc.NoReferenceError:  # no statement on this metadata writes that table
+                    continue
+                add_cascade(Cascade(self._paths.build_hop(pairs), on_delete, on_update))
+                if (parent := pairs[0][1].table) not in pending:
+                    pending.append(parent)
+
+
+def _count_configuration(*_: object) -> None:
+    global _configurations  # noqa: PLW0603
+    _configurations += 1
+
+
+def _lacks_classes(registry: Any) -> bool:
+    """Return whether a relationship names a class that is not imported yet."""
+    return any(
+        isinstance(one, RelationshipProperty)
+        and isinstance(one.argument, str)
+        and one.argument.isidentifier()
+        and not internals.has_class(registry, one.argument)
+        for mapper in registry.mappers
+        if not mapper.configured
+        for one in internals.list_properties(mapper)
+    )
+
+
+def _describe(declaration: Declaration) -> object:
+    events = declaration.events
+    texts = [template.text for template in events.templates]
+    return declaration.mapper, declaration.bulk, texts, events.name, events.sent, events.ignored
+
+
+def _list_roots(declaration: Declaration) -> Iterator[Mapper[Any]]:
+    """Yield the mapper, and its concrete subclasses, which have rows and columns of their own."""
+    events = declaration.events
+    names = {name.partition(".")[0] for name in (*events.needed, *events.ignored)}
+    for mapper in declaration.mapper.self_and_descendants:
+        has_table = isinstance(mapper.local_table, sa.Table | sa.Join)
+        has_names = all(internals.get_property(mapper, name) is not None for name in names)
+        has_columns = {n for n in events.needed if "." not in n} <= {*mapper.columns.keys()}
+        is_base = mapper is declaration.mapper
+        if is_base and (has_table or len(mapper.self_and_descendants) == 1):
+            yield mapper
+        elif not is_base and mapper.concrete and has_table and has_names and has_columns:
+            yield mapper
+
+
+def _choose_table(mapper: Mapper[Any]) -> sa.Table:
+    """Return the table that has one row for each object."""
+    if isinstance(mapper.local_table, sa.Table):
+        return mapper.local_table
+    tables = [table for table in mapper.tables if isinstance(table, sa.Table)]
+    # In a join, that is the table that refers to the others.
+    referring = (t for t in tables if any(k.references(o) for k in t.foreign_keys for o in tables if o is not t))
+    return next(referring, tables[0])
+
+
+def _shares_rows(mapper: Mapper[Any], root: Mapper[Any]) -> bool:
+    return next(one for one in mapper.iterate_to_root() if one is root or one.concrete) is root

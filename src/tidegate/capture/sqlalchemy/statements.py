@@ -1,0 +1,189 @@
+"""Observes every statement of every engine, and passes on those that can affect a watched row."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+from sqlalchemy.orm import ORMExecuteState, Session
+
+from tidegate.backends.sql.database import DIALECTS
+from tidegate.capture.cursors import HidingCursor, build_returning
+from tidegate.capture.misses import Cause, report_miss
+from tidegate.capture.observation import Observation
+from tidegate.capture.sqlalchemy import internals, sessions, transactions
+from tidegate.capture.sqlalchemy.database import OWN_QUERY, get_catalog
+from tidegate.capture.sqlalchemy.graph import declarations_by_table, find_table
+from tidegate.capture.sqlalchemy.writes import SqlalchemyWrite, list_targets, remove_alias
+from tidegate.events.transports.outbox.sessions import (
+    has_delayed,
+    listen_everywhere,
+    write_if_flushed,
+)
+from tidegate.live.raw_sql import find_written_tables, publishes_by_hand
+from tidegate.live.suppression import is_suppressed
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidegate.capture.changes import Changes
+    from tidegate.capture.graph import Table
+
+
+_reported: Final[set[str]] = set()
+"""The logged causes of misses whose table is unknown."""
+
+
+def listen_to_statements() -> None:
+    """Register all listeners, for all engines and sessions. Idempotent."""
+    if not sa.event.contains(Session, "do_orm_execute", _on_session_execute):
+        listen_everywhere()
+        transactions.listen_to_transactions()
+        sessions.listen_to_sessions()
+        sa.event.listen(Session, "do_orm_execute", _on_session_execute)
+        sa.event.listen(sa.Engine, "before_execute", _before_execute, retval=True)
+        sa.event.listen(sa.Engine, "after_execute", _after_execute)
+        sa.event.listen(sa.Engine, "before_cursor_execute", _before_cursor_execute, retval=True)
+        sa.event.listen(sa.Engine, "handle_error", _on_error)
+
+
+class _Observing(internals.RemembersParameters):
+    """Extends the execution context of one engine's dialect. No class of SQLAlchemy is changed."""
+
+    observations: Sequence[Observation] = ()
+    own_changes: Changes | None = None
+    """Set unless a flush or a bulk operation publishes this statement with others."""
+    # From the cursor, which the result closes. A negative count is unknown.
+    written_rows = -1
+    inserted_rowid: int | None = None
+
+    def pre_exec(self: Any) -> None:
+        super().pre_exec()  # type: ignore[misc]
+        if self.is_crud and not self.is_text:
+            _observe(self)
+
+    def post_exec(self: Any) -> None:
+        super().post_exec()  # type: ignore[misc]
+        if self.observations and self.isinsert:
+            self.inserted_rowid = getattr(self.cursor, "lastrowid", None)
+        if self.observations:
+            self.written_rows = self.rowcount
+
+
+@cache
+def _extend(base: type) -> type:
+    return type(base.__name__, (_Observing, base), {})
+
+
+def _before_execute(connection: sa.Connection, *execution: Any) -> tuple[Any, ...]:
+    dialect = connection.dialect
+    if not issubclass(dialect.execution_ctx_cls, _Observing) and dialect.name in DIALECTS:
+        dialect.execution_ctx_cls = _extend(dialect.execution_ctx_cls)
+    return execution[:3]
+
+
+def _on_session_execute(state: ORMExecuteState) -> sa.Result[Any] | None:
+    sessions.note_use(state.session)
+    is_write = isinstance(state.statement, sa.Insert | sa.Update) and state.is_orm_statement
+    mapper = state.bind_mapper if is_write and state.parameters else None
+    if mapper is None or not any(map(find_table, mapper.tables)):
+        return None
+    # The ORM sends a statement per table, and per group of rows with the same columns.
+    is_many = state.is_executemany and len(state.parameters or ()) > 1
+    with sessions.group_statements(state.session, is_many=is_many):
+        return state.invoke_statement()
+
+
+def _observe(context: Any) -> None:
+    connection = context.root_connection
+    if not (targets := _find_targets(context)):
+        return
+    operation = sessions.find_operation(connection)
+    is_alone, operation = operation is None, operation or sessions.Operation()
+    # A hook of the operation may have entered `suppress` itself.
+    if operation.is_quiet or (is_suppressed() and not operation.is_suppressed):
+        return
+    changes, observations = operation.get_changes(connection, context.execution_options), []
+    database: Any = changes.database
+    for target, table in targets:
+        with database.fail_open(table):
+            write = SqlalchemyWrite(context, target, table, is_flush=operation.flush is not None)
+            write.database = database
+            if write.can_cause_events(database):
+                observations.append(observation := Observation(write, changes))
+                if expressions := observation.prepare():
+                    has_returning = bool(context.compiled.effective_returning)
+                    appended = build_returning(expressions, has_returning=has_returning)
+                    context.statement += database.format_for_driver(appended)
+                    context.cursor = HidingCursor(context.cursor, observation.returned)
+    context.observations = observations
+    context.own_changes = changes if is_alone and observations else None
+
+
+def _find_targets(context: Any) -> list[tuple[Any, Table]]:
+    """Return each table or alias that a statement writes, if a watched row depends on it."""
+    found = []
+    try:
+        for target in list_targets(context.compiled):
+            stored = remove_alias(target)
+            if (table := find_table(stored)) is not None:
+                found.append((target, table))
+            elif (name := getattr(stored, "name", "")).lower() in declarations_by_table:
+                # Such as a reflected copy.
+                transactions.note_unseen_write(context.root_connection, [name])
+    except Exception:  # noqa: BLE001 - the write must run
+        report_miss("unknown", Cause.ERROR, _reported)
+    return found
+
+
+def _after_execute(_connection: object, *execution: Any) -> None:
+    context = execution[-1].context
+    if getattr(context, "observations", None):
+        _finish(context)
+        if context.own_changes is not None:
+            sessions.publish_changes(context.own_changes)
+
+
+def _finish(context: Any) -> None:
+    observations, context.observations = context.observations, ()
+    is_sum = len(list_targets(context.compiled)) > 1  # of the rows in all tables
+    for observation in observations:
+        observation.finish(-1 if is_sum else context.written_rows, context.inserted_rowid)
+
+
+def _on_error(error: sa.engine.ExceptionContext) -> None:
+    context: Any = error.execution_context
+    is_rejected = isinstance(error.sqlalchemy_exception, sa.exc.IntegrityError | sa.exc.DataError)
+    if not is_rejected:
+        get_catalog(error.dialect).clear()  # outdated facts may be the cause
+    elif getattr(context, "observations", None) and context.executemany:
+        # The parameter sets before the rejected one remain, unless PostgreSQL's transaction aborts.
+        changes = context.observations[0].changes
+        if error.dialect.name != "postgresql" or not changes.database.holds_locks():
+            _finish(context)
+            if context.own_changes is not None:
+                sessions.publish_after_error(changes)
+
+
+def _before_cursor_execute(
+    connection: sa.Connection, _cursor: object, sql: str, parameters: Any, context: Any, _: object
+) -> tuple[str, Any]:
+    if context is None or OWN_QUERY in context.execution_options:
+        return sql, parameters
+    if context.is_text or context.isddl or "set_config" in sql:
+        get_catalog(connection.dialect).notice_sql(sql)
+    if not context.isddl and publishes_by_hand(sql):
+        transactions.note_function_call(connection)
+        sessions.flush_earlier_changes(connection)
+        write_if_flushed(connection)
+    elif (context.is_text or context.is_crud) and has_delayed(connection):
+        # The statement may fire a trigger that publishes. Earlier events must precede that one.
+        if connection.dialect.name == "postgresql" and not getattr(context, "observations", None):
+            write_if_flushed(connection)
+    if context.is_text:
+        transactions.note_unseen_write(connection, find_written_tables(sql))
+    elif ctes := getattr(context.compiled, "ctes", None):
+        written = [cte.element.table for cte in ctes if cte.element.is_dml]
+        transactions.note_unseen_write(connection, {getattr(one, "name", "") for one in written})
+    return sql, parameters

@@ -1,0 +1,348 @@
+"""Describes a compiled SQLAlchemy statement as a `writes.Write`."""
+
+from __future__ import annotations
+
+import re
+from functools import cached_property
+from itertools import product
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+import sqlalchemy as sa
+from sqlalchemy.engine.interfaces import ExecuteStyle
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql import visitors
+
+from tidegate.capture.graph import Role
+from tidegate.capture.sqlalchemy import internals
+from tidegate.capture.sqlalchemy.conditions import find_comparison, is_repeatable, split_conjunction
+from tidegate.capture.writes import COMPUTED, Conflict, Write, is_plain_key
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from tidegate.capture.graph import Key, Link, Row, Table
+    from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase
+
+    _Parameters = dict[str, Any]
+
+
+_queries: Final[WeakKeyDictionary[Any, sa.util.LRUCache[Any, Any]]] = WeakKeyDictionary()
+"""For a compiled statement, SQLAlchemy's cache of the queries that repeat its condition. They share
+its parameter objects, so another statement's values could not be passed to them."""
+
+
+class _Concatenated(sa.FunctionElement[Any]):
+    """An expression whose SQL is that of its parts, with nothing between them."""
+
+    inherit_cache = True
+
+
+@compiles(_Concatenated)
+def _compile_parts(element: _Concatenated, compiler: Any, **_: Any) -> str:
+    return "".join(compiler.process(part) for part in element.clauses)
+
+
+def list_targets(compiled: Any) -> list[Any]:
+    """Return the tables or aliases that a statement writes. Only MySQL can write several."""
+    state = compiled.dml_compile_state
+    first = state.statement.table
+    while isinstance(first, sa.Join):
+        first = first.left
+    targets = [first]
+    if compiled.isupdate and compiled.dialect.name in ("mysql", "mariadb"):
+        keys = internals.list_value_rows(state)[0]
+        targets += [key.table for key in keys if getattr(key, "table", None) is not None]
+    return list(dict.fromkeys(map(internals.strip_annotations, targets)))
+
+
+def remove_alias(target: Any) -> Any:
+    """Return the table behind a target."""
+    return internals.strip_annotations(target.element) if isinstance(target, sa.Alias) else target
+
+
+class SqlalchemyWrite(Write):
+    """What an execution context is about to do to one of its `list_targets`."""
+
+    database: SqlalchemyDatabase
+    """Set by the caller if the write has links or cascades."""
+
+    def __init__(self, context: Any, target: Any, table: Table, *, is_flush: bool) -> None:
+        self._context, self._compiled, self._dialect = context, context.compiled, context.dialect
+        self._state = self._compiled.dml_compile_state
+        self._statement, self._target = self._state.statement, target
+        self._stored: sa.Table = remove_alias(target)
+        self.table, self.is_bulk = table, not is_flush
+        self.verb = "insert" if context.isinsert else "update" if context.isupdate else "delete"
+        self.is_many = context.execute_style is not ExecuteStyle.EXECUTE
+        if self.verb == "insert":
+            self._read_conflict()
+            counter = self._stored.autoincrement_column
+            self.counter = None if counter is None else counter.name
+        elif self.verb == "update":
+            self._set_assigned(self._list_set_columns())
+        self.links = [link for link in table.links if self._is_relevant(link)]
+        # A flush sets only what has changed, but a statement may repeat a row's other values.
+        self.compared = [
+            link
+            for link in (self.links if self.is_bulk else ())
+            if any((table, name) in link.watch.ignored for name in self.assigned)
+        ]
+
+    @cached_property
+    def qualifier(self) -> str:  # type: ignore[override]
+        """The table's alias or name. SQLite's ``RETURNING`` knows no alias."""
+        name = self._stored.name if self._dialect.name == "sqlite" else self._get_name()
+        return self.database.quote(name)
+
+    @cached_property
+    def has_returning(self) -> bool:  # type: ignore[override]
+        """Whether it returns one of the table's columns."""
+        return self._mentions_target(self._compiled.effective_returning or ())
+
+    @property
+    def can_return(self) -> bool:  # type: ignore[override]
+        """Whether a `HidingCursor` can take the place of the driver's."""
+        context, dialect = self._context, self._dialect
+        if internals.is_streamed(context):
+            return False
+        if self._compiled.postfetch_lastrowid and dialect.is_async:
+            return False  # the adapter would lose lastrowid
+        if context.execute_style is not ExecuteStyle.EXECUTEMANY:
+            return True
+        is_paged = getattr(dialect, "executemany_mode", None) and dialect.executemany_mode.value
+        is_atomic_batch = dialect.driver == "asyncpg" and not self.database.holds_locks()
+        return not (self._compiled.effective_returning or is_paged or is_atomic_batch)
+
+    @property
+    def is_slow_to_return(self) -> bool:  # type: ignore[override]
+        """Whether the driver's own ``executemany`` is faster than a loop."""
+        return self._dialect.is_async and self._context.execute_style is ExecuteStyle.EXECUTEMANY
+
+    def reads_columns(self) -> bool:
+        """Return whether the condition mentions the table."""
+        return self._mentions_target(self._conditions)
+
+    def is_repeatable(self) -> bool:
+        """Return whether a query would find the same rows, with no side effect."""
+        has_limit = any(name.endswith("_limit") for name in self._statement.dialect_kwargs)
+        return not has_limit and is_repeatable([self._statement.table, *self._conditions])
+
+    def has_joins(self) -> bool:
+        """Return whether the statement has other tables."""
+        is_join = isinstance(self._statement.table, sa.Join)
+        return is_join or bool(internals.list_joined_tables(self._state))
+
+    def find_keys(self) -> tuple[list[Key], bool] | None:
+        """Return the keys in comparisons with ``=`` and ``IN``."""
+        return self._named_keys
+
+    def select(self, values: Sequence[str], suffix: str = "") -> list[Row]:
+        """Run the conditions of the compiled statement, which include the ORM's own criteria."""
+        database, source = self.database, self._statement.table
+        labelled = [self._build_value(value).label(f"v{n}") for n, value in enumerate(values)]
+        query = sa.select(*labelled).select_from(source).where(*self._conditions)
+        query = query.suffix_with(suffix) if suffix else query
+        options = database.options | {
+            "compiled_cache": _queries.setdefault(self._compiled, sa.util.LRUCache(4)),
+            "schema_translate_map": database.schemas or None,
+        }
+        rows: list[Row] = []
+        for parameters in self._parameters:
+            names = self._compiled.bind_names.items()
+            given = {bind.key: parameters[name] for bind, name in names if name in parameters}
+            rows += map(tuple, database.connection.execute(query, given, execution_options=options))
+        if self.has_joins() and self.table.primary_key:
+            return [*{row[: len(self.table.key)]: row for row in rows}.values()]
+        return rows
+
+    def list_values(self) -> list[dict[str, Any]] | None:
+        """Return the values of the columns that can identify a row."""
+        return self._values
+
+    def list_unique(self) -> list[tuple[str, ...]] | None:
+        """Return the conflict target, or else all unique indexes that the table declares."""
+        table, clause = self._stored, internals.get_conflict_clause(self._statement)
+        if elements := getattr(clause, "inferred_target_elements", None):
+            indexes = [[self._find_column(one, by_name=True) for one in elements]]
+        else:
+            kinds = sa.PrimaryKeyConstraint | sa.UniqueConstraint
+            indexes = [[*one.columns] for one in table.constraints if isinstance(one, kinds)]
+            indexes += [[*index.expressions] for index in table.indexes if index.unique]
+        if not all(isinstance(column, sa.Column) for index in indexes for column in index):
+            return None if self.conflict is not Conflict.FAIL else []
+        return [tuple(column.name for column in index) for index in indexes if index]  # type: ignore[union-attr]
+
+    @cached_property
+    def _conditions(self) -> Sequence[Any]:
+        return internals.list_conditions(self._statement)
+
+    @cached_property
+    def _parameters(self) -> Sequence[_Parameters]:
+        return internals.read_parameters(self._context)
+
+    def _get_name(self) -> str:
+        name = self._target.name
+        return str(self._compiled.truncated_names.get(("alias", name), name))
+
+    def _build_value(self, sql: str) -> sa.ColumnElement[Any]:
+        """Return a select list's entry. A query may give an anonymous alias another name."""
+        if self._target is self._stored:
+            return sa.literal_column(sql.replace("%%", "%"))
+        columns = {self.database.quote(column.name): column for column in self._target.c}
+        pattern = re.escape(f"{self.qualifier}.") + f"({'|'.join(map(re.escape, columns))})"
+        parts = [
+            columns[part] if index % 2 else sa.literal_column(part.replace("%%", "%"))
+            for index, part in enumerate(re.split(pattern, sql))
+        ]
+        return _Concatenated(*parts)
+
+    def _is_relevant(self, link: Link) -> bool:
+        if self.is_bulk and not link.watch.bulk:
+            return False
+        if self.verb == "insert" and link.role in (Role.OWN, Role.SUBCLASS, Role.RELATION):
+            return True
+        return self.verb == "delete" or link.is_affected_by(self.assigned)
+
+    def _is_target(self, source: Any) -> bool:
+        return source is not None and internals.strip_annotations(source) is self._target
+
+    def _mentions_target(self, elements: Sequence[Any]) -> bool:
+        found = (one for element in elements for one in visitors.iterate(element))
+        return any(
+            isinstance(one, sa.ColumnClause) and (self._is_target(one.table) or one.name == "*")
+            for one in (*found, *(c for one in elements for c in getattr(one, "c", ())))
+        )
+
+    def _find_column(self, key: Any, *, by_name: bool = False) -> sa.Column[Any] | None:
+        """Return the table's column that a key of ``values()`` or ``set_`` stands for."""
+        columns = self._stored.c
+        if isinstance(key, str):
+            found = columns.get(key)
+            return next((c for c in columns if c.name == key), None) if found is None and by_name else found
+        while isinstance(key, sa.BinaryExpression):  # an element of an array or a JSON value
+            key = key.left
+        if not isinstance(key, sa.ColumnClause):
+            return None
+        is_own = key.table is None or self._is_target(key.table)
+        is_own = is_own or (internals.strip_annotations(key.table) is self._stored and not self.has_joins())
+        return columns.get(key.key) if is_own else None
+
+    def _list_set_columns(self) -> list[sa.Column[Any] | None]:
+        keys = [*internals.list_value_rows(self._state)[0], *(self._compiled.column_keys or ())]
+        if not self._is_target(list_targets(self._compiled)[0]):
+            keys = [key for key in keys if not isinstance(key, str)]
+        parts = (part for key in keys for part in (key.clauses if isinstance(key, sa.Tuple) else [key]))
+        columns = [*map(self._find_column, parts)]
+        if any(column is not None for column in columns) or not self.has_joins():
+            columns += [column for column in self._stored.c if column.onupdate is not None]
+        return columns
+
+    def _set_assigned(self, columns: Sequence[sa.Column[Any] | None]) -> None:
+        """Add the columns that the server sets. Computed ones matter only if events read them."""
+        if names := {column.name for column in columns if column is not None}:
+            read = {name for column in self.table.columns for name in column.inputs}
+            for column in self._stored.c:
+                if column.server_onupdate and (column.computed is None or column.name in read):
+                    names.add(column.name)
+        self.assigned = names
+
+    def _read_conflict(self) -> None:
+        clause = internals.get_conflict_clause(self._statement)
+        prefixes = " ".join(
+            str(text).upper()
+            for text, dialect in internals.list_prefixes(self._statement)
+            if dialect in (None, "*", self._dialect.name)
+        )
+        if "REPLACE" in prefixes:
+            self.conflict = Conflict.REPLACE
+            self._set_assigned([*self._stored.c])
+        elif keys := _list_conflict_updates(clause):
+            self.conflict = Conflict.UPDATE
+            self._set_assigned([self._find_column(key, by_name=True) for key in keys])
+        elif clause is not None or "IGNORE" in prefixes:
+            self.conflict = Conflict.SKIP
+
+    def _get_encoder(self, kind: Any) -> Callable[[Any], Any]:
+        """Return what converts a value for the driver, or to `COMPUTED` if SQL converts it."""
+        implementation = kind.dialect_impl(self._dialect)
+        if implementation.bind_expression(sa.bindparam(None, type_=kind)) is not None:
+            return lambda _: COMPUTED
+        return implementation.bind_processor(self._dialect) or (lambda value: value)
+
+    def _find_parameter_name(self, bind: sa.BindParameter[Any]) -> str | None:
+        compiled = self._compiled
+        return compiled.bind_names.get(compiled.binds.get(bind.key))  # type: ignore[no-any-return]
+
+    @cached_property
+    def _named_keys(self) -> tuple[list[Key], bool] | None:
+        if self.verb == "insert" or not self.table.primary_key:
+            return None
+        wanted = [column.name for column in self.table.primary_key]
+        terms, names, choices = [*split_conjunction(self._conditions)], [], []
+        for columns, bind, is_list in filter(None, map(find_comparison, terms)):
+            own = [column.name for column in columns if self._is_target(column.table)]
+            name = self._find_parameter_name(bind)
+            if name is None or len(own) < len(columns) or not set(own) <= set(wanted) - set(names):
+                continue
+            kinds = getattr(bind.type, "types", None) or [bind.type]
+            encoders = [self._get_encoder(kind) for kind in kinds]
+            names += own
+            choices.append([_encode(one[name], encoders, is_list) for one in self._parameters])
+        if len(names) < len(wanted):
+            return None
+        order, keys = [names.index(name) for name in wanted], []
+        for alternatives in zip(*choices, strict=True):
+            for parts in product(*alternatives):
+                values = [value for part in parts for value in part]
+                keys.append(tuple([values[index] for index in order]))
+        is_exact = len(choices) == len(terms) and not self.has_joins() and self.is_repeatable()
+        return (keys, is_exact) if all(map(is_plain_key, keys)) else None
+
+    @cached_property
+    def _values(self) -> list[dict[str, Any]] | None:
+        if getattr(self._statement, "select", None) is not None:
+            return None
+        names = {column.name for column in self.table.key}
+        names.update(*(self.list_unique() or () if self.verb == "insert" else ()))
+        columns = [column for column in self._stored.c if column.name in names]
+        encoders = {column: self._get_encoder(column.type) for column in columns}
+        given_rows, rows = internals.list_value_rows(self._state), []
+        for index, given in enumerate(given_rows):
+            elements = {self._find_column(key): value for key, value in given.items()}
+            sources = {c: self._locate_value(c, elements.get(c), index) for c in columns}
+            rows += [
+                {
+                    column.name: COMPUTED if name is COMPUTED else encoders[column](parameters[name])
+                    for column, name in sources.items()
+                    if name is not None
+                }
+                for parameters in self._parameters
+            ]
+        return rows
+
+    def _locate_value(self, column: sa.Column[Any], element: Any, index: int) -> Any:
+        """Return the name of a column's parameter, `COMPUTED`, or ``None`` if it has no value."""
+        if isinstance(element, sa.BindParameter) and (name := self._find_parameter_name(element)):
+            return name
+        if isinstance(element, sa.Null):
+            return None
+        if isinstance(element, sa.ClauseElement) and not isinstance(element, sa.BindParameter):
+            return COMPUTED
+        names = f"{column.key}_m{index}", column.key
+        return next((name for name in names if name in self._parameters[0]), None)
+
+
+def _encode(value: Any, encoders: Sequence[Callable[[Any], Any]], is_list: bool) -> list[Key]:
+    """Return the alternatives that a comparison allows, each with a value for each column."""
+    rows = [one if len(encoders) > 1 else (one,) for one in (value if is_list else [value])]
+    return [tuple([encode(one) for encode, one in zip(encoders, row, strict=True)]) for row in rows]
+
+
+def _list_conflict_updates(clause: Any) -> list[Any]:
+    """Return the keys of ``ON CONFLICT DO UPDATE`` or ``ON DUPLICATE KEY UPDATE``."""
+    if clause is None:
+        return []
+    if hasattr(clause, "clauses"):  # SQLite allows several
+        return [key for one in clause.clauses for key in _list_conflict_updates(one)]
+    return [*dict(getattr(clause, "update_values_to_set", None) or vars(clause).get("update", ()))]
