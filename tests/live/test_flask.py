@@ -7,14 +7,16 @@ import threading
 from types import SimpleNamespace
 
 import flask
+import flask_login
 import pytest
 import sqlalchemy as sa
+from flask.sessions import NullSession, SecureCookieSessionInterface
 from flask_sqlalchemy import SQLAlchemy
 
 from tests.live.helpers import on_sqlite, sync_url, take_events
 from tests.servers import wait_until
 from tidegate import Live
-from tidegate.errors import ConfigError
+from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway import Grant
 from tidegate.gateway.brokers.memory import MemoryBroker
 
@@ -176,25 +178,129 @@ def test_the_login_header_follows_the_session_and_not_its_signature(live, databa
     assert logins[0] == logins[1] != logins[2]
 
 
+class StuckBroker(MemoryBroker):
+    """The method named ``stuck`` fails after ``seconds``. It records the channels of its calls."""
+
+    stuck, seconds = "", TIMEOUT
+
+    def __init__(self):
+        super().__init__()
+        self.calls = []
+
+    async def heads(self, channels):
+        await self._enter("heads", *channels)
+        return await super().heads(channels)
+
+    async def history(self, channel, **bounds):
+        await self._enter("history", channel)
+        return await super().history(channel, **bounds)
+
+    async def _enter(self, method, *channels):
+        self.calls += channels
+        if method == self.stuck:
+            await asyncio.sleep(self.seconds)
+            raise BrokerUnavailable("stuck")
+
+
+def start_behind(build_site, database_url):
+    """Return a broker, a client, and the header of a cursor that has missed one event."""
+    site = build_site(broker=(broker := StuckBroker()))
+    app = site.create_app(database_url)
+    client = app.test_client()
+    behind = {"Last-Event-ID": poll(client).headers["Last-Event-ID"]}
+    site.write(app, "ada")
+    wait_until(lambda: list_events(poll(client, **behind)), TIMEOUT)
+    return broker, client, behind
+
+
 @on_sqlite
 @pytest.mark.slow
-def test_a_stuck_broker_gives_a_temporary_refusal(build_site, database_url):
-    class StuckBroker(MemoryBroker):
-        stuck = False
-
-        async def heads(self, channels):
-            await asyncio.sleep(TIMEOUT if self.stuck else 0)
-            return await super().heads(channels)
-
-    site = build_site(broker=(broker := StuckBroker()))
-    client = site.create_app(database_url).test_client()
-    poll(client)
-    broker.stuck = True
-    refusal = client.get("/ada/live", headers=ACCEPT)
-    assert (refusal.status_code, refusal.text.startswith("retry: 2000\n")) == (200, True)
+@pytest.mark.parametrize(
+    ("method", "seconds"), [("heads", TIMEOUT), ("history", TIMEOUT), ("heads", 0.5)]
+)
+def test_after_a_timeout_no_poll_waits_for_the_broker(build_site, database_url, method, seconds):
+    broker, client, behind = start_behind(build_site, database_url)
+    broker.stuck, broker.seconds = method, seconds
+    refusal = client.get("/ada/live", headers=ACCEPT | behind)
+    assert (refusal.status_code, refusal.text.startswith("retry: ")) == (200, True)
     assert "broker_unavailable" in refusal.text
-    broker.stuck = False
-    assert poll(client).status_code == 200
+    broker.calls.clear()
+
+    def has_checked_twice():
+        assert client.get("/bob/live").status_code == 503
+        return broker.calls.count("user:ada") > 2
+
+    wait_until(has_checked_twice, TIMEOUT)
+    assert "user:bob" not in broker.calls
+    broker.stuck = ""
+    assert len(list_events(poll(client, **behind))) == 1
+
+
+@on_sqlite
+@pytest.mark.slow
+def test_one_stuck_history_does_not_refuse_others_for_ever(build_site, database_url, monkeypatch):
+    monkeypatch.setattr("tidegate.live.polling._EXACT_CHECKS", 1)
+    broker, client, behind = start_behind(build_site, database_url)
+    broker.stuck = "history"
+    assert client.get("/ada/live", headers=behind).status_code == 503
+    assert poll(client, "/bob/live").status_code == 200
+
+
+class StoredSessions(SecureCookieSessionInterface):
+    """Saves after every request, as server-side sessions do."""
+
+    def __init__(self):
+        self.saved = []
+
+    def save_session(self, app, session, response):
+        self.saved.append(flask.request.path)
+        super().save_session(app, session, response)
+
+
+@on_sqlite
+@pytest.mark.parametrize("ending", ["events", "denial", "abort", "hook"])
+@pytest.mark.parametrize("own_null_session", [False, True])
+def test_a_poll_leaves_the_session_alone(live, ending, own_null_session):
+    app = flask.Flask(__name__)
+    app.config.update(
+        SECRET_KEY="test", SESSION_COOKIE_NAME="sid", REMEMBER_COOKIE_REFRESH_EACH_REQUEST=True
+    )
+    app.session_interface = sessions = StoredSessions()
+    if own_null_session:
+        sessions.null_session_class = type("Null", (NullSession,), {})
+    user = type("User", (flask_login.UserMixin,), {"id": 1})()
+    flask_login.LoginManager(app).user_loader(lambda _: user)
+
+    @app.get("/login")
+    def log_in():
+        flask.session.permanent = True
+        return str(flask_login.login_user(user, remember=True))
+
+    @app.before_request
+    def guard():
+        return ("Log in", 401) if ending == "hook" and flask.request.path == "/live" else None
+
+    @app.after_request
+    def stamp(response):
+        flask.session["seen"] = flask.session["_user_id"]
+        response.set_cookie("theme", "dark")
+        return response
+
+    @live.channels(app)
+    def choose():
+        flask.session["polled"] = True
+        return flask.abort(404) if ending == "abort" else ["news"] if ending == "events" else None
+
+    def list_cookies(response):
+        return {one.partition("=")[0] for one in response.headers.getlist("Set-Cookie")}
+
+    client = app.test_client()
+    assert list_cookies(client.get("/login")) == {"sid", "remember_token", "theme"}
+    response = poll(client, "/live")
+    live.close()
+    assert (response.status_code < 500, list_cookies(response)) == (True, {"theme"})
+    assert own_null_session or sessions.saved == ["/login"]
+    assert "sid" in list_cookies(client.get("/elsewhere"))
 
 
 @on_sqlite

@@ -14,6 +14,7 @@ from django.views.decorators.http import require_GET, require_safe
 
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
+from tidegate.django.sessions import leave_session_alone
 from tidegate.django.signing import read_lifetime, verify_channels
 
 _View = TypeVar("_View")
@@ -43,6 +44,11 @@ def serve_script(request: Any, script: str, **_: object) -> Any:
 @require_GET  # type: ignore[untyped-decorator]
 def serve_stream(request: Any, **_: object) -> Any:
     """Stream or poll the channels that a page has signed for this session."""
+    response = _respond(request)
+    return response if _can_stream(request) else leave_session_alone(request, response)
+
+
+def _respond(request: Any) -> Any:
     signed = request.GET.getlist("signed")
     # Loading the user and the session discards a session that has ended.
     user = getattr(getattr(request, "user", None), "pk", None)

@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from werkzeug.wrappers import Response
 
 from tidegate.errors import ConfigError
+from tidegate.live.flask_sessions import leave_session_alone
 from tidegate.live.grants import to_grant
 from tidegate.live.polling import build_denial, respond_to_poll
 
@@ -109,6 +110,7 @@ def add_routes(
             standby_advice=_STANDBY_ADVICE,
         )
 
+    leave_session_alone(poll)
     name = getattr(choose, "__name__", "live")
     app.add_url_rule(path, name, poll)
     app.add_url_rule(f"{path.rstrip('/')}/client.js", f"{name}_client", _serve_client)

@@ -7,9 +7,11 @@ import hashlib
 import logging
 import sys
 import time
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import parse_qsl
+
+from msgspec.structs import replace
 
 from tidegate.channel.frames import stream_error
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
@@ -24,7 +26,7 @@ from tidegate.stream.opening import OpeningDenied
 from tidegate.stream.responses import REVOKED, accepts_event_stream
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from tidegate.gateway import Grant
     from tidegate.live.runtime import Runtime
@@ -34,8 +36,16 @@ _LOG: Final = logging.getLogger("tidegate.live")
 
 _INTERVAL_MS: Final = 2000
 _TIMEOUT: Final = 2.0
+_TIMED_OUT: Final = f"live updates did not respond within {_TIMEOUT:g} s"
 _READ_SECONDS: Final = 1.75
 """A slow replay then returns what it has, before the request stops waiting."""
+
+_SLOW_FAILURE: Final = 0.25
+"""A failure that takes this long, such as a broker's own timeout, counts as a timeout."""
+
+_EXACT_CHECKS: Final = 10
+"""The first checks repeat the poll that timed out. Later ones leave out its cursor, so that one
+unreadable history cannot keep every page from being served."""
 
 _NO_STORE: Final = {"cache-control": "private, no-store, no-transform", **NO_CACHE_HEADERS}
 _EVENT_HEADERS: Final = {"content-type": "text/event-stream", **_NO_STORE}
@@ -59,6 +69,8 @@ def respond_to_poll(
 ) -> PollResponse:
     """Return what the request's cursor has missed, or a refusal. Blocks for about 2 s at most.
 
+    After a timeout, polls are refused at once until a background check succeeds.
+
     Args:
         get_runtime: starts the process's thread if necessary.
         environ: the WSGI request.
@@ -76,12 +88,17 @@ def respond_to_poll(
     except OpeningDenied as denied:
         return build_denial(denied.status, denied.code, denied.error)
     request = StreamRequest(channels=names, cursor=_read_cursor(environ), tags=grant.tags)
-    polling = runtime.submit(_poll(runtime.service, environ, request, grant, standby_advice))
+    if runtime.breaker.is_open:
+        return _refuse(environ, _TIMED_OUT)
+    poll = partial(_poll, runtime.service, environ, grant, standby_advice)
+    started, polling = time.monotonic(), runtime.submit(poll(request))
     try:
         response = polling.result(_TIMEOUT)
-    except TimeoutError:
+    except (TimeoutError, TidegateError) as error:
         polling.cancel()
-        return _refuse(environ, f"live updates did not respond within {_TIMEOUT:g} s")
+        if time.monotonic() - started > _SLOW_FAILURE:
+            runtime.breaker.trip(partial(_check, poll, request))
+        return _refuse(environ, _describe_failure(error))
     response.headers["Tidegate-Login"] = hashlib.sha256(repr(login).encode()).hexdigest()[:16]
     return response
 
@@ -95,10 +112,11 @@ def build_denial(status: int, code: str, error: str) -> PollResponse:
 async def _poll(
     service: LiveService,
     environ: Mapping[str, Any],
-    request: StreamRequest,
     grant: Grant,
     standby_advice: str,
+    request: StreamRequest,
 ) -> PollResponse:
+    """Raises `TimeoutError` or `TidegateError` if the service or the broker is unavailable."""
     gateway = service.gateway
     deadline = asyncio.get_running_loop().time() + _READ_SECONDS
     try:
@@ -115,13 +133,24 @@ async def _poll(
     except StreamDenied as denied:
         refusal = denial(denied)
         return build_denial(403, "unknown_namespace", refusal.error)
-    except BrokerUnavailable:
-        return _refuse(environ, "the broker is unavailable")
-    except TidegateError:
-        return _refuse(environ, "live updates could not start; see the server's log")
     retry = retry_bytes(_INTERVAL_MS if polled.complete else 0)
     headers = {**_EVENT_HEADERS, "last-event-id": polled.start}
     return PollResponse(retry + polled.frames, 200, headers)
+
+
+async def _check(
+    poll: Callable[[StreamRequest], Awaitable[object]], request: StreamRequest, attempt: int
+) -> None:
+    async with asyncio.timeout(_TIMEOUT):
+        await poll(request if attempt < _EXACT_CHECKS else replace(request, cursor=None))
+
+
+def _describe_failure(error: Exception) -> str:
+    if isinstance(error, BrokerUnavailable):
+        return "the broker is unavailable"
+    if isinstance(error, TidegateError):
+        return "live updates could not start; see the server's log"
+    return _TIMED_OUT
 
 
 def _read_cursor(environ: Mapping[str, Any]) -> str | None:

@@ -9,6 +9,8 @@ import os
 import threading
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from tidegate.live.breaker import PollBreaker
+
 if TYPE_CHECKING:
     from collections.abc import Coroutine
     from concurrent.futures import Future
@@ -28,6 +30,7 @@ class Runtime(Generic[_Service]):
     def __init__(self, service: _Service, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self.service = service
         self.loop = loop or asyncio.new_event_loop()
+        self.breaker = PollBreaker(self.submit)
         self._pid = os.getpid()
         self._thread: threading.Thread | None = None
         if loop is None:
@@ -50,6 +53,7 @@ class Runtime(Generic[_Service]):
         """Stop the service and its thread, if it has one."""
         if self._thread is not None and self.usable:
             atexit.unregister(self.stop)
+            self.breaker.close()
             self.loop.call_soon_threadsafe(self._stopping.set)
             self._thread.join(_STOP_SECONDS)
 

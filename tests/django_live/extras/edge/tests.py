@@ -11,7 +11,9 @@ from unittest import mock
 
 import httpx
 import pytest
+from django.conf import settings
 from django.contrib.auth.models import User
+from django.contrib.sessions.models import Session
 from django.core import checks, serializers
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, connections, models, transaction
@@ -284,6 +286,23 @@ class Signatures(TestCase):
         self.client.post("/logout")
         self.client.cookies["sessionid"] = cookie
         assert not self.is_accepted()
+
+    @override_settings(SESSION_SAVE_EVERY_REQUEST=True)
+    def test_a_poll_leaves_the_session_alone(self):
+        stored = list(Session.objects.values())
+        for signed in self.signed, ["refused"]:
+            assert not self.client.get("/live/", {"signed": signed}).cookies
+        assert list(Session.objects.values()) == stored
+        assert "sessionid" in self.client.get("/").cookies
+
+    def test_a_poll_with_an_ended_session_keeps_the_cookie_of_a_new_login(self):
+        Session.objects.all().delete()
+        assert not self.client.get("/live/", {"signed": self.signed}).cookies
+
+    def test_a_poll_after_a_new_secret_key_keeps_the_login(self):
+        with override_settings(SECRET_KEY="new", SECRET_KEY_FALLBACKS=[settings.SECRET_KEY]):
+            self.client.get("/live/", {"signed": self.signed})
+            assert self.client.get("/").wsgi_request.user == self.user
 
     def test_a_new_password_ends_access(self):
         self.user.set_password("new")
