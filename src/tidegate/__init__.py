@@ -19,6 +19,7 @@ from tidegate.errors import TidegateError
 from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
+    from tidegate.capture.channels import channel_name
     from tidegate.client import (
         ChannelView,
         EventSchema,
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     )
     from tidegate.events import EventBus, event
     from tidegate.gateway import Gateway, GatewayEvent, GatewaySubscription, Namespace
-    from tidegate.live.channels import channel_name
     from tidegate.live.live import Live
     from tidegate.sessions import Sessions
     from tidegate.stream import Drain, EventStream
@@ -74,7 +74,7 @@ _LAZY_EXPORTS: Final = {
     "Publisher": "tidegate.client",
     "SessionView": "tidegate.client",
     "Sessions": "tidegate.sessions",
-    "channel_name": "tidegate.live.channels",
+    "channel_name": "tidegate.capture.channels",
     "connect": "tidegate.client",
     "connect_sync": "tidegate.client",
     "event": "tidegate.events",

@@ -138,6 +138,9 @@ METRICS: Final[Mapping[str, Metric]] = {
     "outbox_database_rewinds": Metric(
         "counter", "Times that the database was found to be behind a target.", ("target",)
     ),
+    "capture_misses": Metric(
+        "counter", "Writes that may have changed a channel without an event.", ("table", "cause")
+    ),
     "events_consumed": Metric(
         "counter",
         "Outcomes of deliveries to consumer groups.",

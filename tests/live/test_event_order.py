@@ -127,7 +127,7 @@ async def test_a_session_on_a_connection_loses_nothing(
 
 FORKS = """
 import ctypes, os, time
-from tidegate.live.frames import LiveEvent, build_frame
+from tidegate.capture.frames import LiveEvent, build_frame
 
 build_frame(LiveEvent("news", "started"))
 start = time.time() + 0.2

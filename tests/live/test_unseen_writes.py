@@ -9,7 +9,7 @@ from starlette.applications import Starlette
 
 from tests.live.helpers import item, on_postgres, on_sqlite, take_events
 from tidegate import Live
-from tidegate.live.raw_sql import find_written_tables
+from tidegate.capture.raw_sql import find_written_tables
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ CREATE TRIGGER audit AFTER INSERT ON tidegate_outbox FOR EACH ROW EXECUTE FUNCTI
 @pytest.mark.parametrize("count", [60, pytest.param(1000, marks=pytest.mark.long)])
 def test_concurrent_writers_publish_each_change_in_its_transaction(engine, count, monkeypatch):
     # A summary names no row, so it would hide a missing event.
-    monkeypatch.setattr("tidegate.live.models.MAX_ROW_EVENTS", 10**6)
+    monkeypatch.setattr("tidegate.capture.models.MAX_ROW_EVENTS", 10**6)
     boards = Boards(engine)
     with engine.begin() as connection:
         connection.exec_driver_sql(AUDIT)

@@ -38,11 +38,15 @@ class Suspects(NamedTuple):
         else:
             current = read(table, columns, hop.columns, self.parents)
         if self.follows_key and is_assigned(table.key, {column.name for column in hop.columns}):
-            current += read(table, columns, hop.columns, map(hop.table.pick(hop.target), new_parents))
+            current += read(
+                table, columns, hop.columns, map(hop.table.pick(hop.target), new_parents)
+            )
         width = len(table.routing)
         before, after = ({row[:size]: row for row in rows} for rows in (self.rows, current))
         same = {key for key in after if key in before and before[key][:width] == after[key][:width]}
-        old, new = ([row for key, row in rows.items() if key not in same] for rows in (before, after))
+        old, new = (
+            [row for key, row in rows.items() if key not in same] for rows in (before, after)
+        )
         return old, new
 
 
@@ -76,7 +80,11 @@ def read_cascades(
         further = [
             one
             for one in child.cascades
-            if (one.on_delete if deletes else one.on_update and is_assigned(one.hop.target, assigned))
+            if (
+                one.on_delete
+                if deletes
+                else one.on_update and is_assigned(one.hop.target, assigned)
+            )
         ]
         if not keys or not (links or further):
             continue

@@ -6,13 +6,12 @@ import json
 import re
 import time
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
-    from tidegate.capture.database import Database
-    from tidegate.capture.graph import Column, Table
+    from tidegate.capture.graph import Column, Row, Table
 
 
 _MAX_AGE: Final = 10.0
@@ -58,6 +57,21 @@ SELECT event_manipulation FROM information_schema.triggers
 WHERE event_object_schema = coalesce(%s, DATABASE()) AND event_object_table = %s"""
 _SQLITE_TRIGGER: Final = re.compile(r"(?i)\b(INSERT|UPDATE|DELETE)\s+(?:ON|OF)\b")
 _SQLITE_RETURNING: Final = (3, 35)
+
+
+class _Connection(Protocol):
+    """What the catalog needs of `database.Database`, which depends on it."""
+
+    vendor: str
+    is_migrating: bool
+    errors: tuple[type[Exception], ...]
+
+    @property
+    def role(self) -> Row: ...
+    def fetch_unlogged(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]: ...
+    def find_schema(self, table: Table) -> str | None: ...
+    def quote(self, name: str) -> str: ...
+    def take_write_lock(self) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -112,7 +126,7 @@ class Catalog:
         # transaction or savepoint, so from then on each write asks for the current role.
         self.switches_roles = False
 
-    def get_facts(self, database: Database, table: Table) -> Facts:
+    def get_facts(self, database: _Connection, table: Table) -> Facts:
         """Return a table's facts, from the cache if they are recent."""
         schema, now = database.find_schema(table), time.monotonic()
         key = database.role if self.switches_roles else None, schema, table.name
@@ -138,13 +152,13 @@ class Catalog:
             self.clear()
 
 
-def read_facts(database: Database, schema: str | None, name: str) -> Facts:
+def read_facts(database: _Connection, schema: str | None, name: str) -> Facts:
     """Query the catalog. A missing table has no readable column."""
     read = {"postgresql": _read_postgresql, "mysql": _read_mysql, "sqlite": _read_sqlite}
     return read[database.vendor](database, schema, name)
 
 
-def _read_postgresql(database: Database, schema: str | None, name: str) -> Facts:
+def _read_postgresql(database: _Connection, schema: str | None, name: str) -> Facts:
     if not (rows := database.fetch_unlogged(_POSTGRESQL, [name, schema])):
         return _MISSING
     found = json.loads(rows[0][0])
@@ -165,12 +179,12 @@ def _read_postgresql(database: Database, schema: str | None, name: str) -> Facts
         before_triggers=list_verbs(one for one in types if one & _BEFORE),
         unique=() if is_inherited else tuple(map(frozenset, found["unique"] or ())),
         has_row_versions=found["readable"] and found["kind"] == "r" and not is_inherited,
-        has_old=found["version"] >= 180_000,  # noqa: PLR2004
+        has_old=found["version"] >= 180_000,
         ignores_case=False,
     )
 
 
-def _read_mysql(database: Database, schema: str | None, name: str) -> Facts:
+def _read_mysql(database: _Connection, schema: str | None, name: str) -> Facts:
     table = ".".join(map(database.quote, filter(None, [schema, name])))
     try:  # unlike information_schema, this knows temporary tables
         columns = database.fetch_unlogged(f"SHOW FULL COLUMNS FROM {table}")
@@ -185,14 +199,14 @@ def _read_mysql(database: Database, schema: str | None, name: str) -> Facts:
     )
 
 
-def _read_sqlite(database: Database, schema: str | None, name: str) -> Facts:
+def _read_sqlite(database: _Connection, schema: str | None, name: str) -> Facts:
     database.take_write_lock()
     prefix = f"{database.quote(schema)}." if schema else ""
     columns = database.fetch_unlogged(f"PRAGMA {prefix}table_xinfo({database.quote(name)})")
     if not columns:
         return _MISSING
     definitions = database.fetch_unlogged(
-        f"SELECT type, sql, sqlite_version() FROM {prefix}sqlite_master "  # noqa: S608
+        f"SELECT type, sql, sqlite_version() FROM {prefix}sqlite_master "
         "WHERE tbl_name = %s COLLATE NOCASE AND type <> 'index'",
         [name],
     )

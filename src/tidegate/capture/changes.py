@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from tidegate.capture import models
 from tidegate.capture.database import is_out_of_range
 from tidegate.capture.graph import Role
 from tidegate.capture.misses import Cause
 from tidegate.capture.versions import NEW, OLD, Versions
-from tidegate.live import models
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 
     from tidegate.capture.database import Database
+    from tidegate.capture.frames import LiveEvent
     from tidegate.capture.graph import Key, Link, Row, Source, Table, Watch
     from tidegate.capture.writes import Write
     from tidegate.events.transports.base import Frame
-    from tidegate.live.frames import LiveEvent
 
     _Values = dict[str, Any]
 

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     _Condition = tuple[str, list[Any]]
 
 
+VENDORS: Final = ("postgresql", "mysql", "sqlite")
+
 _CHUNK_VALUES: Final = 10_000
 """SQLite allows about 32,000 parameters."""
 
@@ -75,7 +77,10 @@ class Database(ABC):
     @cached_property
     def role(self) -> Row:
         """The database user whose permissions apply."""
-        query = {"postgresql": "SELECT CAST(current_user AS text)", "mysql": "SELECT CURRENT_ROLE()"}
+        query = {
+            "postgresql": "SELECT CAST(current_user AS text)",
+            "mysql": "SELECT CURRENT_ROLE()",
+        }
         return self.fetch_unlogged(query[self.vendor])[0] if self.vendor in query else ()
 
     def get_facts(self, table: Table) -> Facts:
@@ -177,7 +182,7 @@ class Database(ABC):
     ) -> list[Row]:
         """Return the rows that meet a condition."""
         values = ", ".join(self.format_values(table, selected, self.quote(table.name)))
-        query = f"SELECT {values} FROM {self.format_table(table)} WHERE {condition}"  # noqa: S608
+        query = f"SELECT {values} FROM {self.format_table(table)} WHERE {condition}"
         return freeze(self.fetch(query, parameters))
 
     def _match(
@@ -241,7 +246,7 @@ def _match_arrays(
     if len(names) == 1:
         yield f"{names[0]} = ANY({arrays[0]})", texts
     else:
-        yield f"({', '.join(names)}) IN (SELECT * FROM unnest({', '.join(arrays)}))", texts  # noqa: S608
+        yield f"({', '.join(names)}) IN (SELECT * FROM unnest({', '.join(arrays)}))", texts
 
 
 def _format_array(values: Iterable[Any]) -> str:

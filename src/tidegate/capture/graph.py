@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Set
 
-    from tidegate.live.models import ModelEvents
+    from tidegate.capture.models import ModelEvents
 
 
 Key = tuple[Any, ...]

@@ -136,7 +136,7 @@ class Lookup:
         if write.counter is not None and not is_reported and self._find_identity() is None:
             database.take_write_lock()
             counter = database.quote(write.counter)
-            query = f"SELECT coalesce(max({counter}), 0) FROM {database.format_table(self._table)}"  # noqa: S608
+            query = f"SELECT coalesce(max({counter}), 0) FROM {database.format_table(self._table)}"
             self._highest = database.fetch(query)[0]
 
     def _read_keys(self, keys: Sequence[Key], suffix: str = "") -> list[Row]:

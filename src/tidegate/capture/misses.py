@@ -59,7 +59,7 @@ def report_miss(table: str, cause: Cause, reported: set[str]) -> None:
             "metric capture_misses counts every miss.",
             table,
             cause.value,
-            exc_info=cause is Cause.ERROR,  # noqa: LOG014 - reported from an exception handler
+            exc_info=cause is Cause.ERROR,
         )
 
 

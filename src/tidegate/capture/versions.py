@@ -74,7 +74,9 @@ class Versions:
 
         def read(keys: list[Key], suffix: str = "") -> list[Key]:
             """Return the keys that have no row."""
-            found = {pick(row): row for row in database.read(table, columns, hop.target, keys, suffix)}
+            found = {
+                pick(row): row for row in database.read(table, columns, hop.target, keys, suffix)
+            }
             missing = [key for key in keys if key not in found]
             if found.keys() - keys:  # the database also considers other spellings equal
                 for key in missing:

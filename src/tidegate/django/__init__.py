@@ -9,9 +9,9 @@ from tidegate.extras import needs_extra
 with needs_extra("django"):
     import django as _django
 
+from tidegate.capture.suppression import suppress
 from tidegate.django.broadcasting import broadcasts
 from tidegate.django.publishing import publish
-from tidegate.live.suppression import suppress
 
 __all__ = ["broadcasts", "publish", "suppress"]
 

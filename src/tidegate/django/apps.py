@@ -46,5 +46,5 @@ def _import_writer(**_: object) -> None:
     Threads wait for each other at this one module. If a write and a stream entered those packages
     through different modules at once, Python could fail one import with a deadlock error.
     """
-    import_module("tidegate.live.frames")
+    import_module("tidegate.capture.frames")
     request_started.disconnect(_import_writer)

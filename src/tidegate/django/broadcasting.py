@@ -12,6 +12,7 @@ from tidegate.capture.django import internals
 from tidegate.capture.django.graph import Declaration, declare, get_graph
 from tidegate.capture.django.statements import install_compilers
 from tidegate.capture.django.transactions import Batch
+from tidegate.django.publishing import store_captured
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ def broadcasts(
         _watch_tree(model, model, build)
         signals.class_prepared.connect(partial(_watch, model, build), weak=False)
         _merge_inherited_tables(model)
-        install_compilers()
+        install_compilers(store_captured)
         return model
 
     return decorate

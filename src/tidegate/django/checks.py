@@ -13,15 +13,15 @@ from django.core.management import get_commands
 from django.db import connections, router
 from django.utils.module_loading import import_string
 
-from tidegate.django.conf import read_settings
-from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
+from tidegate.capture.django.graph import list_declarations
 from tidegate.capture.django.warnings import (
     leaves_deletes_to_database,
     list_collisions,
     list_unseen_cascades,
 )
+from tidegate.django.conf import read_settings
+from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.mounts import list_mounts
-from tidegate.capture.django.graph import list_declarations
 from tidegate.errors import TidegateError
 
 if TYPE_CHECKING:

@@ -11,10 +11,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 
 from tidegate.backends.sql import libpq
+from tidegate.capture.database import VENDORS
 from tidegate.django.conf import read_settings
 
 IN_MEMORY: Final = ":memory:"
-VENDORS: Final = ("postgresql", "mysql", "sqlite")
 
 # The other OPTIONS configure Django or its driver, and would be sent to the server.
 _PASSED: Final = {

@@ -10,17 +10,19 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 
-from tidegate.django.databases import build_url, is_test_database, list_aliases
+from tidegate.capture.catalog import read_facts
 from tidegate.capture.django.recording import Recording
+from tidegate.capture.recording import is_capturing
+from tidegate.django.databases import build_url, is_test_database, list_aliases
 from tidegate.errors import SchemaMismatch
-from tidegate.live.recording import is_capturing
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from tidegate.capture.django.database import DjangoDatabase
+    from tidegate.capture.frames import LiveEvent
     from tidegate.events.transports.base import Frame
     from tidegate.events.transports.outbox.writer import Writer
-    from tidegate.live.frames import LiveEvent
 
 
 def publish(channel: str, type: str, data: Any = None, *, using: str | None = None) -> None:  # noqa: A002
@@ -43,10 +45,20 @@ def publish(channel: str, type: str, data: Any = None, *, using: str | None = No
         SchemaMismatch: the migration has not run.
         ImproperlyConfigured: the app is not installed, or the database carries no events.
     """
-    from tidegate.live.frames import LiveEvent, build_explicit_frame  # noqa: PLC0415
+    from tidegate.capture.frames import LiveEvent, build_explicit_frame  # noqa: PLC0415
 
     event = LiveEvent(channel, type, data)
     write_frames(using or list_aliases()[0], [(event, build_explicit_frame(event))])
+
+
+def store_captured(database: DjangoDatabase, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
+    """Insert the events of watched models, unless a migration precedes the outbox."""
+    alias = database.connection.alias
+    if database.is_migrating:
+        is_set_up = apps.is_installed("tidegate.django") and alias in list_aliases()
+        if not (is_set_up and read_facts(database, None, "tidegate_outbox").exists):
+            return
+    write_frames(alias, events)
 
 
 def join_transaction(alias: str) -> AbstractContextManager[Any]:
@@ -66,7 +78,7 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
             f"No relay reads the database {alias!r}, so its events would be lost. "
             'Add it to TIDEGATE["DATABASES"], and let your routers migrate "tidegate" there.'
         )
-    from tidegate.live.frames import build_outbox_row  # noqa: PLC0415
+    from tidegate.capture.frames import build_outbox_row  # noqa: PLC0415
 
     connection = connections[alias]
     # Tests may count their on_commit callbacks, and a relay also polls.

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from django.db import connections, router, transaction
 
-from tidegate.django.databases import VENDORS
+from tidegate.capture.database import VENDORS
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _TABLE: Final = re.compile(r"\s*(?:CREATE TABLE|CREATE (?:UNIQUE )?INDEX \w+ ON|INSERT INTO) (\w+)")

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 from django import conf
 from django.db import connections
 
+from tidegate.capture.django.warnings import list_collisions, list_unseen_cascades
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import build_url, list_aliases
-from tidegate.capture.django.warnings import list_collisions, list_unseen_cascades
 from tidegate.errors import TidegateError
 from tidegate.events.bus import EventBus
 from tidegate.events.transports.live import LiveTransport

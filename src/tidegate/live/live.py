@@ -13,16 +13,16 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Mapper, Session, scoped_session
 
-from tidegate.errors import ConfigError, TxRequired
-from tidegate.live.binding import Binding
-from tidegate.live.frames import LiveEvent
-from tidegate.live.models import ModelEvents
+from tidegate.capture.frames import LiveEvent
+from tidegate.capture.models import ModelEvents
 from tidegate.capture.sqlalchemy import sessions
 from tidegate.capture.sqlalchemy.graph import Declaration, declare
-from tidegate.capture.sqlalchemy.statements import listen_to_statements
-from tidegate.capture.sqlalchemy.warnings import warn_about_collisions
-from tidegate.capture.sqlalchemy.templates import follow_path
 from tidegate.capture.sqlalchemy.internals import check_internals
+from tidegate.capture.sqlalchemy.statements import listen_to_statements
+from tidegate.capture.sqlalchemy.templates import follow_path
+from tidegate.capture.sqlalchemy.warnings import warn_about_collisions
+from tidegate.errors import ConfigError, TxRequired
+from tidegate.live.binding import Binding
 from tidegate.live.routes import add_routes, find_router
 from tidegate.live.schema import add_tables, create_with_any_metadata
 

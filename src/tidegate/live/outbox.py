@@ -10,11 +10,11 @@ from weakref import WeakKeyDictionary
 import sqlalchemy as sa
 
 from tidegate.backends.sql.database import Database
+from tidegate.capture.frames import build_outbox_row
+from tidegate.capture.recording import is_capturing
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.outbox.writer import Writer
 from tidegate.live.engines import MEMORY, describe_engine
-from tidegate.live.frames import build_outbox_row
-from tidegate.live.recording import is_capturing
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 from tidegate.backends.sql.database import DIALECTS
 from tidegate.backends.sql.drivers import parse_url
 from tidegate.backends.sql.missing_tables import TablesMissing
+from tidegate.capture import misses
+from tidegate.capture.channels import encode_channel
 from tidegate.config import load_config
 from tidegate.config.events import OutboxTransportConfig
 from tidegate.errors import (
@@ -33,7 +35,6 @@ from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.cursor import MAX_SLOTS
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.limits import StreamLimits
-from tidegate.live.channels import encode_channel
 from tidegate.live.outbox import MIGRATION_ADVICE
 from tidegate.live.shares import ShareSlot, StreamShares
 from tidegate.namespace import Namespace
@@ -121,7 +122,9 @@ class LiveService:
         }
         options = defaults | options
         broker = broker or _choose_broker(url, schema)
-        self.gateway = HostedGateway(broker, start_host=self.start, **options)
+        self.gateway = HostedGateway(
+            broker, start_host=self.start, host_readings=misses.read_metrics, **options
+        )
         self.gateway.namespaces.reserve(_IDLE_NAMESPACE, Namespace())
         self._shares = StreamShares()
         self._url, self._schema = url, schema

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
-    from tidegate.live.recording import capture_published
+    from tidegate.capture.recording import capture_published
     from tidegate.testing.broker import check_broker
     from tidegate.testing.clocks import ManualClock
     from tidegate.testing.faults import BrokerFaults
@@ -77,7 +77,7 @@ _MODULES: Final = {
     "SseStream": "tidegate.testing.sse_client",
     "StoreFaults": "tidegate.testing.faulty_store",
     "StreamWatch": "tidegate.testing.watch",
-    "capture_published": "tidegate.live.recording",
+    "capture_published": "tidegate.capture.recording",
     "check_broker": "tidegate.testing.broker",
     "check_transport": "tidegate.testing.transport",
     "run_simulated": "tidegate.testing.simulation",

@@ -6,5 +6,3 @@ and bulk methods send none, and a receiver turns fast deletes off.
 
 Every ``manage.py`` command imports this package, so it loads SQLAlchemy only at the first write.
 """
-
-import tidegate.django  # noqa: F401 - the app and this package import each other, in that order

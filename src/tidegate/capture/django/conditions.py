@@ -108,7 +108,11 @@ def _is_plain_query(query: Any) -> bool:
         type(table) in _TABLES and table.filtered_relation is None
         for table in query.alias_map.values()
     )
-    return is_builtin and has_plain_tables and not (has_raw_sql or is_random or query.select_for_update)
+    return (
+        is_builtin
+        and has_plain_tables
+        and not (has_raw_sql or is_random or query.select_for_update)
+    )
 
 
 def _list_query_parts(query: Any) -> list[Any]:

@@ -57,7 +57,9 @@ class DjangoDatabase(Database):
 def get_catalog(connection: Any) -> Catalog:
     """Return the catalog that the threads' connections of one alias share."""
     settings = connection.settings_dict
-    return _get_catalog(connection.alias, *(str(settings[name]) for name in ("NAME", "USER", "HOST")))
+    return _get_catalog(
+        connection.alias, *(str(settings[name]) for name in ("NAME", "USER", "HOST"))
+    )
 
 
 @lru_cache(maxsize=256)

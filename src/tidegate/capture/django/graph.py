@@ -11,11 +11,20 @@ from django.core.exceptions import FieldDoesNotExist
 from django.db import models
 
 from tidegate.capture.graph import (
-    QUALIFIER, Cascade, Column, Hop, Role, Source, Table, Watch, add_cascade, add_watch,
+    QUALIFIER,
+    Cascade,
+    Column,
+    Hop,
+    Role,
+    Source,
+    Table,
+    Watch,
+    add_cascade,
+    add_watch,
 )
 from tidegate.capture.misses import Cause, report_miss
+from tidegate.capture.models import ModelEvents
 from tidegate.errors import ConfigError
-from tidegate.live.models import ModelEvents
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -159,7 +168,9 @@ class _Builder:
         model = declaration.concrete
         paths = declaration.find_fields()
         sources = {name: self._build_source(model, fields) for name, fields in paths.items()}
-        watch = Watch(declaration, declaration.events, declaration.bulk, self._get_table(model), sources)
+        watch = Watch(
+            declaration, declaration.events, declaration.bulk, self._get_table(model), sources
+        )
         watch.ignored = {
             (self._get_table(field.model), _list_columns([field])[0].name)
             for field in model._meta.concrete_fields
@@ -227,7 +238,9 @@ class _Decoder:
         connection, column = database.connection, self._column
         if self._is_float and type(value) is int:
             value = float(value)  # SQLite's RETURNING gives 7.0 as 7
-        for convert in connection.ops.get_db_converters(column) + column.get_db_converters(connection):
+        for convert in connection.ops.get_db_converters(column) + column.get_db_converters(
+            connection
+        ):
             value = convert(value, column, connection)
         return value
 
@@ -258,8 +271,14 @@ def _list_columns(fields: Sequence[Any]) -> tuple[Column, ...]:
 def _list_relation_keys(model: Any, ignore: set[str]) -> Iterator[Any]:
     """Yield the key by which each many-to-many table refers to a model."""
     for relation in () if model._meta.swapped else model._meta.local_many_to_many:
-        is_loaded = hasattr(relation, "m2m_field_name") and not isinstance(relation.remote_field.through, str)
-        if isinstance(relation, models.ManyToManyField) and relation.name not in ignore and is_loaded:
+        is_loaded = hasattr(relation, "m2m_field_name") and not isinstance(
+            relation.remote_field.through, str
+        )
+        if (
+            isinstance(relation, models.ManyToManyField)
+            and relation.name not in ignore
+            and is_loaded
+        ):
             yield relation.remote_field.through._meta.get_field(relation.m2m_field_name())
 
 

@@ -6,14 +6,14 @@ import weakref
 from contextvars import ContextVar
 from typing import Any, Final
 
-from tidegate.capture.django.internals import find_origin
-from tidegate.capture.django.recording import AfterCommit
 from tidegate.capture.django.database import get_catalog
 from tidegate.capture.django.graph import get_graph
+from tidegate.capture.django.internals import find_origin
+from tidegate.capture.django.recording import AfterCommit
 from tidegate.capture.graph import Link, Role
 from tidegate.capture.misses import Cause, count_miss
-from tidegate.live.raw_sql import find_written_tables, publishes_by_hand, warn_about_raw_write
-from tidegate.live.suppression import is_suppressed
+from tidegate.capture.raw_sql import find_written_tables, publishes_by_hand, warn_about_raw_write
+from tidegate.capture.suppression import is_suppressed
 
 in_orm: Final = ContextVar("tidegate in ORM", default=False)
 """Set while the ORM's writes, and the events that they cause, are executed."""
@@ -35,7 +35,9 @@ class _Transaction(AfterCommit):
             count_miss(table, Cause.RAW_SQL)
             if table not in _warned:
                 _warned.add(table)
-                warn_about_raw_write(table, "tidegate.django.publish()", "tidegate.django.suppress()")
+                warn_about_raw_write(
+                    table, "tidegate.django.publish()", "tidegate.django.suppress()"
+                )
 
 
 def notice_raw_sql(connection: Any, sql: Any) -> None:

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import django
 
-from tidegate.live.recording import record
+from tidegate.capture.recording import record
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from tidegate.capture.frames import LiveEvent
     from tidegate.events.transports.base import Frame
-    from tidegate.live.frames import LiveEvent
 
 
 class AfterCommit:

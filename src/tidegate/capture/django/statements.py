@@ -10,6 +10,7 @@ from django.db import DatabaseError, IntegrityError, connections
 from django.db.backends.signals import connection_created
 
 from tidegate.capture.cursors import HidingCursor, build_returning
+from tidegate.capture.database import VENDORS
 from tidegate.capture.django.graph import find_table
 from tidegate.capture.django.internals import find_origin
 from tidegate.capture.django.raw_sql import in_orm, notice_raw_sql
@@ -17,31 +18,39 @@ from tidegate.capture.django.transactions import Batch, choose_batch, enclose_st
 from tidegate.capture.django.writes import DjangoWrite
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
-from tidegate.django.databases import VENDORS
-from tidegate.live.suppression import is_suppressed
+from tidegate.capture.suppression import is_suppressed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from tidegate.capture.django.database import DjangoDatabase
+    from tidegate.capture.frames import LiveEvent
     from tidegate.capture.graph import Table
     from tidegate.capture.writes import Verb
+    from tidegate.events.transports.base import Frame
 
 
-def install_compilers() -> None:
-    """Cover this thread's connections, and those that any thread creates later."""
+def install_compilers(
+    store: Callable[[DjangoDatabase, list[tuple[LiveEvent, Frame]]], None],
+) -> None:
+    """Cover this thread's connections, and those that any thread creates later.
+
+    Args:
+        store: inserts events into the outbox.
+    """
     if "create_connection" in vars(connections):
         return
-    create = connections.create_connection
+    create, equip = connections.create_connection, partial(_equip, store)
     # connection_created alone is too late: a thread's first write has chosen its compiler by then.
-    connections.create_connection = lambda alias: _equip(create(alias))
-    connection_created.connect(_equip)
+    connections.create_connection = lambda alias: equip(create(alias))
+    connection_created.connect(equip, weak=False)
     for connection in connections.all(initialized_only=True):
-        _equip(connection)
+        equip(connection)
 
 
-def _equip(connection: Any, **_: object) -> Any:
+def _equip(store: object, connection: Any, **_: object) -> Any:
     if connection.vendor in VENDORS and not hasattr(connection, "tidegate_run"):
-        connection.tidegate_run = None
+        connection.tidegate_run, connection.tidegate_store = None, store
         connection.execute_wrappers.insert(0, _execute)  # Django pops from the end
         find = connection.ops.compiler
         connection.ops.compiler = lambda name: _extend(name, find(name))
@@ -103,7 +112,9 @@ class _Compiler:
         if run.appended is None:
             run.write.is_many = len(statements) > 1
             expressions, has_own = run.observation.prepare(), run.write.has_returning
-            run.appended = build_returning(expressions, has_returning=has_own) if expressions else ""
+            run.appended = (
+                build_returning(expressions, has_returning=has_own) if expressions else ""
+            )
         self.connection.tidegate_run = run
         extended = [(sql + run.appended, params) for sql, params in statements]
         return extended if self.verb == "insert" else extended[0]
@@ -150,7 +161,7 @@ class _Compiler:
             if run is not None and run.appended is not None:
                 run.observation.finish(run.rowcount, run.lastrowid)
             if not batch.is_shared():
-                batch.publish()
+                batch.publish(write)
         return result
 
 

@@ -6,15 +6,11 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
-from django.apps import apps
 from django.db import transaction
 
-from tidegate.capture.catalog import read_facts
 from tidegate.capture.changes import Changes
 from tidegate.capture.django.database import DjangoDatabase
 from tidegate.capture.django.raw_sql import in_orm
-from tidegate.django.databases import list_aliases
-from tidegate.django.publishing import write_frames
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,6 +19,7 @@ if TYPE_CHECKING:
     from tidegate.capture.changes import Event
     from tidegate.capture.django.internals import Origin
     from tidegate.capture.graph import Key, Watch
+    from tidegate.capture.writes import Write
 
 
 _shared: Final[ContextVar[Batch | None]] = ContextVar("tidegate batch", default=None)
@@ -49,22 +46,17 @@ class Batch:
         """Return whether whoever called `share` will publish."""
         return _shared.get() is self
 
-    def publish(self) -> None:
-        """Insert the events so far into the outbox."""
+    def publish(self, write: Write) -> None:
+        """Insert the events so far into the outbox. ``write`` is the latest statement."""
         token = in_orm.set(True)  # these events are not published by hand
         try:
-            events = self._take_events()
-            if events and (not self.database.is_migrating or self._has_outbox()):
-                write_frames(self.connection.alias, [(one.event, one.frame) for one in events])
+            if events := [(one.event, one.frame) for one in self._take_events(write)]:
+                self.connection.tidegate_store(self.database, events)
         finally:
             in_orm.reset(token)
 
-    def _take_events(self) -> list[Event]:
+    def _take_events(self, _write: Write, /) -> list[Event]:
         return self.changes.take_events()
-
-    def _has_outbox(self) -> bool:
-        is_set_up = apps.is_installed("tidegate.django") and self.connection.alias in list_aliases()
-        return is_set_up and read_facts(self.database, None, "tidegate_outbox").exists
 
 
 class _Deletion(Batch):
@@ -80,9 +72,14 @@ class _Deletion(Batch):
         self._doomed: dict[Watch, set[tuple[str, ...]]] = {}
         self._announced: set[tuple[Watch, str, str]] = set()
 
-    def _take_events(self) -> list[Event]:
+    def _take_events(self, write: Write, /) -> list[Event]:
+        def skips(watch: Watch, key: Key) -> bool:
+            # A row that survives its own DELETE was marked as deleted by a trigger.
+            has_survived = write.verb == "delete" and write.table is watch.table
+            return not has_survived and self._is_doomed(watch, key)
+
         events = []
-        for one in self.changes.take_events(skips=self._is_doomed):
+        for one in self.changes.take_events(skips):
             if one.event.type.endswith(".deleted"):  # each of an object's tables causes one
                 if (identity := (one.watch, one.event.channel, repr(one.key))) in self._announced:
                     continue
@@ -111,9 +108,13 @@ def choose_batch(connection: Any, origin: Origin) -> Batch:
         if shared.database.is_migrating == origin.is_migrating:
             return shared
     if collector is None:
-        return Batch(connection, summarizes=origin.instance is None, is_migrating=origin.is_migrating)
+        return Batch(
+            connection, summarizes=origin.instance is None, is_migrating=origin.is_migrating
+        )
     if "tidegate_batch" not in vars(collector):
-        collector.tidegate_batch = _Deletion(connection, collector, is_migrating=origin.is_migrating)
+        collector.tidegate_batch = _Deletion(
+            connection, collector, is_migrating=origin.is_migrating
+        )
     batch: Batch = collector.tidegate_batch
     return batch
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
 from uuid import UUID
 
 from django.apps import apps
 from django.db import Error, models
 
+from tidegate.capture.collisions import find_collisions
 from tidegate.capture.django.database import DjangoDatabase
 from tidegate.capture.django.graph import get_graph, list_declarations
-from tidegate.django.databases import read_name
-from tidegate.live.collisions import find_collisions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -64,10 +64,15 @@ def list_unseen_cascades(connection: Any) -> list[str]:
 
     A database that cannot be reached has none.
     """
-    if connection.vendor == "sqlite" and not (
-        connection.is_in_memory_db() or Path(read_name(connection)).exists()
-    ):
-        return []
+    if connection.vendor == "sqlite" and not connection.is_in_memory_db():
+        name = str(connection.settings_dict["NAME"])
+        path = (
+            unquote(name.removeprefix("file:").partition("?")[0])
+            if name.startswith("file:")
+            else name
+        )
+        if not Path(path).exists():  # connecting would create it
+            return []
     try:
         return [
             f"Deleting a row of {parent!r} changes {child!r} through the database's ON DELETE "

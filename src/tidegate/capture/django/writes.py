@@ -115,7 +115,7 @@ class DjangoWrite(Write):
         except FullResultSet:
             condition, parameters = "1 = 1", ()
         table = self.database.format_table(self.table)
-        query = f"SELECT {', '.join(values)} FROM {table} WHERE {condition}{suffix}"  # noqa: S608
+        query = f"SELECT {', '.join(values)} FROM {table} WHERE {condition}{suffix}"
         return self.database.fetch(query, parameters)
 
     def list_values(self) -> list[dict[str, Any]]:

@@ -62,7 +62,11 @@ def find_comparison(term: Any) -> tuple[list[Any], sa.BindParameter[Any], bool] 
     is_list = term.operator is operators.in_op
     columns = [*term.left.clauses] if is_list and isinstance(term.left, sa.Tuple) else [term.left]
     is_plain = all(isinstance(column, sa.ColumnClause) for column in columns)
-    return (columns, term.right, is_list) if is_plain and (is_list or term.operator is operators.eq) else None
+    return (
+        (columns, term.right, is_list)
+        if is_plain and (is_list or term.operator is operators.eq)
+        else None
+    )
 
 
 def _is_allowed(element: Any) -> bool:

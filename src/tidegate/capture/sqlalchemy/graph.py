@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
 import sqlalchemy as sa
@@ -17,11 +17,13 @@ from tidegate.capture.sqlalchemy.paths import Paths, list_columns, list_identiti
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
+
+    from sqlalchemy.orm import Session
 
     from tidegate.capture.graph import Hop
-    from tidegate.live.models import ModelEvents
-    from tidegate.live.outbox import Outbox
+    from tidegate.capture.models import ModelEvents
+    from tidegate.events.transports.base import Frame
 
 
 _GRAPH: Final = "tidegate.graph"
@@ -31,6 +33,24 @@ declarations_by_table: Final[defaultdict[str, WeakSet[Declaration]]] = defaultdi
 """By the table's name in lower case, for statements that give nothing else."""
 
 _configurations = 0  # grows when a mapper is defined or configured, which outdates all graphs
+
+
+class Outbox(Protocol):
+    """Where a declaration's events are stored. `tidegate.live` implements it."""
+
+    schema: str | None
+
+    def is_reached_by(self, bind: sa.Engine | sa.Connection) -> bool:
+        """Return whether an engine uses this database."""
+
+    def find_bind(self, session: Session) -> sa.Engine | sa.Connection | None:
+        """Return the session's engine or connection for this database, if it has one."""
+
+    def write(self, connection: sa.Connection, frames: Iterable[Frame]) -> None:
+        """Insert frames."""
+
+    def warn_unreached(self) -> None:
+        """Report that events were published on another database."""
 
 
 @dataclass(eq=False)
@@ -200,7 +220,9 @@ class _Builder:
         for child in pending:
             for constraint in child.foreign_key_constraints:
                 on_delete, on_update = map(parse_action, (constraint.ondelete, constraint.onupdate))
-                names = set(constraint.column_keys) | {one.parent.name for one in constraint.elements}
+                names = set(constraint.column_keys) | {
+                    one.parent.name for one in constraint.elements
+                }
                 is_read = any(link.is_affected_by(names) for link in self._tables[child].links)
                 if not (on_delete == "CASCADE" or (is_read and (on_delete or on_update))):
                     continue
@@ -246,9 +268,9 @@ def _list_roots(declaration: Declaration) -> Iterator[Mapper[Any]]:
         has_names = all(internals.get_property(mapper, name) is not None for name in names)
         has_columns = {n for n in events.needed if "." not in n} <= {*mapper.columns.keys()}
         is_base = mapper is declaration.mapper
-        if is_base and (has_table or len(mapper.self_and_descendants) == 1):
-            yield mapper
-        elif not is_base and mapper.concrete and has_table and has_names and has_columns:
+        if (is_base and (has_table or len(mapper.self_and_descendants) == 1)) or (
+            not is_base and mapper.concrete and has_table and has_names and has_columns
+        ):
             yield mapper
 
 
@@ -258,7 +280,11 @@ def _choose_table(mapper: Mapper[Any]) -> sa.Table:
         return mapper.local_table
     tables = [table for table in mapper.tables if isinstance(table, sa.Table)]
     # In a join, that is the table that refers to the others.
-    referring = (t for t in tables if any(k.references(o) for k in t.foreign_keys for o in tables if o is not t))
+    referring = (
+        t
+        for t in tables
+        if any(k.references(o) for k in t.foreign_keys for o in tables if o is not t)
+    )
     return next(referring, tables[0])
 
 

@@ -121,7 +121,11 @@ class Paths:
                 guards[sides.pop()].append(term)
                 continue
             is_equality = isinstance(term, sa.BinaryExpression) and term.operator is operators.eq
-            operands = {(*_list_sides(one),): one for one in (term.left, term.right)} if is_equality else {}
+            operands = (
+                {(*_list_sides(one),): one for one in (term.left, term.right)}
+                if is_equality
+                else {}
+            )
             if operands.keys() != {(False,), (True,)}:
                 return None
             pairs.append((_strip(operands[False,]), _strip(operands[True,])))

@@ -24,15 +24,21 @@ from sqlalchemy.orm import (
     SessionTransaction,
 )
 
-from tidegate.events.transports.outbox import sessions as delayed
-from tidegate.live import suppression
-from tidegate.live.frames import LiveEvent, build_explicit_frame
+from tidegate.capture import suppression
 from tidegate.capture.changes import Changes
+from tidegate.capture.frames import LiveEvent, build_explicit_frame
 from tidegate.capture.sqlalchemy import internals
-from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase
+from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase, is_autocommit
 from tidegate.capture.sqlalchemy.paths import find_python_type
-from tidegate.capture.sqlalchemy.transactions import Numbered, add_events, is_migrating, record_events, take_captured
-from tidegate.live.suppression import is_suppressed
+from tidegate.capture.sqlalchemy.transactions import (
+    Numbered,
+    add_events,
+    is_migrating,
+    record_events,
+    take_captured,
+)
+from tidegate.capture.suppression import is_suppressed
+from tidegate.events.transports.outbox import sessions as delayed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -40,7 +46,7 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Mapper
 
     from tidegate.capture.graph import Key, Watch
-    from tidegate.live.outbox import Outbox
+    from tidegate.capture.sqlalchemy.graph import Outbox
 
 
 _STATE: Final = "tidegate.live"
@@ -73,7 +79,9 @@ class Operation:
     def get_changes(self, connection: sa.Connection, options: Mapping[str, Any]) -> Changes:
         """Return what collects its effects on a connection."""
         if connection not in self.changes:
-            database = SqlalchemyDatabase(connection, options, is_migrating=is_migrating(connection))
+            database = SqlalchemyDatabase(
+                connection, options, is_migrating=is_migrating(connection)
+            )
             self.changes[connection] = Changes(database, summarizes=self.flush is None)
         return self.changes[connection]
 
@@ -107,6 +115,7 @@ def listen_to_sessions() -> None:
         ("after_transaction_end", _after_end),
     ):
         sa.event.listen(Session, name, listener, raw=True)
+    sa.event.listen(sa.Engine, "rollback", _before_rollback)
     sa.event.listen(object, "attribute_instrument", _listen_to_attribute, propagate=True)
     delayed.before_numbering.add(_stamp_deletes)
 
@@ -334,17 +343,33 @@ def _after_flush(session: Session, _flush: object) -> None:
     state = _get_state(session)
     operation, stamps = state.flush, state.stamps
     state.flush, state.stamps, state.deleted, state.predates_suppress = None, {}, set(), False
-    for connection, changes in operation.changes.items() if operation else ():
-        events, orders = [], {}
-        for watch, key, event, frame in changes.take_events():
-            with changes.database.fail_open(watch.table):
-                if watch not in orders:
-                    orders[watch] = _index_stamps(watch, stamps)
-                by_key, default = orders[watch]
-                if not (stamp := by_key.get(key, default)).is_quiet:
-                    outbox = watch.declaration.find_outbox(connection)
-                    events.append(Numbered(stamp.number, outbox, event, frame))
-        add_events(connection, events, by_hand=False)
+    for changes in operation.changes.values() if operation else ():
+        _add_flushed_events(changes, stamps)
+
+
+def _before_rollback(connection: sa.Connection) -> None:
+    """Publish for a flush that failed under autocommit, because its earlier statements remain."""
+    for session in list(delayed.list_sessions(connection)):
+        has_failed = internals.is_flushing(session) and not connection.invalidated
+        if has_failed and is_autocommit(connection):
+            state = _get_state(session)
+            with contextlib.suppress(sa.exc.SQLAlchemyError):  # the flush's own error is raised
+                if state.flush and (changes := state.flush.changes.pop(connection, None)):
+                    _add_flushed_events(changes, state.stamps)
+                delayed.write_delayed(connection)
+
+
+def _add_flushed_events(changes: Changes, stamps: dict[InstanceState[Any], _Stamp]) -> None:
+    connection, events, orders = _get_connection(changes), [], {}
+    for watch, key, event, frame in changes.take_events():
+        with changes.database.fail_open(watch.table):
+            if watch not in orders:
+                orders[watch] = _index_stamps(watch, stamps)
+            by_key, default = orders[watch]
+            if not (stamp := by_key.get(key, default)).is_quiet:
+                outbox = watch.declaration.find_outbox(connection)
+                events.append(Numbered(stamp.number, outbox, event, frame))
+    add_events(connection, events, by_hand=False)
 
 
 def _index_stamps(

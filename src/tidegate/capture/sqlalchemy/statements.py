@@ -12,17 +12,17 @@ from tidegate.backends.sql.database import DIALECTS
 from tidegate.capture.cursors import HidingCursor, build_returning
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
+from tidegate.capture.raw_sql import find_written_tables, publishes_by_hand
 from tidegate.capture.sqlalchemy import internals, sessions, transactions
 from tidegate.capture.sqlalchemy.database import OWN_QUERY, get_catalog
 from tidegate.capture.sqlalchemy.graph import declarations_by_table, find_table
 from tidegate.capture.sqlalchemy.writes import SqlalchemyWrite, list_targets, remove_alias
+from tidegate.capture.suppression import is_suppressed
 from tidegate.events.transports.outbox.sessions import (
     has_delayed,
     listen_everywhere,
     write_if_flushed,
 )
-from tidegate.live.raw_sql import find_written_tables, publishes_by_hand
-from tidegate.live.suppression import is_suppressed
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -51,7 +51,9 @@ def _find_target(relation: RelationshipProperty[Any]) -> Mapper[Any] | None:
 
 
 def _may_have_backref(mapper: Mapper[Any], name: str) -> bool:
-    properties = (one for other in mapper.registry.mappers for one in internals.list_properties(other))
+    properties = (
+        one for other in mapper.registry.mappers for one in internals.list_properties(other)
+    )
     return any(name in sa.util.to_list(getattr(one, "backref", None), []) for one in properties)
 
 

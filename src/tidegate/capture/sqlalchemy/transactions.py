@@ -9,22 +9,21 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
-from tidegate.events.transports.outbox.sessions import Delayed, delay, has_published_by_hand
 from tidegate.capture.catalog import read_facts
 from tidegate.capture.misses import Cause, count_miss
+from tidegate.capture.raw_sql import warn_about_raw_write
+from tidegate.capture.recording import is_capturing, record
 from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase, is_autocommit
 from tidegate.capture.sqlalchemy.graph import declarations_by_table
-from tidegate.live.raw_sql import warn_about_raw_write
-from tidegate.live.recording import is_capturing, record
-from tidegate.live.suppression import is_suppressed
+from tidegate.capture.suppression import is_suppressed
+from tidegate.events.transports.outbox.sessions import Delayed, delay, has_published_by_hand
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from tidegate.capture.frames import LiveEvent
+    from tidegate.capture.sqlalchemy.graph import Declaration, Outbox
     from tidegate.events.transports.base import Frame
-    from tidegate.live.frames import LiveEvent
-    from tidegate.capture.sqlalchemy.graph import Declaration
-    from tidegate.live.outbox import Outbox
 
 
 class Numbered(NamedTuple):

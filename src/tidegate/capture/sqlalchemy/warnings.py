@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
-from tidegate.live.collisions import find_collisions
+from tidegate.capture.collisions import find_collisions
 from tidegate.capture.sqlalchemy.graph import find_graph, parse_action
 from tidegate.capture.sqlalchemy.paths import find_python_type
 from tidegate.capture.sqlalchemy.templates import follow_path

@@ -219,20 +219,28 @@ class SqlalchemyWrite(Write):
         columns = self._stored.c
         if isinstance(key, str):
             found = columns.get(key)
-            return next((c for c in columns if c.name == key), None) if found is None and by_name else found
+            return (
+                next((c for c in columns if c.name == key), None)
+                if found is None and by_name
+                else found
+            )
         while isinstance(key, sa.BinaryExpression):  # an element of an array or a JSON value
             key = key.left
         if not isinstance(key, sa.ColumnClause):
             return None
         is_own = key.table is None or self._is_target(key.table)
-        is_own = is_own or (internals.strip_annotations(key.table) is self._stored and not self.has_joins())
+        is_own = is_own or (
+            internals.strip_annotations(key.table) is self._stored and not self.has_joins()
+        )
         return columns.get(key.key) if is_own else None
 
     def _list_set_columns(self) -> list[sa.Column[Any] | None]:
         keys = [*internals.list_value_rows(self._state)[0], *(self._compiled.column_keys or ())]
         if not self._is_target(list_targets(self._compiled)[0]):
             keys = [key for key in keys if not isinstance(key, str)]
-        parts = (part for key in keys for part in (key.clauses if isinstance(key, sa.Tuple) else [key]))
+        parts = (
+            part for key in keys for part in (key.clauses if isinstance(key, sa.Tuple) else [key])
+        )
         columns = [*map(self._find_column, parts)]
         if any(column is not None for column in columns) or not self.has_joins():
             columns += [column for column in self._stored.c if column.onupdate is not None]
@@ -313,7 +321,9 @@ class SqlalchemyWrite(Write):
             sources = {c: self._locate_value(c, elements.get(c), index) for c in columns}
             rows += [
                 {
-                    column.name: COMPUTED if name is COMPUTED else encoders[column](parameters[name])
+                    column.name: COMPUTED
+                    if name is COMPUTED
+                    else encoders[column](parameters[name])
                     for column, name in sources.items()
                     if name is not None
                 }

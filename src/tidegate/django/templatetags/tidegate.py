@@ -13,11 +13,11 @@ from django.contrib.messages.storage import default_storage
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.html import format_html
 
+from tidegate.capture.channels import ChannelTemplate, check_explicit_name
 from tidegate.django.internals import check_internals
 from tidegate.django.mounts import find_script_url
 from tidegate.django.signing import sign_channel
 from tidegate.gateway.names import is_channel_name
-from tidegate.live.channels import ChannelTemplate, check_explicit_name
 
 register: Final = template.Library()
 

@@ -235,7 +235,7 @@ class ConcurrentWrites(TransactionTestCase):
 
     # A summary would tell the client to load again, which would hide a missing event.
     @patch("tidegate.django.tracking.MAX_ROW_EVENTS", 10**6)
-    @patch("tidegate.live.models.MAX_ROW_EVENTS", 10**6)
+    @patch("tidegate.capture.models.MAX_ROW_EVENTS", 10**6)
     def test_writers_leave_no_channel_stale(self):
         """A client that applies the events in the outbox's order ends with the table's rows."""
         boards = [create_board(owner) for owner in range(4)]

@@ -143,7 +143,22 @@ def has_changes(session: Session) -> bool:
 def write_if_flushed(connection: sa.Connection) -> None:
     """Insert the delayed rows, unless a session on the connection has unflushed changes."""
     if has_delayed(connection) and not _is_held(connection):
-        _write(connection)
+        write_delayed(connection)
+
+
+def write_delayed(connection: sa.Connection) -> None:
+    """Insert the delayed rows now."""
+    if (queue := _find_queue(connection)) is None or queue.writing:
+        return
+    queue.writing = True
+    try:
+        queue.rows.sort(key=attrgetter("number"))
+        for insert, group in groupby(list(queue.rows), attrgetter("insert")):
+            rows = [one.row for one in group]
+            insert(connection, rows)  # they stay queued if it fails, so no commit can omit them
+            del queue.rows[: len(rows)]
+    finally:
+        queue.writing = False
 
 
 def _listens_everywhere() -> bool:
@@ -159,20 +174,6 @@ def _find_queue(connection: sa.Connection) -> _Queue | None:
     return None if transaction is None else _queues.get(transaction)
 
 
-def _write(connection: sa.Connection) -> None:
-    if (queue := _find_queue(connection)) is None or queue.writing:
-        return
-    queue.writing = True
-    try:
-        queue.rows.sort(key=attrgetter("number"))
-        for insert, group in groupby(list(queue.rows), attrgetter("insert")):
-            rows = [one.row for one in group]
-            insert(connection, rows)  # they stay queued if it fails, so no commit can omit them
-            del queue.rows[: len(rows)]
-    finally:
-        queue.writing = False
-
-
 def _after_flush(session: Session, _: object) -> None:
     for connection in list_connections(session):
         write_if_flushed(connection)
@@ -180,7 +181,7 @@ def _after_flush(session: Session, _: object) -> None:
 
 def _before_commit(connection: sa.Connection, *_: object) -> None:
     try:
-        _write(connection)
+        write_delayed(connection)
     except BaseException:
         connection.invalidate()  # SQLAlchemy sends no ROLLBACK after a failed commit
         raise
@@ -191,4 +192,4 @@ def _before_statement(connection: sa.Connection, _cursor: object, sql: str, *_: 
         if boundary[1]:
             queue.rows.clear()  # all of them follow the newest savepoint
         else:
-            _write(connection)
+            write_delayed(connection)

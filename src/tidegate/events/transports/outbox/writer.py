@@ -141,7 +141,9 @@ class Writer:
             elif self._database.dialect == "mysql":
                 for batch in _split(rows, len(rows)):
                     values = [row | {"created_at": self._database.now()} for row in batch]
-                    connection.execute(self._table.insert().values(values), execution_options=options)
+                    connection.execute(
+                        self._table.insert().values(values), execution_options=options
+                    )
             else:
                 connection.execute(self.insert, rows, execution_options=options)
 
@@ -294,7 +296,9 @@ class Writer:
         with closing(tx.cursor()) as cursor:
             for sql, values in self._list_statements(dialect, rows):
                 is_qmark = isinstance(tx, sqlite3.Connection)
-                cursor.execute(sql.replace("%s", "?").replace("%%", "%") if is_qmark else sql, values)
+                cursor.execute(
+                    sql.replace("%s", "?").replace("%%", "%") if is_qmark else sql, values
+                )
         if self.notifier is not None and hasattr(tx, "in_atomic_block"):
             self.notifier.after_django_commit(tx)
         announce_write(self._database.name)

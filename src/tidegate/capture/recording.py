@@ -10,8 +10,8 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from tidegate.capture.frames import LiveEvent
     from tidegate.events.transports.base import Frame
-    from tidegate.live.frames import LiveEvent
 
 
 # Not a context variable, because a test client runs the application in another thread.

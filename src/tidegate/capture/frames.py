@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from tidegate.capture.channels import check_explicit_name, encode_channel
 from tidegate.channel.names import event_type_problem
 from tidegate.errors import InvalidEvent
 from tidegate.events.declaration import RawEvent
 from tidegate.events.publisher import Options, Preparer, encode_frame
 from tidegate.events.transports.outbox.writer import build_row
-from tidegate.live.channels import check_explicit_name, encode_channel
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from tidegate.capture.channels import ChannelTemplate
 from tidegate.errors import ConfigError
 from tidegate.event_type import check_type
-from tidegate.live.channels import ChannelTemplate
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
+    from tidegate.capture.frames import LiveEvent
     from tidegate.events.transports.base import Frame
-    from tidegate.live.frames import LiveEvent
 
     _Values = Mapping[str, Any]
 
@@ -98,7 +98,7 @@ class ModelEvents:
 
     def encode(self, event: LiveEvent) -> tuple[LiveEvent, Frame]:
         """Build an event's frame, with the key alone if the row's values do not fit into one."""
-        from tidegate.live.frames import build_frame  # noqa: PLC0415
+        from tidegate.capture.frames import build_frame  # noqa: PLC0415
 
         try:
             return event, build_frame(event)
@@ -185,7 +185,7 @@ class ChangeSet:
 
     def build_frames(self) -> Iterator[tuple[Any, LiveEvent, Frame]]:
         """Yield each event with its row's tag and its frame. No value of a row makes this fail."""
-        from tidegate.live.frames import LiveEvent  # noqa: PLC0415
+        from tidegate.capture.frames import LiveEvent  # noqa: PLC0415
 
         prefix, summarized = self._events.name, set()
         for tag, channel, (action, row, names) in self._changes:

@@ -11,7 +11,7 @@ from uuid import UUID
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from tidegate.live.channels import ChannelTemplate
+    from tidegate.capture.channels import ChannelTemplate
 
     _Pattern = tuple[tuple[frozenset[str], bool], ...]
     """For each position of a name, the characters that it allows and whether it repeats."""
