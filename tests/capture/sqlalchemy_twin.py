@@ -205,8 +205,9 @@ class SqlalchemyTwin(Twin):
             is_unknown = result.rowcount in unknown and not self.is_watched
             seen |= {"rowcount": ANY if is_unknown else result.rowcount}
             seen |= {"returns_rows": result.returns_rows}
-            if has_key and result.rowcount:  # otherwise `lastrowid` is that of an earlier insert
-                seen["key"] = tuple(result.inserted_primary_key)
+            # If a trigger skips the row, `lastrowid` is that of an earlier insert.
+            if has_key and (self.vendor == "postgresql" or result.rowcount):
+                seen["key"] = result.inserted_primary_key and tuple(result.inserted_primary_key)
                 seen["defaults"] = result.returned_defaults and result.returned_defaults._asdict()
                 seen["lastrowid"] = self.vendor != "postgresql" and result.lastrowid
         try:
@@ -255,7 +256,7 @@ class SqlalchemyTwin(Twin):
 
     def match_unrepeatable(self):
         tick = sa.select(sa.func.tick()).scalar_subquery()
-        return self.choose(self.cards.c.lane == tick % 3 + 1, sa.text("code > 6"))
+        return self.choose(self.cards.c.lane == tick % 3 + 1, sa.text("abs(code) > 6"))
 
     def synchronize(self):
         return {"synchronize_session": self.choose("auto", "fetch", False)}
@@ -386,6 +387,17 @@ class SqlalchemyTwin(Twin):
         values = {"lane": self.cards.c.lane + 1, "points": self.cards.c.points + self.fresh()}
         return self.execute(self.returning(self.cards.update().where(self.match()).values(values)))
 
+    def write_update_by_text(self):
+        """Text gets no parentheses, so its OR also applies to the key."""
+        text = sa.text("points > 1 OR cards.lane IN (:low, 3)").bindparams(low=self.small())
+        statement = self.cards.update().where(self.cards.c.id == self.key(), text)
+        return self.execute(statement.values(self.change()))
+
+    def write_update_unique(self):
+        key, c = self.key(), self.cards.c
+        values = self.change() | {"code": self.choose(key, None, self.fresh(), c.code + 0)}
+        return self.execute(self.cards.update().where(c.id == key).values(values))
+
     def write_update_all(self):
         return self.execute(self.cards.update().values(self.change()))
 
@@ -435,6 +447,7 @@ class SqlalchemyTwin(Twin):
         return self.execute(sa.update(self.Card), [{"id": k} | self.change() for k in self.keys()])
 
     def write_update_many_by_condition(self):
+        self.accept_miss("mysql")  # a row that matches twice looks like one that started to match
         self.accept_keyless_batch()
         statement = self.cards.update().where(self.cards.c.lane == sa.bindparam("old"))
         rows = [{"old": old, "lane": self.small(), "points": self.fresh()} for old in (1, 2)]

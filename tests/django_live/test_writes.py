@@ -7,6 +7,7 @@ pytestmark = pytest.mark.timeout(600)
 DATABASES = [
     "sqlite",
     pytest.param("postgres", marks=pytest.mark.slow),
+    pytest.param("postgres18", marks=pytest.mark.backends),
     pytest.param("mariadb", marks=pytest.mark.backends),
     pytest.param("mysql", marks=pytest.mark.long),
 ]

@@ -1,14 +1,22 @@
 """Reads outbox rows and streams."""
 
 import json
+from collections import Counter
 from contextlib import contextmanager
 
 import httpx
 import pytest
 import sqlalchemy as sa
 
+from tidegate.capture.misses import read_metrics
+
 on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 on_postgres = pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+on_each_postgres = pytest.mark.parametrize(
+    "database_url",
+    ["postgresql", pytest.param("postgres18", marks=pytest.mark.backends)],
+    indirect=True,
+)
 
 
 def sync_url(url):
@@ -32,6 +40,14 @@ def take_events(engine):
         rows = connection.execute(query).all()
         connection.execute(sa.text("DELETE FROM tidegate_outbox"))
     return [(channel, kind, json.loads(bytes(frame)).get("data")) for channel, kind, frame in rows]
+
+
+@contextmanager
+def collect_misses():
+    """Yield a set that afterwards has the table and cause of each miss that the block reported."""
+    before, found = Counter(read_metrics()["capture_misses"]), set()
+    yield found
+    found.update(Counter(read_metrics()["capture_misses"]) - before)
 
 
 def item(action, owner, number=1):

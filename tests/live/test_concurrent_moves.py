@@ -195,7 +195,8 @@ def test_an_excluded_or_deleted_parent_is_not_locked(engine, page):
 def test_deleting_a_parent_with_a_cascade(boards, parent):
     statement = sa.delete(getattr(boards, parent)).filter_by(id=1)
     events = race(boards, [TO_USER_2], lambda session, *_: session.execute(statement))
-    assert events == deleted_from(user=2, owner=1)
+    # PostgreSQL's children are read without a lock, which could deadlock and needs UPDATE.
+    assert events == deleted_from(user=1 if boards.engine.name == "postgresql" else 2, owner=1)
 
 
 @on_servers

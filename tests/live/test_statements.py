@@ -12,7 +12,15 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Mapped, Session, aliased, mapped_column, relationship
 from sqlalchemy.orm import with_loader_criteria as criteria
 
-from tests.live.helpers import async_url, item, on_postgres, on_sqlite, take_events
+from tests.live.helpers import (
+    async_url,
+    collect_misses,
+    item,
+    on_each_postgres,
+    on_postgres,
+    on_sqlite,
+    take_events,
+)
 from tests.servers import wait_until
 from tidegate import Live
 
@@ -58,7 +66,12 @@ def test_a_statement_publishes_only_the_rows_that_it_writes(engine, items):
     moved = sa.lambda_stmt(lambda: sa.update(items).where(items.id == 1).values(owner_id=2))
     assert run(engine, moved) == (1, [item("updated", 1), item("updated", 2)])
     renumbered = sa.update(items.__table__).where(items.id == 2).values(id=items.id + 5)
-    assert run(engine, renumbered) == (1, [item("deleted", 2, 2), item("created", 2, 7)])
+    with collect_misses() as misses:
+        result = run(engine, renumbered)
+    if engine.dialect.update_returning:
+        assert (result, misses) == ((1, [item("deleted", 2, 2), item("created", 2, 7)]), set())
+    else:
+        assert (result, misses) == ((1, [item("deleted", 2, 2)]), {("items", "unknown_keys")})
 
 
 @with_returning
@@ -164,7 +177,8 @@ def test_a_row_that_starts_to_match_is_not_written_unseen(live, engine, items, o
 
     sa.event.listen(engine, "before_cursor_execute", start_matching)
     count, events = run(engine, sa.update(items).where(items.title == "").values(title="new"))
-    assert (count, events) == (others + 1, [item("updated", 1)])
+    assert count == others + 2
+    assert sorted(events) == [item("updated", 1), item("updated", 2, 2)]
 
 
 @on_postgres
@@ -177,19 +191,22 @@ def test_locks_are_no_stronger_than_the_statements(engine, items, models):
         other.exec_driver_sql("SELECT FROM users FOR NO KEY UPDATE NOWAIT")
 
 
-@on_postgres
-def test_an_upsert_that_waits_for_an_insert_notifies_both_channels(engine, items):
+@on_each_postgres
+def test_an_upsert_that_waits_for_an_insert_notifies_the_old_channel_or_reports_it(engine, items):
     upsert = postgresql.insert(items).values(id=5, owner_id=2)
     upsert = upsert.on_conflict_do_update(index_elements=["id"], set_={"owner_id": 2})
     waiting = sa.text("SELECT count(*) FROM pg_locks WHERE NOT granted")
-    with ThreadPoolExecutor(1) as thread:
+    with collect_misses() as misses, ThreadPoolExecutor(1) as thread:
         with engine.begin() as first:
             first.execute(sa.insert(items).values(id=5, owner_id=1))
             second = thread.submit(run, engine, upsert)
             wait_until(lambda: first.scalar(waiting), 60)
-        assert second.result(60)[1] == [
-            *(item("created", 1, 5), item("updated", 1, 5), item("updated", 2, 5))
-        ]
+        events = second.result(60)[1]
+    created, left, entered = item("created", 1, 5), item("updated", 1, 5), item("updated", 2, 5)
+    if engine.dialect.server_version_info >= (18,):
+        assert (events, misses) == ([created, left, entered], set())
+    else:
+        assert (events, misses) == ([created, entered], {("items", "race")})
 
 
 @on_sqlite
@@ -211,7 +228,7 @@ def test_autocommit(engine, items):
 
 
 @on_sqlite
-def test_a_mixed_flush_reads_a_table_twice(live, engine, models):
+def test_a_mixed_flush_reads_only_before_its_moves(live, engine, models):
     with Session(engine, expire_on_commit=False) as session:
         session.add_all(rows := [models.Item(owner_id=1) for _ in range(30)])
         session.commit()
@@ -221,7 +238,7 @@ def test_a_mixed_flush_reads_a_table_twice(live, engine, models):
             session.add(models.Item(owner_id=2))
         with record_statements(engine) as statements:
             session.commit()
-    assert sum(sql.startswith("SELECT") for sql in statements) == 2
+    assert sum(sql.startswith("SELECT") for sql in statements) == 10
     assert len(take_events(engine)) == 30 + 50
 
 

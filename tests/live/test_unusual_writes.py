@@ -8,7 +8,7 @@ from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.orm import Session, mapped_column, relationship
 from sqlalchemy.orm.exc import StaleDataError
 
-from tests.live.helpers import item, on_postgres, on_sqlite, take_events
+from tests.live.helpers import collect_misses, item, on_postgres, on_sqlite, take_events
 
 on_mariadb = pytest.mark.parametrize(
     "database_url", [pytest.param("mariadb", marks=pytest.mark.backends)], indirect=True
@@ -53,7 +53,7 @@ def test_each_inserted_row_sees_the_earlier_ones(engine, items):
 def test_insert_returns_only_requested_columns(engine, items):
     insert = sa.insert(items).values([{"owner_id": 1}])
     with engine.begin() as connection:
-        assert connection.execute(insert).all() == []
+        assert not connection.execute(insert).returns_rows
         assert connection.execute(insert.returning(sa.literal_column("*"))).all() == [(4, 1, "")]
     assert take_events(engine) == [item("created", 1, 3), item("created", 1, 4)]
 
@@ -78,9 +78,9 @@ def test_mariadb_keeps_the_row_count_and_the_last_id(engine, items):
 @on_sqlite
 def test_an_upsert_may_compute_its_key_from_a_parameter(engine, items):
     upsert = sqlite.insert(items).values(id=sa.func.abs(sa.bindparam("key")))
-    with engine.begin() as connection:
+    with collect_misses() as misses, engine.begin() as connection:
         connection.execute(upsert.on_conflict_do_update(["id"], set_={"owner_id": 2}), {"key": -1})
-    assert take_events(engine) == [item("updated", 1), item("updated", 2)]
+    assert (take_events(engine), misses) == ([item("updated", 2)], {("items", "condition")})
 
 
 @on_postgres

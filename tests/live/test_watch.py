@@ -67,7 +67,7 @@ async def test_async_session(live, engine, models, database_url):
     ]
 
 
-def test_a_flush_adds_one_read_and_one_insert(live, engine, models):
+def test_a_flush_adds_only_one_insert(live, engine, models):
     statements, rows = [], 1500
     with Session(engine) as session:
         session.add_all(items := [models.Item(id=n + 1, owner_id=1) for n in range(rows)])
@@ -79,7 +79,8 @@ def test_a_flush_adds_one_read_and_one_insert(live, engine, models):
         live.publish(session, "news", "done")
         session.commit()
     own, (_, is_repeated) = statements[:-1], statements[-1]
-    assert sorted(sql.split()[0] for sql, _ in own) == ["INSERT", "SELECT", "UPDATE"]
+    reads = [] if engine.dialect.update_returning else ["SELECT"]
+    assert sorted(sql.split()[0] for sql, _ in own) == ["INSERT", *reads, "UPDATE"]
     assert is_repeated == (engine.dialect.name == "sqlite")  # which has no round trips
     assert take_events(engine) == [
         *(item(action, 1, n + 1) for action in ("created", "updated") for n in range(rows)),

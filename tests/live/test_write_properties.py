@@ -9,7 +9,9 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from tests.live.boards import Boards
-from tests.live.helpers import on_postgres, take_events
+from tests.live.helpers import on_each_postgres, take_events
+from tidegate.capture.database import Database
+from tidegate.capture.misses import Cause
 
 pytestmark = pytest.mark.slow
 
@@ -73,12 +75,18 @@ CREATE TRIGGER audit AFTER INSERT ON tidegate_outbox FOR EACH ROW EXECUTE FUNCTI
 """
 
 
-@on_postgres
+@on_each_postgres
 @pytest.mark.parametrize("count", [60, pytest.param(1000, marks=pytest.mark.long)])
 def test_concurrent_writers_publish_each_change_in_its_transaction(engine, count, monkeypatch):
     # A summary names no row, so it would hide a missing event.
     monkeypatch.setattr("tidegate.capture.models.MAX_ROW_EVENTS", 10**6)
-    boards = Boards(engine)
+    boards, raced = Boards(engine), set()
+
+    def note_transaction(database, _table, cause):
+        if cause is Cause.RACE and engine.dialect.server_version_info < (18,):
+            raced.add(database.fetch("SELECT pg_current_xact_id()::text")[0][0])
+
+    monkeypatch.setattr(Database, "report", note_transaction)
     with engine.begin() as connection:
         connection.exec_driver_sql(AUDIT)
         connection.exec_driver_sql(
@@ -111,6 +119,6 @@ def test_concurrent_writers_publish_each_change_in_its_transaction(engine, count
         for *change, is_published in rows:
             (published if is_published else written).add(tuple(change))
     assert len(written) > count
-    assert written <= published
+    assert {xid for xid, *_ in written - published} <= raced
     # Moving a parent repeats the event of a child that another writer deletes meanwhile.
     assert {change[1:] for change in published} == {change[1:] for change in written}

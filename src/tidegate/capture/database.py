@@ -13,6 +13,7 @@ from datetime import date
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.capture.catalog import read_facts
 from tidegate.capture.graph import QUALIFIER
 from tidegate.capture.misses import Cause, report_miss
 
@@ -87,6 +88,11 @@ class Database(ABC):
         """Return what the catalog says about a table."""
         if table not in self._facts:
             self._facts[table] = self.catalog.get_facts(self, table)
+        return self._facts[table]
+
+    def read_facts(self, table: Table) -> Facts:
+        """Like `get_facts`, but without the cache."""
+        self._facts[table] = read_facts(self, self.find_schema(table), table.name)
         return self._facts[table]
 
     def is_migrated(self, watch: Watch) -> bool:

@@ -8,6 +8,7 @@ from uuid import UUID
 
 from tidegate.capture.database import freeze
 from tidegate.capture.graph import QUALIFIER, Column, is_assigned
+from tidegate.capture.locks import Lock, choose_lock, find_unique_values
 from tidegate.capture.misses import Cause
 from tidegate.capture.writes import COMPUTED, Conflict
 
@@ -39,6 +40,7 @@ class Lookup:
         self._write, self._database, self._table = write, database, write.table
         self._columns = (*columns, *(_build_digest(database, name) for name in compared))
         self._highest: Row | None = None  # the counter's maximum before an insert, if needed
+        self._updates: int | None = None  # the session's count before an upsert, if needed
 
     @staticmethod
     def knows_keys(write: Write) -> bool:
@@ -50,18 +52,6 @@ class Lookup:
         named = write.find_keys()
         is_exact = named is not None and named[1]
         return write.verb == "update" and is_exact and not _changes_key(write)
-
-    @staticmethod
-    def may_lock(write: Write, database: Database) -> bool:
-        """Return whether PostgreSQL can lock the rows first, just as the statement would."""
-        facts = database.get_facts(write.table)
-        is_direct = facts.is_plain and write.verb == "update" and not write.has_joins()
-        return (
-            is_direct
-            and write.find_keys() is not None
-            and write.is_repeatable()
-            and database.holds_locks()
-        )
 
     def format_values(self, qualifier: str) -> list[str]:
         """Return the select list of a row."""
@@ -75,11 +65,12 @@ class Lookup:
             return self._read_conflicts()
         if database.vendor == "mysql":
             return self._lock_on_mysql()
-        is_postgresql = database.vendor == "postgresql"
-        is_locking = wants_lock and is_postgresql and self.may_lock(write, database)
-        suffix = " FOR NO KEY UPDATE" if is_locking else ""
+        lock = choose_lock(write) if wants_lock and database.vendor == "postgresql" else Lock.NONE
         keys, is_exact = write.find_keys() or (None, False)
-        if write.is_many and keys and is_exact and (not is_locking or _is_sorted(keys)):
+        if lock is Lock.BY_VALUE and keys:
+            return self._lock_by_value(keys[0])
+        suffix = lock.value or ""
+        if write.is_many and keys and is_exact and (lock is Lock.NONE or _is_sorted(keys)):
             order = ", ".join(str(n + 1) for n in range(len(self._table.key)))
             return self._read_keys(keys, f" ORDER BY {order}{suffix}")
         if write.is_repeatable():
@@ -96,6 +87,8 @@ class Lookup:
         """Return the old and the new rows of a statement that has returned none."""
         write = self._write
         if write.verb == "insert":
+            if self._updates is not None:
+                rowcount += self._count_mariadb_updates() - self._updates
             return self._read_inserted(before, rowcount, lastrowid)
         if before is None:
             is_known = self.knows_keys(write)
@@ -103,7 +96,9 @@ class Lookup:
             if not is_known or (len(new) < rowcount and not write.is_many):
                 self._report(Cause.CONDITION)
             return [], new
-        if rowcount > len(before):
+        # Such a statement can write rows that no query shows, and skip as many that one does.
+        is_secured = self._database.get_facts(self._table).has_row_security
+        if rowcount > len(before) or (is_secured and not write.reads_columns()):
             self._report(Cause.RACE)
         if write.verb == "update":
             return before, self._read_updated(before, rowcount)
@@ -128,8 +123,12 @@ class Lookup:
         return keys if len(keys) == rowcount else None
 
     def prepare_insert(self) -> None:
-        """Note where the counter stands, if nothing else will reveal the generated keys."""
+        """Note where the server's counters stand, if the statement will not reveal its rows."""
         write, database = self._write, self._database
+        may_move = is_assigned(self._table.routing, write.assigned)
+        if database.vendor == "mysql" and write.has_returning and may_move:
+            # With RETURNING, the row count no longer tells an update from an insert.
+            self._updates = self._count_mariadb_updates()
         rows = write.list_values()
         is_consecutive = rows is not None and not write.is_many and write.conflict is Conflict.FAIL
         is_reported = is_consecutive and database.vendor != "postgresql"
@@ -144,6 +143,15 @@ class Lookup:
 
     def _read_written(self, keys: Sequence[Key]) -> list[Row]:
         return self._database.read_written(self._table, self._columns, keys)
+
+    def _lock_by_value(self, key: Key) -> list[Row]:
+        table, values = self._table, find_unique_values(self._write) or {}
+        columns, wanted = [*table.key, *map(Column.stored, values)], (*key, *values.values())
+        unchanged = self._database.read(table, self._columns, columns, [wanted], Lock.WEAK.value)
+        return unchanged or self._read_keys([key], Lock.STRONG.value)
+
+    def _count_mariadb_updates(self) -> int:
+        return int(self._database.fetch_unlogged("SHOW SESSION STATUS LIKE 'Handler_update'")[0][1])
 
     def _lock_on_mysql(self) -> list[Row] | None:
         write = self._write
@@ -214,6 +222,8 @@ class Lookup:
         rows, size = write.list_values() or [], len(table.key)
         identity = self._find_identity()
         names = identity or [column.name for column in table.key]
+        if identity is None and not table.primary_key:  # some columns may be null or omitted
+            names = [name for name in names if len(_list_given(rows, [name])) == len(rows)] or names
         given = _list_given(rows, names)
         found = database.read(table, self._columns, [*map(Column.stored, names)], given)
         if identity is None:

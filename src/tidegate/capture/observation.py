@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 from tidegate.capture.cascades import Suspects, read_cascades
 from tidegate.capture.database import freeze
 from tidegate.capture.graph import Column, is_assigned
+from tidegate.capture.locks import Lock, choose_lock
 from tidegate.capture.lookups import Lookup
 from tidegate.capture.misses import Cause
 from tidegate.capture.writes import Conflict
 
 if TYPE_CHECKING:
+    from tidegate.capture.catalog import Facts
     from tidegate.capture.changes import Changes
     from tidegate.capture.graph import Columns, Key, Link, Row
     from tidegate.capture.writes import Write
@@ -52,7 +54,7 @@ class Observation:
     def prepare(self) -> list[str]:
         """Read what the statement will destroy, and return what to append to its ``RETURNING``."""
         with self._database.fail_open(self._table):
-            self._facts = self._database.get_facts(self._table)
+            self._facts = self._read_facts()
             if not self._facts.can_read(self._table.routing):
                 return []
             self._choose_columns()
@@ -93,6 +95,13 @@ class Observation:
             for suspects in self._suspects:
                 self.changes.record(suspects.hop.source, suspects.links, *suspects.compare(new))
 
+    def _read_facts(self) -> Facts:
+        write, database = self.write, self._database
+        if database.vendor == "postgresql" and write.verb != "insert" and not write.reads_columns():
+            # Under a policy that the cache does not know yet, RETURNING would skip rows silently.
+            return database.read_facts(self._table)
+        return database.get_facts(self._table)
+
     def _choose_columns(self) -> None:
         write, table, facts = self.write, self._table, self._facts
         self._is_upsert = write.conflict in (Conflict.UPDATE, Conflict.REPLACE)
@@ -112,7 +121,7 @@ class Observation:
         self._names_by_link: dict[Link, list[str]] = {}
         for link in write.compared:
             names = [name for name in write.assigned if (table, name) not in link.watch.ignored]
-            if names and facts.can_read(map(Column.stored, names)):
+            if facts.can_read(map(Column.stored, names)):
                 self._names_by_link[link] = names
         self._compared = sorted({n for names in self._names_by_link.values() for n in names})
 
@@ -143,7 +152,7 @@ class Observation:
             return _Old.OLD
         key = {column.name for column in self._table.key}
         is_indexed = any(index <= key for index in facts.unique)
-        if self._changes_key or not is_indexed or Lookup.may_lock(write, self._database):
+        if self._changes_key or not is_indexed or choose_lock(write) is not Lock.NONE:
             return _Old.QUERY
         return _Old.SUBSELECT
 
@@ -273,15 +282,15 @@ class Observation:
 
     def _record(self, old: list[Row], new: list[Row]) -> None:
         unchanged: dict[Link, set[Key]] = {}
-        if self._compared:
+        if self._names_by_link:
             width, before = len(self._columns), {self._get_key(row): row for row in reversed(old)}
-            pairs = [(before.get(self._get_key(row), ()), row) for row in new]
+            pairs = [(before[key], row) for row in new if (key := self._get_key(row)) in before]
             for link, names in self._names_by_link.items():
                 indexes = [width + self._compared.index(name) for name in names]
                 unchanged[link] = {
                     self._get_key(row)
                     for earlier, row in pairs
-                    if len(earlier) > width and all(earlier[n] == row[n] for n in indexes)
+                    if all(n < len(earlier) and earlier[n] == row[n] for n in indexes)
                 }
             old, new = ([row[:width] for row in rows] for rows in (old, new))
         self.changes.record(self._table, self.write.links, old, new, unchanged)

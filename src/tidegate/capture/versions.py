@@ -56,11 +56,13 @@ class Versions:
         keys = [key for key in map(hop.table.pick(hop.target), parents) if None not in key]
         index = self._get_index(table, hop.columns)
         rows = [row for key in keys for pair in index.get(key, ()) for row in pair if row]
-        if hop.columns == table.primary_key:
+        if is_by_key := hop.columns == table.primary_key:
             keys = [key for key in keys if key not in index]
-        elif keys and database.get_facts(table).has_row_security:
+        found = database.read(table, self._choose_columns(table, wide), hop.columns, keys)
+        is_complete = not keys or (is_by_key and len(found) == len(set(keys)))
+        if not is_complete and database.get_facts(table).has_row_security:
             database.report(table, Cause.ROW_SECURITY)
-        return rows + database.read(table, self._choose_columns(table, wide), hop.columns, keys)
+        return rows + found
 
     def load(self, hop: Hop, children: Iterable[Row], version: int, *, wide: bool) -> None:
         """Read the rows to which a hop leads from these, so that `follow` finds them."""

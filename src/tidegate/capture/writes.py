@@ -50,6 +50,7 @@ class Write(ABC):
     """One execution of a statement on one table. Values are as the driver receives them.
 
     Attributes:
+        database: its connection, which the caller sets if it has links or cascades.
         assigned: the names of the columns that an update or an upsert sets.
         links: the table's links for which it can cause events.
         compared: those links that publish only if a column that they do not ignore has changed.
@@ -62,6 +63,7 @@ class Write(ABC):
         counter: the name of the column in which the database numbers new rows.
     """
 
+    database: Database
     table: Table
     verb: Verb
     links: Sequence[Link]
@@ -76,6 +78,12 @@ class Write(ABC):
     is_slow_to_return = False
     counter: str | None = None
 
+    @property
+    def assigned_unique(self) -> set[str]:
+        """The assigned columns whose change makes PostgreSQL take its strongest row lock."""
+        indexes = self.database.get_facts(self.table).unique
+        return {name for index in indexes for name in index if name in self.assigned}
+
     def list_cascades(self) -> list[Cascade]:
         """Return the foreign keys through which it can make the database write other rows."""
         deletes = self.verb == "delete" or self.conflict is Conflict.REPLACE
@@ -86,10 +94,10 @@ class Write(ABC):
             or (cascade.on_update and is_assigned(cascade.hop.target, self.assigned))
         ]
 
-    def can_cause_events(self, database: Database) -> bool:
+    def can_cause_events(self) -> bool:
         """Return whether it needs observing. In a migration, drop the links that cannot work."""
-        if database.is_migrating:
-            self.links = [link for link in self.links if database.is_migrated(link.watch)]
+        if self.database.is_migrating:
+            self.links = [link for link in self.links if self.database.is_migrated(link.watch)]
         return bool(self.links or self.list_cascades())
 
     @abstractmethod

@@ -126,16 +126,16 @@ def get_graph() -> Graph:
 
 def find_table(model: Any) -> Table | None:
     """Return a model's table, or ``None`` if no watched row depends on it."""
-    name = model._meta.db_table
+    name, found = model._meta.db_table, None
     try:
         tables, failures = get_graph()
+        found = tables.get(name)
         for declaration, error in failures.items():
             if declaration.concrete._meta.db_table == name:
                 raise error  # noqa: TRY301 - for the log
     except Exception:  # noqa: BLE001 - the write must run
         report_miss(name, Cause.ERROR, _reported[name])
-        return None
-    return tables.get(name)
+    return found
 
 
 class _Builder:
@@ -202,10 +202,8 @@ class _Builder:
         """Return the hops between two concrete models, of which one inherits from the other."""
         start, end = start._meta.concrete_model, end._meta.concrete_model
         if issubclass(start, end):
-            steps = start._meta.get_path_to_parent(end)
-            return tuple(self._go_forward(step.join_field) for step in steps)
-        steps = end._meta.get_path_to_parent(start)
-        return tuple(self._go_back(step.join_field) for step in reversed(steps))
+            return tuple(map(self._go_forward, _list_parent_links(start, end)))
+        return tuple(map(self._go_back, reversed(_list_parent_links(end, start))))
 
     def _go_forward(self, key: Any) -> Hop:
         near, far = key.local_related_fields, key.foreign_related_fields
@@ -266,6 +264,12 @@ def _format_column(field: Any, column: Column, database: DjangoDatabase) -> str:
 
 def _list_columns(fields: Sequence[Any]) -> tuple[Column, ...]:
     return tuple(Column.stored(field.column) for field in fields)
+
+
+def _list_parent_links(model: Any, ancestor: Any) -> list[Any]:
+    """Return the keys that lead to an ancestor. Django's path may name an abstract model's copy."""
+    steps = model._meta.get_path_to_parent(ancestor)
+    return [step.from_opts.get_field(step.join_field.name) for step in steps]
 
 
 def _list_relation_keys(model: Any, ignore: set[str]) -> Iterator[Any]:

@@ -6,17 +6,22 @@ A compiler receives only its query, so `find_origin` reads the call stack to lea
 from __future__ import annotations
 
 import inspect
+from contextlib import contextmanager
 from functools import cache
 from importlib.util import find_spec
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import django
 from django.apps import apps
 from django.db.models import Model
 from django.db.models.deletion import Collector
-from django.db.models.sql import compiler
+from django.db.models.sql import UpdateQuery, compiler
 
 from tidegate.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
 
 SAVE_TABLE: Final = "_save_table"
 """The method of a model that writes one of its tables."""
@@ -69,6 +74,21 @@ def find_origin(model: Any = None) -> Origin:
     return Origin(instance, collector, is_migrating)
 
 
+@contextmanager
+def call_before_related_updates(query: Any, function: Callable[[], None]) -> Iterator[None]:
+    """Call a function between an update's own statement and those for its model's base classes."""
+
+    def get_related_updates() -> Any:
+        function()
+        return type(query).get_related_updates(query)
+
+    query.get_related_updates = get_related_updates
+    try:
+        yield
+    finally:
+        del query.get_related_updates
+
+
 def are_models_loaded() -> bool:
     """Return whether all models are defined, and all relations between them resolved."""
     return bool(apps.models_ready and not apps._pending_operations)
@@ -83,6 +103,7 @@ def check_internals() -> None:
     """
     owners = {
         Model: (SAVE_TABLE,),
+        UpdateQuery: ("get_related_updates",),
         Collector: ("delete",),
         apps: ("_pending_operations",),
         compiler.SQLInsertCompiler: ("assemble_as_sql", "as_sql", "execute_sql"),

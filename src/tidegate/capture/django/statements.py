@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -12,16 +12,21 @@ from django.db.backends.signals import connection_created
 from tidegate.capture.cursors import HidingCursor, build_returning
 from tidegate.capture.database import VENDORS
 from tidegate.capture.django.graph import find_table
-from tidegate.capture.django.internals import find_origin
+from tidegate.capture.django.internals import call_before_related_updates, find_origin
 from tidegate.capture.django.raw_sql import in_orm, notice_raw_sql
-from tidegate.capture.django.transactions import Batch, choose_batch, enclose_statement
+from tidegate.capture.django.transactions import (
+    Batch,
+    choose_batch,
+    enclose_statement,
+    is_autocommit,
+)
 from tidegate.capture.django.writes import DjangoWrite
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
 from tidegate.capture.suppression import is_suppressed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from tidegate.capture.django.database import DjangoDatabase
     from tidegate.capture.frames import LiveEvent
@@ -133,36 +138,47 @@ class _Compiler:
             in_orm.reset(token)
 
     def _observe(self, table: Table, execute: Callable[[], Any]) -> Any:
-        # The update of an inherited model also runs those of its base classes.
+        # The update of an inherited model also runs those of its base classes. In a transaction,
+        # they are published together. Otherwise each commits alone, and so releases its locks.
         has_others = bool(getattr(self.query, "related_updates", None))
+        shares = has_others and not is_autocommit(self.connection)
         try:
             write = DjangoWrite(self, table, self.verb)
-            is_relevant = bool(write.links or write.list_cascades() or has_others)
+            is_relevant = bool(write.links or write.list_cascades() or shares)
             if is_relevant:
                 write.apply_origin(origin := find_origin(self.query.model))
                 batch = choose_batch(self.connection, origin)
                 write.database = batch.database
-                is_relevant = bool(write.links or write.list_cascades() or has_others)
+                is_relevant = bool(write.links or write.list_cascades() or shares)
         except Exception:  # noqa: BLE001 - the write must run
             report_miss(table.name, Cause.ERROR, table.reported)
             is_relevant = False
         if not is_relevant:
             return execute()
-        with enclose_statement(self.connection):
-            self._run = run = _Run(write, batch) if write.can_cause_events(batch.database) else None
-            try:
-                with batch.share() if has_others else nullcontext():
-                    result = execute()
-            except DatabaseError as error:
-                if not isinstance(error, IntegrityError):
-                    batch.database.catalog.clear()  # outdated facts may be the cause
-                raise
+        with ExitStack() as stack:
+            stack.enter_context(enclose_statement(self.connection))
+            stack.enter_context(self._publish_afterwards(write, batch))
+            if shares:
+                stack.enter_context(batch.share())
+            elif has_others:
+                stack.enter_context(call_before_related_updates(self.query, stack.close))
+            return execute()
+
+    @contextmanager
+    def _publish_afterwards(self, write: DjangoWrite, batch: Batch) -> Iterator[None]:
+        self._run = run = _Run(write, batch) if write.can_cause_events() else None
+        try:
+            yield
+        except DatabaseError as error:
+            if not isinstance(error, IntegrityError):
+                batch.database.catalog.clear()  # outdated facts may be the cause
+            raise
+        finally:
             self.connection.tidegate_run = None
-            if run is not None and run.appended is not None:
-                run.observation.finish(run.rowcount, run.lastrowid)
-            if not batch.is_shared():
-                batch.publish(write)
-        return result
+        if run is not None and run.appended is not None:
+            run.observation.finish(run.rowcount, run.lastrowid)
+        if not batch.is_shared():
+            batch.publish(write.table if self.verb == "delete" else None)
 
 
 class _InsertCompiler(_Compiler):

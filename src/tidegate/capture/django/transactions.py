@@ -18,8 +18,7 @@ if TYPE_CHECKING:
 
     from tidegate.capture.changes import Event
     from tidegate.capture.django.internals import Origin
-    from tidegate.capture.graph import Key, Watch
-    from tidegate.capture.writes import Write
+    from tidegate.capture.graph import Key, Table, Watch
 
 
 _shared: Final[ContextVar[Batch | None]] = ContextVar("tidegate batch", default=None)
@@ -46,16 +45,16 @@ class Batch:
         """Return whether whoever called `share` will publish."""
         return _shared.get() is self
 
-    def publish(self, write: Write) -> None:
-        """Insert the events so far into the outbox. ``write`` is the latest statement."""
+    def publish(self, deleted_from: Table | None = None) -> None:
+        """Insert the events so far into the outbox. Pass the table of a ``DELETE`` that just ran."""
         token = in_orm.set(True)  # these events are not published by hand
         try:
-            if events := [(one.event, one.frame) for one in self._take_events(write)]:
+            if events := [(one.event, one.frame) for one in self._take_events(deleted_from)]:
                 self.connection.tidegate_store(self.database, events)
         finally:
             in_orm.reset(token)
 
-    def _take_events(self, _write: Write, /) -> list[Event]:
+    def _take_events(self, _deleted_from: Table | None, /) -> list[Event]:
         return self.changes.take_events()
 
 
@@ -72,11 +71,10 @@ class _Deletion(Batch):
         self._doomed: dict[Watch, set[tuple[str, ...]]] = {}
         self._announced: set[tuple[Watch, str, str]] = set()
 
-    def _take_events(self, write: Write, /) -> list[Event]:
+    def _take_events(self, deleted_from: Table | None, /) -> list[Event]:
         def skips(watch: Watch, key: Key) -> bool:
             # A row that survives its own DELETE was marked as deleted by a trigger.
-            has_survived = write.verb == "delete" and write.table is watch.table
-            return not has_survived and self._is_doomed(watch, key)
+            return deleted_from is not watch.table and self._is_doomed(watch, key)
 
         events = []
         for one in self.changes.take_events(skips):
@@ -119,18 +117,22 @@ def choose_batch(connection: Any, origin: Origin) -> Batch:
     return batch
 
 
+def is_autocommit(connection: Any) -> bool:
+    """Return whether a statement would commit by itself."""
+    return not connection.in_atomic_block and bool(connection.get_autocommit())
+
+
 def enclose_statement(connection: Any) -> AbstractContextManager[None]:
     """Return a context in which a statement and its events commit together."""
-    return nullcontext() if connection.in_atomic_block else _open_transaction(connection)
+    return _open_transaction(connection) if is_autocommit(connection) else nullcontext()
 
 
 @contextmanager
 def _open_transaction(connection: Any) -> Iterator[None]:
     """Open a transaction at the isolation level that the statement alone would have."""
     # PostgreSQL's drivers apply OPTIONS["isolation_level"] only to the transactions that they begin.
-    is_overridden = connection.vendor == "postgresql" and connection.get_autocommit()
     driver = connection.connection
-    level = driver.isolation_level if is_overridden else None
+    level = driver.isolation_level if connection.vendor == "postgresql" else None
     if level is not None:
         driver.isolation_level = None
     try:

@@ -34,7 +34,6 @@ class DjangoWrite(Write):
     """What a compiler is about to do to its model's table.
 
     Attributes:
-        database: set by the caller if the write can cause events.
         fields: an insert's, which the compiler sets together with its prepared `rows`.
     """
 
@@ -119,7 +118,7 @@ class DjangoWrite(Write):
         return self.database.fetch(query, parameters)
 
     def list_values(self) -> list[dict[str, Any]]:
-        """Return an insert's values, or those that an update gives to the key."""
+        """Return an insert's values, or those that an update gives to unique columns."""
         return self._values
 
     def list_unique(self) -> list[tuple[str, ...]]:
@@ -197,8 +196,8 @@ class DjangoWrite(Write):
     @cached_property
     def _values(self) -> list[dict[str, Any]]:
         if self.verb == "update":
-            key = {column.name for column in self.table.key}
-            values = [(field, one) for field, _, one in self._query.values if field.column in key]
+            names = {column.name for column in self.table.key} | self.assigned_unique
+            values = [(field, one) for field, _, one in self._query.values if field.column in names]
             return [{field.column: self._prepare(field, one) for field, one in values}]
         return [
             {

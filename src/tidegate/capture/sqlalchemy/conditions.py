@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -15,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 
-# By `__visit_name__`. Text, literal columns, sequences and samples are absent on purpose.
+# By `__visit_name__`. Sequences and samples are absent on purpose.
 _CONSTRUCTS: Final = frozenset(
     {
         *("bindparam", "null", "true", "false", "column", "tuple", "array", "label", "grouping"),
@@ -27,15 +29,22 @@ _CONSTRUCTS: Final = frozenset(
 )
 _OPERATORS: Final = frozenset({"@>", "<@", "&&", "?", "?|", "?&", "->", "->>", "#>", "#>>", "~"})
 
+# All that ``text()`` may contain, besides the written table's columns.
+_KEYWORDS: Final = frozenset({"and", "or", "not", "is", "null", "in", "like", "true", "false"})
+_COMPARISONS: Final = frozenset({"=", "<>", "!=", "<", "<=", ">", ">=", "between", "(", ")", ","})
+_CONSTANT: Final = re.compile(r"\d+|:\w+|'[^'\\]*'")
+_TOKEN: Final = re.compile(r"'[^']*'|[\w.:]+|[<>=!]+|\S")
 
-def is_repeatable(conditions: Iterable[Any]) -> bool:
-    """Return whether conditions consist only of constructs that have no side effect."""
+
+def is_repeatable(conditions: Iterable[Any], table: sa.Table) -> bool:
+    """Return whether conditions on a table consist only of constructs without side effects."""
     pending, seen = list(conditions), set()
     while pending:
         if id(element := pending.pop()) in seen:
             continue
         seen.add(id(element))
-        if not _is_allowed(element):
+        is_text = isinstance(element, sa.TextClause)
+        if not (_only_compares(element.text, table) if is_text else _is_allowed(element)):
             return False
         if isinstance(element, sa.ColumnClause) and element.table is not None:
             pending.append(element.table)
@@ -55,6 +64,12 @@ def split_conjunction(conditions: Iterable[Any]) -> Iterator[Any]:
             yield one
 
 
+def may_hide_disjunction(term: Any) -> bool:
+    """Return whether a term can undo the others: SQLAlchemy puts no parentheses around text."""
+    is_text = isinstance(term, sa.TextClause) or getattr(term, "is_literal", False)
+    return is_text and not {"or", "xor", "|"}.isdisjoint(_TOKEN.findall(str(term).lower()))
+
+
 def find_comparison(term: Any) -> tuple[list[Any], sa.BindParameter[Any], bool] | None:
     """Return the columns and the parameter of ``=`` or ``IN``, and whether it is ``IN``."""
     if not isinstance(term, sa.BinaryExpression) or not isinstance(term.right, sa.BindParameter):
@@ -67,6 +82,16 @@ def find_comparison(term: Any) -> tuple[list[Any], sa.BindParameter[Any], bool] 
         if is_plain and (is_list or term.operator is operators.eq)
         else None
     )
+
+
+def _only_compares(text: str, table: sa.Table) -> bool:
+    """Return whether SQL only compares a table's columns and constants, as in ``lane = :lane``."""
+    columns = {
+        f"{prefix}{one.name}".lower() for one in table.c for prefix in ("", f"{table.name}.")
+    }
+    tokens, allowed = _TOKEN.findall(text.lower()), columns | _KEYWORDS | _COMPARISONS
+    has_call = any(one in columns and after == "(" for one, after in pairwise(tokens))
+    return not has_call and all(one in allowed or _CONSTANT.fullmatch(one) for one in tokens)
 
 
 def _is_allowed(element: Any) -> bool:

@@ -127,6 +127,7 @@ def find_table(table: Any) -> Table | None:
     """Return the graph's version of a table, or ``None`` if no watched row depends on it."""
     if (graph := find_graph(table)) is None:
         return None
+    found = None
     try:
         found = graph.get_tables().get(table)
         for declaration, error in graph.failures.items():
@@ -134,7 +135,6 @@ def find_table(table: Any) -> Table | None:
                 raise error  # noqa: TRY301 - for the log
     except Exception:  # noqa: BLE001 - the write must run
         report_miss(table.name, Cause.ERROR, graph.reported[table.fullname])
-        return None
     return found
 
 
@@ -278,6 +278,9 @@ def _choose_table(mapper: Mapper[Any]) -> sa.Table:
     """Return the table that has one row for each object."""
     if isinstance(mapper.local_table, sa.Table):
         return mapper.local_table
+    source: Any = mapper.persist_selectable
+    if getattr(source, "isouter", False) and isinstance(source.left, sa.Table):
+        return source.left
     tables = [table for table in mapper.tables if isinstance(table, sa.Table)]
     # In a join, that is the table that refers to the others.
     referring = (

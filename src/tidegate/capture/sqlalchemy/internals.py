@@ -59,6 +59,11 @@ def list_conditions(statement: Any) -> Sequence[Any]:
     return statement._where_criteria  # type: ignore[no-any-return]
 
 
+def list_returned(compiled: Any) -> Sequence[Any]:
+    """Return the elements of a statement's own ``RETURNING``. The public list may omit ``*``."""
+    return compiled.effective_returning or compiled.dml_compile_state.statement._returning  # type: ignore[no-any-return]
+
+
 def list_joined_tables(state: Any) -> Sequence[Any]:
     """Return the other tables in a compiled update or delete."""
     return state._extra_froms  # type: ignore[no-any-return]
@@ -135,7 +140,7 @@ def check_internals() -> None:
         DefaultExecutionContext: ("_init_compiled", "_is_server_side"),
         sa.Connection: ("_handle_dbapi_exception",),
         table: ("_annotations", "_deannotate"),
-        table.update(): ("_where_criteria",),
+        table.update(): ("_where_criteria", "_returning"),
         table.insert(): ("_post_values_clause", "_prefixes"),
         table.select(): ("_for_update_arg", "_prefixes", "_suffixes"),
         state: ("_extra_froms", "_multi_parameters", "_dict_parameters"),

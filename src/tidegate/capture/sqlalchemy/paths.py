@@ -96,6 +96,8 @@ class Paths:
     def locate(self, mapper: Mapper[Any], start: sa.Table, value: Any, hops: _Hops = ()) -> Source:
         """Return the source of a mapper's column or expression, after ``hops`` to ``start``."""
         routes = self.list_routes([mapper], start)
+        if isinstance(value, sa.ColumnClause) and len(value.base_columns) == 1:
+            (value,) = value.base_columns  # the class may be mapped to a subquery
         tables = [table for table in routes if any(c.table is table for c in list_columns(value))]
         if not tables and isinstance(value, sa.ColumnClause):
             raise ConfigError(
@@ -210,7 +212,10 @@ class _Decoder:
             known[code] = self._kind.dialect_impl(dialect).result_processor(dialect, code)
         if type(stored) is int and isinstance(self._kind, sa.Float):
             stored = float(stored)  # SQLite's RETURNING gives 7.0 as 7
-        return stored if known[code] is None else known[code](stored)
+        value = stored if known[code] is None else known[code](stored)
+        # As text, a Choice or a Country of SQLAlchemy-Utils is its label, which may be translated.
+        is_labelled = type(value).__module__.startswith("sqlalchemy_utils.")
+        return getattr(value, "code", value) if is_labelled else value
 
 
 def _strip(element: Any) -> Any:

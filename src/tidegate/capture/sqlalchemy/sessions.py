@@ -19,6 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import (
     ColumnProperty,
     InstanceState,
+    InstrumentedAttribute,
     RelationshipProperty,
     Session,
     SessionTransaction,
@@ -275,7 +276,9 @@ def _is_stamped(model: type) -> bool:
 
 
 def _listen_to_attribute(model: type, _name: str, attribute: Any) -> None:
-    if _is_stamped(model) and isinstance(attribute.property, ColumnProperty | RelationshipProperty):
+    # Reading the property of any other attribute, such as a synonym, may configure the mappers.
+    is_direct = _is_stamped(model) and isinstance(attribute, InstrumentedAttribute)
+    if is_direct and isinstance(attribute.property, ColumnProperty | RelationshipProperty):
         for name in "set", "modified", "append", "remove":
             if not sa.event.contains(attribute, name, _on_assignment):
                 sa.event.listen(attribute, name, _on_assignment, raw=True)

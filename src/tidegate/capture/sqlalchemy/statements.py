@@ -110,10 +110,10 @@ def _observe(context: Any) -> None:
         with database.fail_open(table):
             write = SqlalchemyWrite(context, target, table, is_flush=operation.flush is not None)
             write.database = database
-            if write.can_cause_events(database):
+            if write.can_cause_events():
                 observations.append(observation := Observation(write, changes))
                 if expressions := observation.prepare():
-                    has_returning = bool(context.compiled.effective_returning)
+                    has_returning = bool(internals.list_returned(context.compiled))
                     appended = build_returning(expressions, has_returning=has_returning)
                     context.statement += database.format_for_driver(appended)
                     context.cursor = HidingCursor(context.cursor, observation.returned)

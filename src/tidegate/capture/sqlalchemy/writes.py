@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from functools import cached_property
-from itertools import product
+from itertools import chain, product
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
@@ -15,7 +15,12 @@ from sqlalchemy.sql import visitors
 
 from tidegate.capture.graph import Role
 from tidegate.capture.sqlalchemy import internals
-from tidegate.capture.sqlalchemy.conditions import find_comparison, is_repeatable, split_conjunction
+from tidegate.capture.sqlalchemy.conditions import (
+    find_comparison,
+    is_repeatable,
+    may_hide_disjunction,
+    split_conjunction,
+)
 from tidegate.capture.writes import COMPUTED, Conflict, Write, is_plain_key
 
 if TYPE_CHECKING:
@@ -65,7 +70,6 @@ class SqlalchemyWrite(Write):
     """What an execution context is about to do to one of its `list_targets`."""
 
     database: SqlalchemyDatabase
-    """Set by the caller if the write has links or cascades."""
 
     def __init__(self, context: Any, target: Any, table: Table, *, is_flush: bool) -> None:
         self._context, self._compiled, self._dialect = context, context.compiled, context.dialect
@@ -98,7 +102,7 @@ class SqlalchemyWrite(Write):
     @cached_property
     def has_returning(self) -> bool:  # type: ignore[override]
         """Whether it returns one of the table's columns."""
-        return self._mentions_target(self._compiled.effective_returning or ())
+        return self._mentions_target(internals.list_returned(self._compiled))
 
     @property
     def can_return(self) -> bool:  # type: ignore[override]
@@ -112,7 +116,7 @@ class SqlalchemyWrite(Write):
             return True
         is_paged = getattr(dialect, "executemany_mode", None) and dialect.executemany_mode.value
         is_atomic_batch = dialect.driver == "asyncpg" and not self.database.holds_locks()
-        return not (self._compiled.effective_returning or is_paged or is_atomic_batch)
+        return not (internals.list_returned(self._compiled) or is_paged or is_atomic_batch)
 
     @property
     def is_slow_to_return(self) -> bool:  # type: ignore[override]
@@ -125,8 +129,7 @@ class SqlalchemyWrite(Write):
 
     def is_repeatable(self) -> bool:
         """Return whether a query would find the same rows, with no side effect."""
-        has_limit = any(name.endswith("_limit") for name in self._statement.dialect_kwargs)
-        return not has_limit and is_repeatable([self._statement.table, *self._conditions])
+        return self._is_repeatable
 
     def has_joins(self) -> bool:
         """Return whether the statement has other tables."""
@@ -178,6 +181,12 @@ class SqlalchemyWrite(Write):
         return internals.list_conditions(self._statement)
 
     @cached_property
+    def _is_repeatable(self) -> bool:
+        if any(name.endswith("_limit") for name in self._statement.dialect_kwargs):
+            return False
+        return is_repeatable([self._statement.table, *self._conditions], self._stored)
+
+    @cached_property
     def _parameters(self) -> Sequence[_Parameters]:
         return internals.read_parameters(self._context)
 
@@ -211,7 +220,7 @@ class SqlalchemyWrite(Write):
         found = (one for element in elements for one in visitors.iterate(element))
         return any(
             isinstance(one, sa.ColumnClause) and (self._is_target(one.table) or one.name == "*")
-            for one in (*found, *(c for one in elements for c in getattr(one, "c", ())))
+            for one in chain(found, (c for one in elements for c in getattr(one, "c", ())))
         )
 
     def _find_column(self, key: Any, *, by_name: bool = False) -> sa.Column[Any] | None:
@@ -297,7 +306,7 @@ class SqlalchemyWrite(Write):
             encoders = [self._get_encoder(kind) for kind in kinds]
             names += own
             choices.append([_encode(one[name], encoders, is_list) for one in self._parameters])
-        if len(names) < len(wanted):
+        if len(names) < len(wanted) or any(map(may_hide_disjunction, terms)):
             return None
         order, keys = [names.index(name) for name in wanted], []
         for alternatives in zip(*choices, strict=True):
@@ -312,7 +321,9 @@ class SqlalchemyWrite(Write):
         if getattr(self._statement, "select", None) is not None:
             return None
         names = {column.name for column in self.table.key}
-        names.update(*(self.list_unique() or () if self.verb == "insert" else ()))
+        names.update(
+            *(self.list_unique() or ()) if self.verb == "insert" else [self.assigned_unique]
+        )
         columns = [column for column in self._stored.c if column.name in names]
         encoders = {column: self._get_encoder(column.type) for column in columns}
         given_rows, rows = internals.list_value_rows(self._state), []

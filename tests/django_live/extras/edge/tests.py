@@ -193,16 +193,20 @@ class ModelsWithCommits(Models, TransactionTestCase):
             Copy(owner=1).save()
         assert not Copy.objects.exists()
 
-    def test_publish_in_post_save_joins_the_save(self):
+    def test_post_save_runs_after_the_commit_unless_in_atomic(self):
         def announce(**_):
             publish("a", "b")
             raise KeyError
 
         signals.post_save.connect(announce, Copy)
         self.addCleanup(signals.post_save.disconnect, announce, Copy)
-        with publishes(), pytest.raises(KeyError):
+        with publishes(), pytest.raises(KeyError), transaction.atomic():
             Copy(owner=1).save()
         assert not Copy.objects.exists()
+        with capture_published() as events, pytest.raises(KeyError):
+            Copy(owner=1).save()
+        assert [event.type for event in events] == ["copy.created", "b"]
+        assert Copy.objects.exists()
 
     def test_concurrent_moves_notify_every_owner(self):
         alias = "archive" if IN_MEMORY else "default"

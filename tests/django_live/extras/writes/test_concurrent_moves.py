@@ -9,7 +9,7 @@ from django.test import TransactionTestCase
 
 from tidegate.django import suppress
 from tidegate.testing import capture_published
-from writes.models import Board, Bug, Card, Device, Rack, Team
+from writes.models import Board, Bug, Card, Comment, Device, Rack, Team
 from writes.test_examples import create_board, execute, publishes
 from writes.test_random import start_thread
 
@@ -62,21 +62,39 @@ if connection.vendor != "sqlite":  # which has one writer at a time
         def raise_severity(self):
             Bug.objects.update(severity=1)
 
-        def test_subclass_delete_waits_for_its_base_row(self):
-            with publishes(f"bugs:{self.other.team_id}:0 bug.deleted"), uncommitted(self.move_card):
+        def test_subclass_delete_reaches_the_new_channel(self):
+            expected = [f"bugs:{one.team_id}:0 bug.deleted" for one in (self.board, self.other)]
+            with publishes(*expected), uncommitted(self.move_card):
                 self.bug.delete()
 
-        def test_subclass_move_waits_for_its_base_row(self):
-            expected = [f"bugs:{self.other.team_id}:{n} bug.updated" for n in (0, 1)]
+        def test_subclass_move_does_not_wait_for_its_base_row(self):
+            expected = [f"bugs:{self.board.team_id}:{n} bug.updated" for n in (0, 1)]
             with publishes(*expected), uncommitted(self.move_card):
                 self.raise_severity()
 
-        def test_base_row_is_locked_first(self):
-            """save() writes the base table first, so the opposite order would deadlock."""
-            for write in lambda: Bug.objects.update(severity=2, points=1), self.bug.delete:
-                with uncommitted(self.move_card, then=self.raise_severity):
-                    write()
-            assert not Card.objects.exists()
+        def test_each_table_of_an_update_commits_alone(self):
+            """save() writes the tables in the opposite order, so one transaction would deadlock."""
+            with uncommitted(self.move_card, then=self.raise_severity):
+                Bug.objects.update(severity=2, points=1)
+            assert Bug.objects.values_list("severity", "points").get() == (1, 1)
+
+        if connection.vendor == "postgresql":
+
+            def add_comment(self):
+                Comment.objects.create(card_id=self.bug.pk)
+                connection.check_constraints()  # locks the card's key
+
+            def test_save_of_a_new_unique_value_upgrades_no_lock(self):
+                card = Card.objects.get()
+                card.slug = "new"
+                with uncommitted(self.add_comment, then=self.move_card):
+                    card.save()
+                assert Card.objects.get().slug == "new"
+
+            def test_save_of_the_same_unique_value_does_not_wait_for_a_child(self):
+                with uncommitted(self.add_comment):
+                    Card.objects.get().save()
+                    assert not Comment.objects.exists()
 
         def test_nullable_cascade_reaches_the_new_channel(self):
             with capture_published() as events, uncommitted(self.raise_severity):
@@ -84,7 +102,7 @@ if connection.vendor != "sqlite":  # which has one writer at a time
             found = [(event.channel, event.type) for event in events]
             assert (f"bugs:{self.board.team_id}:1", "bug.deleted") in found, found
 
-        def test_undeclared_cascade_waits_for_its_rows(self):
+        def test_undeclared_cascade_reads_its_rows_without_a_lock(self):
             execute(
                 "ALTER TABLE writes_device ADD CONSTRAINT in_rack "
                 "FOREIGN KEY (rack_id) REFERENCES writes_rack (id) ON DELETE CASCADE"
@@ -92,7 +110,7 @@ if connection.vendor != "sqlite":  # which has one writer at a time
             self.addCleanup(execute, "ALTER TABLE writes_device DROP CONSTRAINT in_rack")
             device = Device.objects.create(rack=Rack.objects.create(room=1))
             with (
-                publishes("device:1:2 device.deleted"),
+                publishes("device:1:0 device.deleted"),
                 uncommitted(lambda: Device.objects.update(owner=2)),
             ):
                 device.rack.delete()

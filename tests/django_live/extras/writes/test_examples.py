@@ -11,14 +11,25 @@ from unittest import mock
 import pytest
 from django.core import checks
 from django.core.management import call_command
-from django.db import IntegrityError, connection, connections, migrations, models, transaction
+from django.db import (
+    DatabaseError,
+    IntegrityError,
+    connection,
+    connections,
+    migrations,
+    models,
+    transaction,
+)
 from django.db.migrations.state import ProjectState
 from django.db.models import Count, F, Window, signals
 from django.db.models.functions import Lower, Random, RowNumber
 from django.test import TestCase, TransactionTestCase
 from django.test.utils import CaptureQueriesContext, isolate_apps
 
-from tidegate.django import broadcasts, publish, raw_sql, suppress, watches
+from tidegate.capture.django import raw_sql
+from tidegate.capture.django.graph import Declaration
+from tidegate.capture.misses import read_metrics
+from tidegate.django import broadcasts, publish, suppress
 from tidegate.errors import ConfigError, SchemaMismatch
 from tidegate.testing import capture_published
 from writes import models as app
@@ -49,6 +60,14 @@ def publishes(*expected):
         yield events
     found = Counter(f"{event.channel} {event.type}" for event in events)
     assert found == Counter(expected), found
+
+
+@contextmanager
+def collect_misses():
+    """Yield a set that afterwards has the cause of each miss that the block reported."""
+    before, found = Counter(read_metrics()["capture_misses"]), set()
+    yield found
+    found.update(cause for _, cause in Counter(read_metrics()["capture_misses"]) - before)
 
 
 def create_board(owner):
@@ -84,10 +103,11 @@ class Statements(TestCase):
 
     def test_a_random_condition_is_evaluated_once(self):
         Card.objects.bulk_create(Card(lane=lane) for lane in range(60))
-        with capture_published() as events:
+        with capture_published() as events, collect_misses() as misses:
             count = Card.objects.alias(dice=Random()).filter(dice__lt=0.5).update(points=1)
         written = {f"lane:{card.lane}" for card in Card.objects.filter(points=1)}
-        assert {event.channel for event in events} == written
+        expected = (set(), {"condition"}) if connection.vendor == "mysql" else (written, set())
+        assert ({event.channel for event in events}, misses) == expected
         assert count == len(written)
 
     def test_joins_and_aggregates(self):
@@ -102,8 +122,16 @@ class Statements(TestCase):
     def test_a_new_primary_key(self):
         Note.objects.create(id="it's 100%")
         with publishes("notes:a:b note.deleted", "notes:a:b note.created") as events:
-            Note.objects.update(id=Lower(models.Value('"NEW\\')))
+            Note.objects.update(id='"new\\')
         assert [event.data["id"] for event in events] == ["it's 100%", '"new\\']
+
+    def test_a_computed_primary_key(self):
+        Note.objects.create(id="a")
+        is_known = connection.vendor != "mysql"
+        expected = ["notes:a:b note.deleted", *["notes:a:b note.created"] * is_known]
+        with publishes(*expected), collect_misses() as misses:
+            Note.objects.update(id=Lower(models.Value("NEW")))
+        assert misses == (set() if is_known else {"unknown_keys"})
 
     def test_conflicts(self):
         Card.objects.create(slug="a", lane=1)
@@ -138,10 +166,13 @@ class Statements(TestCase):
     def test_delete_filtered_by_window_or_aggregate(self):
         Step.objects.bulk_create(Step(plan=n, position=n) for n in (1, 2))
         ranked = Step.objects.annotate(rank=Window(RowNumber(), order_by="position"))
-        with publishes("steps:2 step.deleted"):
-            ranked.filter(rank__gt=1).delete()
-        with publishes("steps:1 step.deleted"):
-            Step.objects.annotate(count=Count("pk")).filter(count=1).delete()
+        counted = Step.objects.annotate(count=Count("pk"))
+        for plan, rows in (2, ranked.filter(rank__gt=1)), (1, counted.filter(count=1)):
+            for watching in suppress(), publishes():  # Django's fast delete cannot express these
+                with watching, pytest.raises(DatabaseError), transaction.atomic():
+                    rows.delete()
+            with publishes(f"steps:{plan} step.deleted"):
+                Step.objects.filter(pk__in=rows.values("pk")).delete()
 
     if connection.vendor == "mysql":
 
@@ -186,28 +217,23 @@ class Statements(TestCase):
             assert Seat.objects.update(price=1) == 1500
         assert got[0].data == {"count": 1500}
 
-    def test_memory_is_flat_on_postgresql(self):
-        if connection.vendor == "postgresql":
-            peaks = []
-            for lane, rows in enumerate([12_000, 36_000]):
-                with suppress():
-                    execute(
-                        f"INSERT INTO writes_card (lane, points, seen) "
-                        f"SELECT {lane}, 0, 0 FROM generate_series(1, {rows})"
-                    )
-                tracemalloc.start()
-                assert Card.objects.filter(lane=lane).update(lane=9) == rows
-                peaks.append(tracemalloc.get_traced_memory()[1])
-                tracemalloc.stop()
-            assert peaks[1] < 1.5 * peaks[0]
+    def test_a_large_update_does_not_load_its_fields(self):
+        rows, size = 1000, 10_000
+        with suppress():
+            Note.objects.bulk_create(Note(id=n) for n in range(rows))
+        Note.objects.filter(id=0).update(text="")  # loads the writer
+        with publishes("notes:a:b note.changed", "notes:c:b note.changed"):
+            tracemalloc.start()
+            self.addCleanup(tracemalloc.stop)
+            assert Note.objects.update(team="c", text="x" * size) == rows
+            assert tracemalloc.get_traced_memory()[1] < rows * size / 4
 
-    def test_mysql_splits_long_lists_of_keys(self):
+    def test_an_update_runs_once_without_a_new_condition(self):
         Card.objects.bulk_create(Card(lane=1) for _ in range(5))
-        with (
-            mock.patch("tidegate.django.statements.MYSQL_BATCH", 2),
-            publishes(*["lane:1 card.updated"] * 5),
-        ):
+        with publishes(*["lane:1 card.updated"] * 5), CaptureQueriesContext(connection) as queries:
             assert Card.objects.update(points=F("points") + 1) == 5
+        (update,) = [one["sql"] for one in queries if one["sql"].startswith("UPDATE")]
+        assert "WHERE" not in update.partition("RETURNING")[0]
         assert {card.points for card in Card.objects.all()} == {1}
 
     def test_unwatched_writes_add_no_sql(self):
@@ -220,10 +246,11 @@ class Statements(TestCase):
 
     def test_reads_of_a_save(self):
         card = Card.objects.create(board=create_board(1))
+        rereads = connection.vendor == "mysql"  # which has no UPDATE ... RETURNING
         for instance, most in (Comment.objects.create(card=card), 3), (card.board, 1):
             with CaptureQueriesContext(connection) as queries:
                 instance.save()
-            assert sum(one["sql"].startswith("SELECT") for one in queries) <= most
+            assert sum(one["sql"].startswith("SELECT") for one in queries) <= most + rereads
 
 
 class Relations(TestCase):
@@ -378,8 +405,8 @@ class Values(TestCase):
     def test_colliding_templates_are_reported(self):
         assert not checks.run_checks(tags=["tidegate"])[1:]  # besides the missing URLs
         options = {"fields": [], "name": None, "ignore": [], "bulk": True}
-        watch = watches.Watch(Note, ["user:{team}", "user:{team}:billing"], **options)
-        with mock.patch("tidegate.django.hazards.list_watches", return_value=[watch]):
+        watch = Declaration(Note, ["user:{team}", "user:{team}:billing"], **options)
+        with mock.patch("tidegate.capture.django.warnings.list_declarations", return_value=[watch]):
             assert "tidegate.W004" in [one.id for one in checks.run_checks(tags=["tidegate"])]
 
 

@@ -15,7 +15,7 @@ from django.test import TestCase, TransactionTestCase
 
 from tidegate.testing import capture_published
 from writes.models import Board, Bug, Card, Comment, Epic, Folder, Label, Seat, Team
-from writes.test_examples import create_board, publishes, upsert
+from writes.test_examples import collect_misses, create_board, upsert
 
 STEPS = int(os.environ.get("STEPS", "150"))
 SEED = int(os.environ.get("SEED", "1"))
@@ -221,9 +221,15 @@ def start_thread(work, *arguments):
     return join
 
 
+def sees_every_move():
+    if connection.vendor == "postgresql":
+        return connection.pg_version >= 180_000
+    return connection.vendor == "sqlite"
+
+
 class ConcurrentWrites(TransactionTestCase):
     def before_statement(self, verb, work):
-        """Let another connection commit between the lock and the statement."""
+        """Let another connection commit just before the statement."""
         pending = [work]
 
         def interrupt(execute, sql, *arguments):
@@ -233,17 +239,29 @@ class ConcurrentWrites(TransactionTestCase):
 
         return connection.execute_wrapper(interrupt)
 
-    # A summary would tell the client to load again, which would hide a missing event.
-    @patch("tidegate.django.tracking.MAX_ROW_EVENTS", 10**6)
-    @patch("tidegate.capture.models.MAX_ROW_EVENTS", 10**6)
     def test_writers_leave_no_channel_stale(self):
-        """A client that applies the events in the outbox's order ends with the table's rows."""
-        boards = [create_board(owner) for owner in range(4)]
+        names = ["create", "save", "update", "bulk_create", "upsert", "bulk_update", "delete_many"]
+        with collect_misses() as misses:
+            shown, stored = self.run_writers(names)
+        if sees_every_move() or "race" not in misses:
+            assert shown == stored
+        elif connection.vendor == "postgresql":  # only a channel that a row has left can be missed
+            assert shown >= stored
+
+    def test_writers_by_key_miss_nothing(self):
+        shown, stored = self.run_writers(["create", "save", "bulk_create", "bulk_update"])
+        assert shown == stored
+
+    # A summary would tell the client to load again, which would hide a missing event.
+    @patch("tidegate.capture.models.MAX_ROW_EVENTS", 10**6)
+    def run_writers(self, names):
+        """Return the rows of a client that applies the outbox's events, and those of the table."""
+        for owner in range(4):
+            create_board(owner)
 
         def write_many(seed):
             writer = Writer(seed)
-            names = ["create", "save", "update", "bulk_create", "upsert", "bulk_update"]
-            writes = [getattr(writer, f"write_{name}") for name in [*names, "delete_many"]]
+            writes = [getattr(writer, f"write_{name}") for name in names]
             for _ in range(STEPS // 4):
                 try:
                     with suppress(ObjectDoesNotExist, IntegrityError), transaction.atomic():
@@ -264,11 +282,15 @@ class ConcurrentWrites(TransactionTestCase):
                 shown[channel].pop(data.get("id"), None)
             else:
                 shown[channel][data["id"]] = data["points"]
-        cards = Card.objects.values_list("pk", "points")
-        for n in range(len(boards)):
-            assert shown[f"lane:{n}"] == dict(cards.filter(lane=n)), shown
-            assert shown[f"owner:{n}"] == dict(cards.filter(board__team__owner=n))
-        assert any(shown.values())
+        stored = {
+            (f"{prefix}:{value}", key, points)
+            for prefix, path in (("lane", "lane"), ("owner", "board__team__owner"))
+            for value, key, points in Card.objects.values_list(path, "pk", "points")
+            if value is not None
+        }
+        assert stored
+        channels = [name for name in shown if name.startswith(("lane", "owner"))]
+        return {(name, *row) for name in channels for row in shown[name].items()}, stored
 
     if connection.vendor != "sqlite":  # which has one writer at a time
 
@@ -278,18 +300,31 @@ class ConcurrentWrites(TransactionTestCase):
             def join_in():
                 Card.objects.filter(lane=2).update(points=1)
 
-            with capture_published() as events, self.before_statement("UPDATE", join_in):
+            with (
+                capture_published() as events,
+                collect_misses() as misses,
+                self.before_statement("UPDATE", join_in),
+            ):
                 count = Card.objects.filter(points=1).update(points=5)
             written = {f"lane:{card.lane}" for card in Card.objects.filter(points=5)}
-            assert {event.channel for event in events if event.data["points"] == 5} == written
+            notified = {event.channel for event in events if event.data["points"] == 5}
+            expected = ({"lane:1"}, {"race"}) if connection.vendor == "mysql" else (written, set())
+            assert (notified, misses) == expected
             assert count == len(written)
 
         def test_a_row_that_starts_to_conflict(self):
             with (
-                publishes("lane:1 card.created", "lane:1 card.updated", "lane:2 card.updated"),
+                capture_published() as events,
+                collect_misses() as misses,
                 self.before_statement("INSERT", lambda: Card.objects.create(slug="a", lane=1)),
             ):
                 upsert([Card(slug="a", lane=2)], "lane")
+            theirs, *ours = (f"{event.channel} {event.type}" for event in events)
+            assert theirs == "lane:1 card.created"
+            if connection.vendor == "mysql":
+                assert (ours, misses) == (["lane:2 card.created"], {"race"})
+            else:
+                assert (ours, misses) == (["lane:1 card.updated", "lane:2 card.updated"], set())
 
         def test_sorted_upserts_do_not_deadlock(self):
             slugs = [f"{n:02}" for n in range(30)]
@@ -315,6 +350,8 @@ class ConcurrentWrites(TransactionTestCase):
                 if connection.vendor == "postgresql":
                     Comment.objects.create(card=card)  # its foreign key shares the card's lock
 
+            # MariaDB's own UPDATE locks the rows of a subquery.
+            joined = {} if connection.vendor == "mysql" else {"board__team__owner": 1}
             with transaction.atomic():
-                Card.objects.filter(board__team__owner=1, lane=1).update(points=1)
+                Card.objects.filter(**joined, lane=1).update(points=1)
                 start_thread(write_others)()

@@ -1,0 +1,49 @@
+"""Chooses how PostgreSQL locks an update's rows beforehand, to read their old values.
+
+The lock must be exactly the one that the statement would take. A stronger one blocks the inserts of
+child rows. A weaker one must be upgraded, and can deadlock with a transaction that has inserted one.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING, Any
+
+from tidegate.capture.graph import is_assigned
+from tidegate.capture.writes import COMPUTED, is_plain_key
+
+if TYPE_CHECKING:
+    from tidegate.capture.writes import Write
+
+
+class Lock(Enum):
+    """A row lock, with its SQL."""
+
+    NONE = ""
+    WEAK = " FOR NO KEY UPDATE"  # no unique column changes
+    STRONG = " FOR UPDATE"  # one does
+    BY_VALUE = None  # one row, whose stored values decide; Django's save() assigns every column
+
+
+def choose_lock(write: Write) -> Lock:
+    """Return the lock to take before a statement on PostgreSQL."""
+    database = write.database
+    if write.verb != "update" or write.has_joins() or not database.get_facts(write.table).is_plain:
+        return Lock.NONE
+    named = write.find_keys()
+    if named is None or not write.is_repeatable() or not database.holds_locks():
+        return Lock.NONE
+    if not write.assigned_unique:
+        return Lock.WEAK
+    keys, is_exact = named
+    if len(keys) == 1 and is_exact and find_unique_values(write) is not None:
+        return Lock.BY_VALUE
+    is_flush = not write.is_bulk  # which assigns only what has changed
+    return Lock.STRONG if is_flush or is_assigned(write.table.key, write.assigned) else Lock.NONE
+
+
+def find_unique_values(write: Write) -> dict[str, Any] | None:
+    """Return what an update of one row assigns to unique columns, if a query can compare it."""
+    given = (write.list_values() or [{}])[0]
+    values = {name: given.get(name, COMPUTED) for name in sorted(write.assigned_unique)}
+    return values if is_plain_key(tuple(v for v in values.values() if v is not None)) else None
