@@ -21,7 +21,7 @@ _MAX_ENTRIES: Final = 10_000
 _SCHEMA_CHANGE: Final = re.compile(r"(?i)\b(?:CREATE|ALTER|DROP|RENAME|GRANT|REVOKE)\s")
 _ROLE_CHANGE: Final = re.compile(
     r"""(?ix) \b SET \s+ (?:LOCAL\s+|SESSION\s+)* (?:"?ROLE|AUTHORIZATION)\b
-    | \b set_config \s* \( \s* (?!'\w+\.)"""  # unless it sets an application's own variable
+    | \b set_config \s* \( \s* (?: [^'\s] | '(?:role|session_authorization)' )"""  # or a parameter
 )
 
 # The bits of pg_trigger.tgtype.
@@ -39,7 +39,8 @@ SELECT CAST(json_build_object(
       AND has_column_privilege(c.oid, attnum, 'SELECT')),
   'triggers', (SELECT json_agg(DISTINCT tgtype) FROM pg_trigger
     WHERE NOT tgisinternal AND tgenabled <> 'D'
-      AND (tgrelid = c.oid OR tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid))),
+      AND (tgrelid = c.oid
+        OR tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid))),
   'unique', (SELECT json_agg(ARRAY(
       SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum = ANY(indkey)))
     FROM pg_index WHERE indrelid = c.oid AND indisunique AND indisvalid

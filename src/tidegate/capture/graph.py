@@ -92,7 +92,7 @@ class Table:
 
 
 class Hop(NamedTuple):
-    """A step from a row of ``source`` to the rows of ``table`` with ``target`` equal to ``columns``.
+    """A step from a row of ``source`` to those of ``table`` with ``target`` equal to ``columns``.
 
     Attributes:
         is_constrained: whether a foreign key in the database guarantees such a row.

@@ -1,7 +1,7 @@
 """Chooses how PostgreSQL locks an update's rows beforehand, to read their old values.
 
 The lock must be exactly the one that the statement would take. A stronger one blocks the inserts of
-child rows. A weaker one must be upgraded, and can deadlock with a transaction that has inserted one.
+child rows. A weaker one must be upgraded, and can deadlock with the writer of such a row.
 """
 
 from __future__ import annotations

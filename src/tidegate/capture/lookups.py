@@ -285,7 +285,7 @@ def _is_sorted(keys: list[Key]) -> bool:
 
 
 def _build_digest(database: Database, name: str) -> Column:
-    """Return a column that differs whenever this one does. Its value may be large or undecodable."""
+    """Return a column that differs whenever this one does. That may be large or undecodable."""
     column = Column.stored(name)
     value = database.format_column(column, QUALIFIER)
     sql = {

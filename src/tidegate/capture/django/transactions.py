@@ -46,7 +46,7 @@ class Batch:
         return _shared.get() is self
 
     def publish(self, deleted_from: Table | None = None) -> None:
-        """Insert the events so far into the outbox. Pass the table of a ``DELETE`` that just ran."""
+        """Insert the events so far into the outbox. After a ``DELETE``, pass its table."""
         token = in_orm.set(True)  # these events are not published by hand
         try:
             if events := [(one.event, one.frame) for one in self._take_events(deleted_from)]:
@@ -102,9 +102,9 @@ class _Deletion(Batch):
 def choose_batch(connection: Any, origin: Origin) -> Batch:
     """Return the batch that a statement belongs to."""
     shared, collector = _shared.get(), origin.collector
-    if shared is not None and shared.connection is connection:
-        if shared.database.is_migrating == origin.is_migrating:
-            return shared
+    is_same_kind = shared is not None and shared.database.is_migrating == origin.is_migrating
+    if shared is not None and shared.connection is connection and is_same_kind:
+        return shared
     if collector is None:
         return Batch(
             connection, summarizes=origin.instance is None, is_migrating=origin.is_migrating
@@ -130,7 +130,7 @@ def enclose_statement(connection: Any) -> AbstractContextManager[None]:
 @contextmanager
 def _open_transaction(connection: Any) -> Iterator[None]:
     """Open a transaction at the isolation level that the statement alone would have."""
-    # PostgreSQL's drivers apply OPTIONS["isolation_level"] only to the transactions that they begin.
+    # PostgreSQL's drivers apply OPTIONS["isolation_level"] only to transactions that they begin.
     driver = connection.connection
     level = driver.isolation_level if connection.vendor == "postgresql" else None
     if level is not None:

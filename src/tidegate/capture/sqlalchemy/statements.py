@@ -177,13 +177,18 @@ def _before_cursor_execute(
         transactions.note_function_call(connection)
         sessions.flush_earlier_changes(connection)
         write_if_flushed(connection)
-    elif (context.is_text or context.is_crud) and has_delayed(connection):
-        # The statement may fire a trigger that publishes. Earlier events must precede that one.
-        if connection.dialect.name == "postgresql" and not getattr(context, "observations", None):
-            write_if_flushed(connection)
+    elif has_delayed(connection) and _may_fire_trigger(context):
+        write_if_flushed(connection)  # earlier events must precede the trigger's
     if context.is_text:
         transactions.note_unseen_write(connection, find_written_tables(sql))
     elif ctes := getattr(context.compiled, "ctes", None):
         written = [cte.element.table for cte in ctes if cte.element.is_dml]
         transactions.note_unseen_write(connection, {getattr(one, "name", "") for one in written})
     return sql, parameters
+
+
+def _may_fire_trigger(context: Any) -> bool:
+    """Return whether a statement may publish through a trigger instead of a watch."""
+    may_write = context.is_text or context.is_crud
+    is_observed = bool(getattr(context, "observations", ()))
+    return may_write and not is_observed and context.dialect.name == "postgresql"

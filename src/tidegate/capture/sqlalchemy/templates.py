@@ -64,6 +64,7 @@ def _refers_to(mapper: Mapper[Any], other: Mapper[Any]) -> bool:
 
 
 def explain_relation(mapper: Mapper[Any], name: str, path: str) -> ConfigError:
+    """Return the error for a step of a path that does not lead to one row."""
     return ConfigError(
         f"In the channel template's {{{path}}}, {mapper.class_.__name__}.{name} is not a "
         "many-to-one relationship. Name a relationship() whose foreign key is in that model. For "
@@ -72,6 +73,7 @@ def explain_relation(mapper: Mapper[Any], name: str, path: str) -> ConfigError:
 
 
 def explain_column(mapper: Mapper[Any], name: str, path: str) -> ConfigError:
+    """Return the error for a path that does not end in a column."""
     return ConfigError(
         f"In the channel template's {{{path}}}, {mapper.class_.__name__} has no column {name!r}. "
         f"Use one of {', '.join(mapper.columns.keys())}."

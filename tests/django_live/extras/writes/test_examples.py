@@ -201,6 +201,22 @@ class Statements(TestCase):
         with publishes(*["lane:1 card.deleted"] * 101):
             Card.objects.filter(lane=1).delete()
 
+    def test_a_delete_inserts_its_events_in_batches(self):
+        Step.objects.bulk_create(Step(position=n) for n in range(1000))
+        with publishes(*["steps:1 step.deleted"] * 1000), CaptureQueriesContext(connection) as run:
+            Step.objects.all().delete()
+        inserts = sum(one["sql"].startswith("INSERT") for one in run)
+        assert inserts == (10 if connection.vendor == "sqlite" else 1)
+
+    def test_an_error_of_ours_does_not_fail_the_write(self):
+        Card.objects.create(lane=1)
+        for name in "django.writes.DjangoWrite.apply_origin", "changes.Changes.record":
+            broken = mock.patch(f"tidegate.capture.{name}", side_effect=KeyError)
+            with broken, publishes(), collect_misses() as misses:
+                assert Card.objects.update(points=F("points") + 1) == 1
+            assert misses == {"error"}
+        assert Card.objects.get().points == 2
+
     def test_large_statements(self):
         board = create_board(1)
         with suppress():

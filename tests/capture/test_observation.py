@@ -1,0 +1,137 @@
+"""What the twins cannot show: added statements, locks, schema changes and our own errors."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from tests.live.conftest import engine, live, models
+from tests.live.helpers import collect_misses, item, on_postgres, on_sqlite, take_events
+from tests.live.test_statements import items, record_statements, run
+from tests.servers import wait_until
+from tidegate import Live
+from tidegate.capture.sqlalchemy.internals import check_internals
+from tidegate.errors import ConfigError, SchemaMismatch
+
+__all__ = ["engine", "items", "live", "models"]  # fixtures
+
+
+def read_owners(engine):
+    with engine.connect() as connection:
+        return connection.scalars(sa.text("SELECT owner_id FROM items ORDER BY id")).all()
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    "broken",
+    [
+        "sqlalchemy.writes.SqlalchemyWrite.__init__",
+        "lookups.Lookup.read_before",
+        "changes.Changes.record",
+        "models.ChangeSet.build_frames",
+    ],
+)
+def test_an_error_of_ours_is_reported_and_the_write_runs(
+    engine, items, broken, monkeypatch, caplog
+):
+    monkeypatch.setattr(f"tidegate.capture.{broken}", lambda *_, **__: 1 / 0)
+    for owner in 1, 2:
+        with collect_misses() as misses:
+            assert run(engine, sa.update(items).values(owner_id=owner)) == (2, [])
+        assert (read_owners(engine), misses) == ([owner, owner], {("items", "error")})
+    (warning,) = caplog.messages
+    assert "'items'" in warning
+
+
+def test_a_missing_outbox_fails_the_write(engine, items):
+    with engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE tidegate_outbox RENAME TO elsewhere")
+    with pytest.raises(SchemaMismatch):
+        run(engine, sa.delete(items))
+    assert read_owners(engine) == [1, 2]
+
+
+def test_a_missing_private_name_is_refused_at_startup(models, monkeypatch):
+    monkeypatch.delattr(sa.Connection, "_handle_dbapi_exception")
+    check_internals.cache_clear()
+    with pytest.raises(ConfigError, match="_handle_dbapi_exception"):
+        Live(sa.create_engine("sqlite://")).watch(models.Item, "items")
+
+
+@on_postgres
+@pytest.mark.parametrize(("values", "added"), [({"title": "a"}, 1), ({"owner_id": 2}, 2)])
+def test_statements_added_to_a_write(engine, items, values, added, monkeypatch):
+    monkeypatch.setattr("tidegate.capture.catalog._MAX_AGE", 600)
+    statement, sent = sa.update(items).filter_by(id=1).values(values), []
+
+    class Cursor(engine.dialect.dbapi.Cursor):  # also sees what SQLAlchemy does not log
+        def execute(self, sql, *args, **options):
+            sent.append(sql)
+            return super().execute(sql, *args, **options)
+
+    with engine.begin() as connection:
+        connection.execute(statement)
+        connection.connection.dbapi_connection.cursor_factory = Cursor
+        connection.execute(statement)
+        assert len(sent) == 1 + added, sent
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("text", "is_repeated"),
+    [
+        ("items.id IN (1, 9) AND NOT title LIKE 'f(x)%'", True),
+        ("id = abs(1)", False),
+        ("id = (SELECT 1)", False),
+    ],
+)
+def test_only_comparisons_in_text_are_repeated(engine, items, text, is_repeated):
+    with record_statements(engine) as statements, collect_misses() as misses:
+        _, events = run(engine, sa.update(items).where(sa.text(text)).values(owner_id=2))
+    assert sum(text in sql for sql in statements) == 1 + is_repeated
+    assert events == [item("updated", 1)] * is_repeated + [item("updated", 2)]
+    assert misses == (set() if is_repeated else {("items", "condition")})
+
+
+@on_postgres
+def test_a_policy_from_another_process_makes_no_delete_skip_rows(engine, items):
+    role = f"app_{engine.url.database}"
+    with engine.begin() as owner:
+        owner.exec_driver_sql(f"CREATE USER {role}")
+        for kind in "TABLES", "SEQUENCES":
+            owner.exec_driver_sql(f"GRANT ALL ON ALL {kind} IN SCHEMA public TO {role}")
+    application = sa.create_engine(engine.url.set(username=role), poolclass=sa.NullPool)
+    run(application, sa.update(items).filter_by(id=1).values(title="fills the cache"))
+    with engine.begin() as owner:
+        owner.exec_driver_sql("ALTER TABLE items ENABLE ROW LEVEL SECURITY")
+        owner.exec_driver_sql("CREATE POLICY reads ON items FOR SELECT USING (owner_id = 1)")
+        owner.exec_driver_sql("CREATE POLICY removes ON items FOR DELETE USING (true)")
+    with collect_misses() as misses:
+        assert run(application, sa.delete(items.__table__)) == (2, [item("deleted", 1)])
+    assert (read_owners(engine), misses) == ([], {("items", "row_security")})
+
+
+@on_postgres
+@pytest.mark.parametrize("title", ["new", sa.func.lower("NEW")], ids=["constant", "computed"])
+@pytest.mark.parametrize("is_flush", [False, True])
+def test_a_move_that_changes_a_unique_column_upgrades_no_lock(engine, items, title, is_flush):
+    def move():
+        with Session(engine) as session, session.begin():
+            if is_flush:
+                row = session.get_one(items, 1)
+                row.owner_id, row.title = 2, title
+            else:
+                session.execute(sa.update(items).filter_by(id=1).values(owner_id=2, title=title))
+
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE UNIQUE INDEX ON items (id, title)")
+    waiting = sa.text("SELECT count(*) FROM pg_locks WHERE NOT granted")
+    with ThreadPoolExecutor(1) as thread:
+        with engine.begin() as other:  # as if it added a child, and then updated its parent
+            other.exec_driver_sql("SELECT FROM items WHERE id = 1 FOR KEY SHARE")
+            done = thread.submit(move)
+            wait_until(lambda: other.scalar(waiting), 60)
+            other.exec_driver_sql("SELECT FROM items WHERE id = 1 FOR NO KEY UPDATE NOWAIT")
+        done.result(60)
+    assert take_events(engine) == [item("updated", 1), item("updated", 2)]
