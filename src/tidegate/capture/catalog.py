@@ -65,8 +65,9 @@ class _Connection(Protocol):
 
     vendor: str
     is_migrating: bool
-    errors: tuple[type[Exception], ...]
 
+    @property
+    def errors(self) -> tuple[type[Exception], ...]: ...
     @property
     def role(self) -> Row: ...
     def fetch_unlogged(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]: ...

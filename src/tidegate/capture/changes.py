@@ -159,7 +159,8 @@ class Changes:
                     affected[row[:size]] = is_written or affected.get(row[:size], False)
                     unwritten[row[:size]] = [row, row]
         own = versions.written[watch.table]
-        return [_Affected(*(own.get(k) or unwritten[k]), flag) for k, flag in affected.items()]  # type: ignore[call-arg]
+        found = ((own.get(key) or unwritten[key], flag) for key, flag in affected.items())
+        return [_Affected(old, new, is_written) for (old, new), is_written in found]
 
     def _build_events(
         self, watch: Watch, affected: list[_Affected], skips: Callable[[Watch, Key], bool] | None

@@ -230,7 +230,8 @@ class Lookup:
             found += self._read_generated(len(rows) - len(given), lastrowid)
         if write.conflict is Conflict.FAIL:
             new = [*{row[:size]: row for row in found}.values()] if table.primary_key else found
-            if len(new) < (len(rows) if rowcount < 0 and identity is None else rowcount):
+            is_uncounted = rowcount < 0 and len(given) < len(rows)
+            if len(new) < (len(rows) if is_uncounted else rowcount):
                 self._report(Cause.UNKNOWN_KEYS)
             return [], new
         if before is None:

@@ -11,7 +11,7 @@ from typing import Final
 _LOG: Final = logging.getLogger("tidegate.live")
 
 # By table and cause, so its size is bounded by the schema.
-_counts: Final[Counter[tuple[str, str]]] = Counter()
+_counts: Final[Counter[tuple[str, ...]]] = Counter()
 _lock: Final = threading.Lock()
 
 
@@ -63,7 +63,7 @@ def report_miss(table: str, cause: Cause, reported: set[str]) -> None:
         )
 
 
-def read_metrics() -> dict[str, dict[tuple[str, str], int]]:
+def read_metrics() -> dict[str, dict[tuple[str, ...], int]]:
     """Return this process's misses by table and cause."""
     with _lock:
         return {"capture_misses": dict(_counts)}

@@ -53,6 +53,7 @@ class Observation:
 
     def prepare(self) -> list[str]:
         """Read what the statement will destroy, and return what to append to its ``RETURNING``."""
+        expressions = []
         with self._database.fail_open(self._table):
             self._facts = self._read_facts()
             if not self._facts.can_read(self._table.routing):
@@ -68,8 +69,7 @@ class Observation:
                 self._lookup.prepare_insert()
             expressions = self._list_expressions() if self._returns else []
             self._is_ready = True
-            return expressions
-        return []
+        return expressions
 
     def finish(self, rowcount: int, lastrowid: int | None = None) -> None:
         """Add the written rows to the changes. A negative ``rowcount`` is unknown."""

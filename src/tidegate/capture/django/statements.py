@@ -142,19 +142,9 @@ class _Compiler:
         # they are published together. Otherwise each commits alone, and so releases its locks.
         has_others = bool(getattr(self.query, "related_updates", None))
         shares = has_others and not is_autocommit(self.connection)
-        try:
-            write = DjangoWrite(self, table, self.verb)
-            is_relevant = bool(write.links or write.list_cascades() or shares)
-            if is_relevant:
-                write.apply_origin(origin := find_origin(self.query.model))
-                batch = choose_batch(self.connection, origin)
-                write.database = batch.database
-                is_relevant = bool(write.links or write.list_cascades() or shares)
-        except Exception:  # noqa: BLE001 - the write must run
-            report_miss(table.name, Cause.ERROR, table.reported)
-            is_relevant = False
-        if not is_relevant:
+        if (described := self._describe(table, shares=shares)) is None:
             return execute()
+        write, batch = described
         with ExitStack() as stack:
             stack.enter_context(enclose_statement(self.connection))
             stack.enter_context(self._publish_afterwards(write, batch))
@@ -163,6 +153,20 @@ class _Compiler:
             elif has_others:
                 stack.enter_context(call_before_related_updates(self.query, stack.close))
             return execute()
+
+    def _describe(self, table: Table, *, shares: bool) -> tuple[DjangoWrite, Batch] | None:
+        """Return the statement and its batch, or ``None`` if it is to run unobserved."""
+        try:
+            write = DjangoWrite(self, table, self.verb)
+            if not (write.links or write.list_cascades() or shares):
+                return None  # without the cost of finding its origin
+            write.apply_origin(origin := find_origin(self.query.model))
+            batch = choose_batch(self.connection, origin)
+        except Exception:  # noqa: BLE001 - the write must run
+            report_miss(table.name, Cause.ERROR, table.reported)
+            return None
+        write.database = batch.database
+        return (write, batch) if write.links or write.list_cascades() or shares else None
 
     @contextmanager
     def _publish_afterwards(self, write: DjangoWrite, batch: Batch) -> Iterator[None]:

@@ -71,7 +71,7 @@ def list_joined_tables(state: Any) -> Sequence[Any]:
 
 def list_value_rows(state: Any) -> Sequence[dict[Any, Any]]:
     """Return the ``values()`` of a compiled statement, by column or key."""
-    return state._multi_parameters or [state._dict_parameters or {}]  # type: ignore[no-any-return]
+    return state._multi_parameters or [state._dict_parameters or {}]
 
 
 def get_conflict_clause(statement: Any) -> Any:
@@ -135,7 +135,7 @@ def check_internals() -> None:
     """
     table = sa.Table("probe", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
     state = table.update().values(id=1).compile().dml_compile_state
-    mapper = (registry := orm.registry()).map_imperatively(type("Probe", (), {}), table)
+    mapper: Any = (registry := orm.registry()).map_imperatively(type("Probe", (), {}), table)
     owners: dict[Any, Sequence[str]] = {
         DefaultExecutionContext: ("_init_compiled", "_is_server_side"),
         sa.Connection: ("_handle_dbapi_exception",),

@@ -249,7 +249,7 @@ def _list_joined_columns(mapper: Mapper[Any]) -> Iterator[tuple[Any, Any]]:
 def _build_subquery(relations: Sequence[RelationshipProperty[Any]], last: str) -> Any:
     """Return the rest of a path as one expression. Writes to its tables are not followed."""
     source: Any = relations[0].parent.class_
-    steps = []
+    steps: list[tuple[Any, Any]] = []
     for relation in relations:
         attribute = getattr(source, relation.key)
         if relation.entity.is_aliased_class:

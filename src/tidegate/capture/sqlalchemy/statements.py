@@ -77,7 +77,7 @@ def _extend(base: type) -> type:
 
 
 def _before_execute(connection: sa.Connection, *execution: Any) -> tuple[Any, ...]:
-    dialect = connection.dialect
+    dialect: Any = connection.dialect
     if not issubclass(dialect.execution_ctx_cls, _Observing) and dialect.name in DIALECTS:
         dialect.execution_ctx_cls = _extend(dialect.execution_ctx_cls)
     return execution[:3]

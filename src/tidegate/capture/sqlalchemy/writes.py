@@ -166,6 +166,7 @@ class SqlalchemyWrite(Write):
     def list_unique(self) -> list[tuple[str, ...]] | None:
         """Return the conflict target, or else all unique indexes that the table declares."""
         table, clause = self._stored, internals.get_conflict_clause(self._statement)
+        indexes: list[list[Any]]
         if elements := getattr(clause, "inferred_target_elements", None):
             indexes = [[self._find_column(one, by_name=True) for one in elements]]
         else:
@@ -174,7 +175,7 @@ class SqlalchemyWrite(Write):
             indexes += [[*index.expressions] for index in table.indexes if index.unique]
         if not all(isinstance(column, sa.Column) for index in indexes for column in index):
             return None if self.conflict is not Conflict.FAIL else []
-        return [tuple(column.name for column in index) for index in indexes if index]  # type: ignore[union-attr]
+        return [tuple(column.name for column in index) for index in indexes if index]
 
     @cached_property
     def _conditions(self) -> Sequence[Any]:
@@ -200,7 +201,7 @@ class SqlalchemyWrite(Write):
             return sa.literal_column(sql.replace("%%", "%"))
         columns = {self.database.quote(column.name): column for column in self._target.c}
         pattern = re.escape(f"{self.qualifier}.") + f"({'|'.join(map(re.escape, columns))})"
-        parts = [
+        parts: list[Any] = [
             columns[part] if index % 2 else sa.literal_column(part.replace("%%", "%"))
             for index, part in enumerate(re.split(pattern, sql))
         ]
@@ -296,7 +297,8 @@ class SqlalchemyWrite(Write):
         if self.verb == "insert" or not self.table.primary_key:
             return None
         wanted = [column.name for column in self.table.primary_key]
-        terms, names, choices = [*split_conjunction(self._conditions)], [], []
+        names: list[str] = []
+        terms, choices = [*split_conjunction(self._conditions)], []
         for columns, bind, is_list in filter(None, map(find_comparison, terms)):
             own = [column.name for column in columns if self._is_target(column.table)]
             name = self._find_parameter_name(bind)
