@@ -4,11 +4,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.orm import Session
 
 from tests.live.conftest import engine, live, models
 from tests.live.helpers import collect_misses, item, on_postgres, on_sqlite, take_events
-from tests.live.test_statements import items, record_statements, run
+from tests.live.test_statements import items, record_statements, run, with_returning
 from tests.servers import wait_until
 from tidegate import Live
 from tidegate.capture.sqlalchemy.internals import check_internals
@@ -94,6 +95,30 @@ def test_only_comparisons_in_text_are_repeated(engine, items, text, is_repeated)
     assert misses == (set() if is_repeated else {("items", "condition")})
 
 
+@with_returning
+@pytest.mark.parametrize("ending", [" AND id < 9", " RETURNING id", ";", " -- why", " /* why */"])
+@pytest.mark.parametrize("is_hook", [False, True])
+def test_the_application_extends_the_sql(engine, items, ending, is_hook):
+    class Update(sa.Update):
+        inherit_cache = True
+
+    def extend(_connection, _cursor, sql, parameters, *_):
+        return sql + ending * sql.startswith("UPDATE"), parameters
+
+    if is_hook:
+        sa.event.listen(engine, "before_cursor_execute", extend, retval=True)
+    else:
+        compiles(Update)(lambda element, compiler, **_: compiler.visit_update(element) + ending)
+    with collect_misses() as misses, engine.begin() as connection:
+        result = connection.execute(Update(items.__table__).filter_by(id=1).values(owner_id=2))
+        assert result.all() == [(1,)] if "RETURNING" in ending else result.rowcount == 1
+    assert read_owners(engine) == [2, 2]
+    if is_hook and "RETURNING" in ending:
+        assert misses == {("items", "error")}
+    else:
+        assert (take_events(engine), misses) == ([item("updated", 1), item("updated", 2)], set())
+
+
 @on_postgres
 def test_a_policy_from_another_process_makes_no_delete_skip_rows(engine, items):
     role = f"app_{engine.url.database}"
@@ -113,19 +138,28 @@ def test_a_policy_from_another_process_makes_no_delete_skip_rows(engine, items):
 
 
 @on_postgres
-@pytest.mark.parametrize("title", ["new", sa.func.lower("NEW")], ids=["constant", "computed"])
+@pytest.mark.parametrize(
+    "title", ["new", sa.func.lower("NEW"), "old"], ids=["constant", "computed", "trigger"]
+)
 @pytest.mark.parametrize("is_flush", [False, True])
-def test_a_move_that_changes_a_unique_column_upgrades_no_lock(engine, items, title, is_flush):
+def test_a_move_that_assigns_a_unique_column_upgrades_no_lock(engine, items, title, is_flush):
     def move():
         with Session(engine) as session, session.begin():
             if is_flush:
                 row = session.get_one(items, 1)
                 row.owner_id, row.title = 2, title
+                sa.orm.attributes.flag_modified(row, "title")
             else:
                 session.execute(sa.update(items).filter_by(id=1).values(owner_id=2, title=title))
 
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE UNIQUE INDEX ON items (id, title)")
+        if str(title) == "old":  # with a trigger, even the stored value takes the strongest lock
+            connection.exec_driver_sql("UPDATE items SET title = 'old'")
+            connection.exec_driver_sql(
+                "CREATE TRIGGER skip BEFORE UPDATE ON items FOR EACH ROW "
+                "EXECUTE FUNCTION suppress_redundant_updates_trigger()"
+            )
     waiting = sa.text("SELECT count(*) FROM pg_locks WHERE NOT granted")
     with ThreadPoolExecutor(1) as thread:
         with engine.begin() as other:  # as if it added a child, and then updated its parent
@@ -135,3 +169,13 @@ def test_a_move_that_changes_a_unique_column_upgrades_no_lock(engine, items, tit
             other.exec_driver_sql("SELECT FROM items WHERE id = 1 FOR NO KEY UPDATE NOWAIT")
         done.result(60)
     assert take_events(engine) == [item("updated", 1), item("updated", 2)]
+
+
+@on_postgres
+def test_a_column_that_an_index_only_includes_blocks_no_child(engine, items):
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE UNIQUE INDEX ON items (id) INCLUDE (owner_id)")
+    with engine.begin() as mover, engine.begin() as other:
+        mover.execute(sa.update(items).filter_by(id=1).values(owner_id=2))
+        child = sa.text("SELECT id FROM items WHERE id = 1 FOR KEY SHARE NOWAIT")
+        assert other.scalar(child) == 1

@@ -25,6 +25,7 @@ _ROLE_CHANGE: Final = re.compile(
 )
 
 # The bits of pg_trigger.tgtype.
+_ROW: Final = 1
 _BEFORE: Final = 2
 _VERBS: Final = {"insert": 4, "delete": 8, "update": 16}
 
@@ -42,7 +43,8 @@ SELECT CAST(json_build_object(
       AND (tgrelid = c.oid
         OR tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid))),
   'unique', (SELECT json_agg(ARRAY(
-      SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum = ANY(indkey)))
+      SELECT attname FROM pg_attribute
+      WHERE attrelid = c.oid AND attnum = ANY((CAST(indkey AS int2[]))[0 : indnkeyatts - 1])))
     FROM pg_index WHERE indrelid = c.oid AND indisunique AND indisvalid
       AND indpred IS NULL AND indexprs IS NULL)
 ) AS text)
@@ -178,7 +180,7 @@ def _read_postgresql(database: _Connection, schema: str | None, name: str) -> Fa
         has_row_security=found["row_security"],
         triggers=list_verbs(types),
         after_triggers=list_verbs(one for one in types if not one & _BEFORE),
-        before_triggers=list_verbs(one for one in types if one & _BEFORE),
+        before_triggers=list_verbs(one for one in types if one & _BEFORE and one & _ROW),
         unique=() if is_inherited else tuple(map(frozenset, found["unique"] or ())),
         has_row_versions=found["readable"] and found["kind"] == "r" and not is_inherited,
         has_old=found["version"] >= 180_000,

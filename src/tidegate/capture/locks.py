@@ -27,14 +27,16 @@ class Lock(Enum):
 
 def choose_lock(write: Write) -> Lock:
     """Return the lock to take before a statement on PostgreSQL."""
-    database = write.database
-    if write.verb != "update" or write.has_joins() or not database.get_facts(write.table).is_plain:
+    database, facts = write.database, write.database.get_facts(write.table)
+    if write.verb != "update" or write.has_joins() or not facts.is_plain:
         return Lock.NONE
     named = write.find_keys()
     if named is None or not write.is_repeatable() or not database.holds_locks():
         return Lock.NONE
     if not write.assigned_unique:
         return Lock.WEAK
+    if "update" in facts.before_triggers:
+        return Lock.STRONG  # PostgreSQL locks for the trigger, before it compares any value
     keys, is_exact = named
     if len(keys) == 1 and is_exact and find_unique_values(write) is not None:
         return Lock.BY_VALUE

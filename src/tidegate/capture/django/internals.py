@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 SAVE_TABLE: Final = "_save_table"
 """The method of a model that writes one of its tables."""
 
+_EXECUTORS: Final = ("execute_sql", "execute_returning_sql")
 _SIGNALS: Final = "django.dispatch.dispatcher"
 _MAINTENANCE: Final = frozenset(
     {
@@ -72,6 +73,17 @@ def find_origin(model: Any = None) -> Origin:
             is_direct = False
         frame = frame.f_back
     return Origin(instance, collector, is_migrating)
+
+
+def find_update_compiler(sql: Any) -> Any:
+    """Return the compiler that is executing this SQL as an update, or ``None``."""
+    frame = inspect.currentframe() if isinstance(sql, str) and sql.startswith("UPDATE") else None
+    while frame is not None:
+        if frame.f_code.co_name in _EXECUTORS and frame.f_locals.get("sql") is sql:
+            caller = frame.f_locals.get("self")
+            return caller if isinstance(caller, compiler.SQLUpdateCompiler) else None
+        frame = frame.f_back
+    return None
 
 
 @contextmanager

@@ -12,7 +12,11 @@ from django.db.backends.signals import connection_created
 from tidegate.capture.cursors import HidingCursor, build_returning
 from tidegate.capture.database import VENDORS
 from tidegate.capture.django.graph import find_table
-from tidegate.capture.django.internals import call_before_related_updates, find_origin
+from tidegate.capture.django.internals import (
+    call_before_related_updates,
+    find_origin,
+    find_update_compiler,
+)
 from tidegate.capture.django.raw_sql import in_orm, notice_raw_sql
 from tidegate.capture.django.transactions import (
     Batch,
@@ -81,12 +85,23 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     """Execute a statement, as the outermost of a connection's ``execute_wrappers``."""
     connection, wrapper = context["connection"], context["cursor"]
     if (run := connection.tidegate_run) is None:
+        if not in_orm.get() and (other := find_update_compiler(sql)) is not None:
+            # The query chose its own compiler, as in django-postgres-extra. Ours only observes.
+            ours = connection.ops.compiler("SQLUpdateCompiler")(
+                other.query, connection, other.using
+            )
+            ours.returning_fields = getattr(other, "returning_fields", None)
+            return ours.intercept(
+                lambda: _execute(
+                    execute, ours.append_returning((sql, params))[0], params, many, context
+                )
+            )
         result = execute(sql, params, many, context)
         if not in_orm.get():
             notice_raw_sql(connection, sql)
         return result
     if run.appended and not isinstance(wrapper.cursor, HidingCursor):
-        wrapper.cursor = HidingCursor(wrapper.cursor, run.observation.returned)
+        wrapper.cursor = HidingCursor(wrapper.cursor, run.appended, run.observation.returned)
     connection.tidegate_run = None  # the application's wrappers may run statements of their own
     try:
         result = execute(sql, params, many, context)
@@ -106,11 +121,13 @@ class _Compiler:
     """Set while the statement runs, because one of Django's entry points may call the other."""
 
     def execute_sql(self, *args: Any, **options: Any) -> Any:
-        return self._intercept(partial(super().execute_sql, *args, **options))  # type: ignore[misc]
+        return self.intercept(partial(super().execute_sql, *args, **options))  # type: ignore[misc]
 
     def as_sql(self, *args: Any, **options: Any) -> Any:
-        """Compile the statement once, as Django would, and then prepare its observation."""
-        compiled = super().as_sql(*args, **options)  # type: ignore[misc]
+        return self.append_returning(super().as_sql(*args, **options))  # type: ignore[misc]
+
+    def append_returning(self, compiled: Any) -> Any:
+        """Prepare the observation of a compiled statement, and add the columns that it needs."""
         statements = compiled if self.verb == "insert" else [compiled]
         if (run := self._run) is None or not all(sql for sql, _ in statements):
             return compiled
@@ -124,7 +141,7 @@ class _Compiler:
         extended = [(sql + run.appended, params) for sql, params in statements]
         return extended if self.verb == "insert" else extended[0]
 
-    def _intercept(self, execute: Callable[[], Any]) -> Any:
+    def intercept(self, execute: Callable[[], Any]) -> Any:
         if self._is_running:
             return execute()
         connection = self.connection
@@ -199,7 +216,7 @@ class _UpdateCompiler(_Compiler):
     verb = "update"
 
     def execute_returning_sql(self, *args: Any, **options: Any) -> Any:  # Django 6.0
-        return self._intercept(partial(super().execute_returning_sql, *args, **options))  # type: ignore[misc]
+        return self.intercept(partial(super().execute_returning_sql, *args, **options))  # type: ignore[misc]
 
 
 class _DeleteCompiler(_Compiler):

@@ -124,7 +124,29 @@ def is_autocommit(connection: Any) -> bool:
 
 def enclose_statement(connection: Any) -> AbstractContextManager[None]:
     """Return a context in which a statement and its events commit together."""
-    return _open_transaction(connection) if is_autocommit(connection) else nullcontext()
+    if not is_autocommit(connection):
+        return nullcontext()
+    return (_join_transaction if _has_begun(connection) else _open_transaction)(connection)
+
+
+def _has_begun(connection: Any) -> bool:
+    """Return whether the application has sent its own ``BEGIN``, which Django does not notice."""
+    driver = connection.connection
+    if connection.vendor == "postgresql":
+        return driver.info.transaction_status in (2, 3)  # libpq's INTRANS and INERROR
+    if connection.vendor == "sqlite":
+        return bool(driver.in_transaction)
+    return bool(getattr(driver, "server_status", 0) & 1)  # IN_TRANS, which mysqlclient hides
+
+
+@contextmanager
+def _join_transaction(connection: Any) -> Iterator[None]:
+    """Let ``atomic`` use a savepoint, so that storing the events commits nothing."""
+    connection.autocommit = False
+    try:
+        yield
+    finally:
+        connection.autocommit = True
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -68,7 +69,9 @@ class _Observing(internals.RemembersParameters):
         if self.observations and self.isinsert:
             self.inserted_rowid = getattr(self.cursor, "lastrowid", None)
         if self.observations:
-            self.written_rows = self.rowcount
+            # sqlite3 counts a returned row only when it is fetched.
+            is_unfetched = isinstance(self.cursor, sqlite3.Cursor) and self.cursor.description
+            self.written_rows = -1 if is_unfetched else self.rowcount
 
 
 @cache
@@ -115,8 +118,9 @@ def _observe(context: Any) -> None:
                 if expressions := observation.prepare():
                     has_returning = bool(internals.list_returned(context.compiled))
                     appended = build_returning(expressions, has_returning=has_returning)
-                    context.statement += database.format_for_driver(appended)
-                    context.cursor = HidingCursor(context.cursor, observation.returned)
+                    appended = database.format_for_driver(appended)
+                    context.statement += appended
+                    context.cursor = HidingCursor(context.cursor, appended, observation.returned)
     context.observations = observations
     context.own_changes = changes if is_alone and observations else None
 

@@ -13,6 +13,7 @@ from sqlalchemy.engine.interfaces import ExecuteStyle
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql import visitors
 
+from tidegate.capture.cursors import can_append
 from tidegate.capture.graph import Role
 from tidegate.capture.sqlalchemy import internals
 from tidegate.capture.sqlalchemy.conditions import (
@@ -108,7 +109,10 @@ class SqlalchemyWrite(Write):
     def can_return(self) -> bool:  # type: ignore[override]
         """Whether a `HidingCursor` can take the place of the driver's."""
         context, dialect = self._context, self._dialect
-        if internals.is_streamed(context):
+        has_own = bool(internals.list_returned(self._compiled))
+        if internals.is_streamed(context) or not can_append(
+            context.statement, has_returning=has_own
+        ):
             return False
         if self._compiled.postfetch_lastrowid and dialect.is_async:
             return False  # the adapter would lose lastrowid
@@ -116,7 +120,7 @@ class SqlalchemyWrite(Write):
             return True
         is_paged = getattr(dialect, "executemany_mode", None) and dialect.executemany_mode.value
         is_atomic_batch = dialect.driver == "asyncpg" and not self.database.holds_locks()
-        return not (internals.list_returned(self._compiled) or is_paged or is_atomic_batch)
+        return not (has_own or is_paged or is_atomic_batch)
 
     @property
     def is_slow_to_return(self) -> bool:  # type: ignore[override]

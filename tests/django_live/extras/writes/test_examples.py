@@ -5,6 +5,7 @@ import threading
 import tracemalloc
 from collections import Counter
 from contextlib import contextmanager
+from importlib import import_module
 from pathlib import Path
 from unittest import mock
 
@@ -23,6 +24,7 @@ from django.db import (
 from django.db.migrations.state import ProjectState
 from django.db.models import Count, F, Window, signals
 from django.db.models.functions import Lower, Random, RowNumber
+from django.db.models.sql import UpdateQuery
 from django.test import TestCase, TransactionTestCase
 from django.test.utils import CaptureQueriesContext, isolate_apps
 
@@ -445,6 +447,38 @@ class Commits(TransactionTestCase):
         with publishes("lane:1 card.created", "lane:1 card.updated"):
             await Card.objects.abulk_create([Card(lane=1)])
             await Card.objects.aupdate(points=1)
+
+    def test_a_transaction_that_django_did_not_begin(self):
+        for end, count in ("ROLLBACK", 0), ("COMMIT", 1):
+            execute("DELETE FROM tidegate_outbox")
+            execute("BEGIN")
+            Card.objects.create(lane=1)
+            execute(end)
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT count(*) FROM tidegate_outbox")
+                assert (Card.objects.count(), *cursor.fetchone()) == (count, count)
+
+    def test_a_query_with_its_own_compiler(self):
+        def get_compiler(query, using):
+            module = import_module(connection.ops.compiler_module)
+            return module.SQLUpdateCompiler(query, connections[using], using)
+
+        card, move = Card.objects.create(lane=1), ("lane:1 card.updated", "lane:2 card.updated")
+        with mock.patch.object(UpdateQuery, "get_compiler", get_compiler):
+            with publishes(*move):
+                assert Card.objects.filter(lane=1).update(lane=2) == 1
+            card.points = F("points") + 1  # which Django 6 returns
+            with publishes(*move):
+                card.save()
+
+    def test_a_wrapper_adds_a_condition(self):
+        def restrict(run, sql, *args):
+            return run(f"{sql} AND lane = 1" if sql.startswith("UPDATE") else sql, *args)
+
+        Card.objects.bulk_create([Card(lane=1), Card(lane=2)])
+        with capture_published() as events, connection.execute_wrapper(restrict):
+            assert Card.objects.filter(lane__gt=0).update(points=1) == 1
+        assert "lane:1" in [event.channel for event in events]
 
     def test_raw_sql_warns_once(self):
         with self.assertLogs("tidegate.live") as logs:
