@@ -68,7 +68,7 @@ test-slow: venv-slow ## run the other tests on SQLite, PostgreSQL, Redis and Chr
 	$(SEEDED_PY) $(PYTEST) -m "slow and not backends and not long" $(ARGS)
 
 .PHONY: test-backends
-test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, NATS, proxies and other ASGI servers
+test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, NATS, proxies, Firefox and other ASGI servers
 	$(SEEDED_PY) $(PYTEST) -m "backends and not long" $(ARGS)
 
 .PHONY: test-orms
@@ -193,7 +193,7 @@ venv-brokers:
 	@scripts/bootstrap.sh databases nats
 
 venv-backends:
-	@scripts/bootstrap.sh compiler browser curl databases backends postgres18 nats promtool proxies uwsgi npm
+	@scripts/bootstrap.sh compiler browser firefox curl databases backends postgres18 nats promtool proxies uwsgi npm
 
 venv-bench:
 	@scripts/bootstrap.sh compiler databases nats bench

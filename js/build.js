@@ -3,9 +3,10 @@ import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 import { gzipSync } from "node:zlib";
 import { buildSync } from "esbuild";
+import { minify } from "terser";
 
-const MAX_CLIENT_BYTES = 7000;
-const MAX_DJANGO_BYTES = 18000;
+const MAX_CLIENT_BYTES = 7500;
+const MAX_BLOCKS_BYTES = 21000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
 const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.";
@@ -13,7 +14,7 @@ const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.
 for (const [source, target, notice] of [
   ["src/index.ts", "client/index.js", client],
   ["src/shared.ts", "client/shared.js", client],
-  ["src/django.ts", "client/django.js", client],
+  ["src/live.ts", "client/live.js", client],
   ["node_modules/uplot/dist/uPlot.esm.js", "dashboard/vendor/uplot.js", uplot],
   ["node_modules/uplot/dist/uPlot.min.css", "dashboard/vendor/uplot.css", uplot],
 ]) {
@@ -25,11 +26,15 @@ for (const [source, target, notice] of [
     target: "es2022",
     write: false,
   });
-  const text = `/*! ${notice.replaceAll("\r", "")} */\n${outputFiles[0].text}`;
+  const isBlocks = source === "src/live.ts";
+  let code = outputFiles[0].text;
+  // Terser takes about 5 % off the gzipped size of the largest script.
+  if (isBlocks) code = `${(await minify(code, { module: true, compress: { passes: 2 } })).code}\n`;
+  const text = `/*! ${notice.replaceAll("\r", "")} */\n${code}`;
   const path = `../src/tidegate/web/${target}`;
   const size = gzipSync(text).length;
   console.log(`${target}: ${size} bytes gzipped`);
-  const budget = source === "src/django.ts" ? MAX_DJANGO_BYTES : MAX_CLIENT_BYTES;
+  const budget = isBlocks ? MAX_BLOCKS_BYTES : MAX_CLIENT_BYTES;
   if (notice === client && size > budget) {
     throw new Error(`${target} exceeds the budget of ${budget} bytes.`);
   }

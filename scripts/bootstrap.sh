@@ -14,6 +14,7 @@
 #
 #   compiler    gcc and Python's headers; makes the optional C extension required
 #   browser     Chromium
+#   firefox     Firefox ESR
 #   curl        curl
 #   databases   PostgreSQL and Redis
 #   backends    MariaDB and PgBouncer
@@ -99,6 +100,13 @@ need_browser() {
     command -v chromium >/dev/null 2>&1 ||
         die "missing: Chromium, for the browser tests. Install it so that \`chromium\` is on the PATH," \
             "or set TIDEGATE_CHROMIUM to the program of any Chromium or Chrome"
+}
+
+need_firefox() {
+    command -v firefox-esr >/dev/null 2>&1 && return 0
+    command -v firefox >/dev/null 2>&1 && return 0
+    can_apt || die "missing: Firefox; install it and run this again"
+    apt_install firefox-esr
 }
 
 need_compiler() {
@@ -412,6 +420,7 @@ for need in "$@"; do
             fi
             ;;
         browser) need_browser ;;
+        firefox) need_firefox ;;
         curl) need_curl ;;
         databases) need_servers initdb:postgresql redis-server:redis-server ;;
         backends) need_servers mariadbd:mariadb-server pgbouncer:pgbouncer ;;

@@ -46,6 +46,7 @@ QUICK = {
     "browser/test_dashboard.py::test_a_dead_letter_can_be_inspected_and_requeued",
     "browser/test_django_live.py::test_the_example",
     "browser/test_framework_examples.py::test_htmx_escapes_resumes_and_reloads_after_a_gap",
+    "browser/test_jinja_pages.py::test_a_draft_waits_until_its_form_is_reset[flask]",
     "browser/test_order_demo.py::test_only_committed_orders_appear",
     "capture/test_sqlalchemy_twins.py::test_each_write_once",
     "chaos/test_oracle.py",

@@ -2,6 +2,7 @@
 // compressed copy: <!--tidegate-html ORIGIN PACKED PADDING-->. Unlike our own state, the comment
 // is there before any script runs, and survives the snapshots that Turbo and htmx restore.
 import { type Block, findWholeBlocks, getSpan, listContent } from "./blocks.js";
+import { rejectedForms } from "./edits.js";
 import { attach } from "./morph.js";
 import { isElement, parseTrees, readLiveTrees, type Tree } from "./tree.js";
 
@@ -67,12 +68,12 @@ export async function loadBaselines(): Promise<void> {
 
 /** A form that a POST has sent back with errors is a draft. A GET would show it blank. */
 function protectRejectedForms(block: Block): void {
-  for (const element of listContent(block).filter(isElement)) {
-    for (const form of [element, ...element.querySelectorAll("form")]) {
-      const isRejected =
-        form.matches("form") && form.querySelector(".errorlist, [aria-invalid=true]");
-      if (isRejected) form.setAttribute("data-tidegate-ignore", "");
-    }
+  const content = listContent(block);
+  for (const form of document.querySelectorAll("form")) {
+    if (!form.querySelector(".errorlist, .is-invalid, [aria-invalid=true]")) continue;
+    const isInside = content.some((node) => node.contains(form));
+    if (isInside) form.setAttribute("data-tidegate-ignore", "");
+    if (isInside || form.contains(block.start)) rejectedForms.add(form);
   }
 }
 

@@ -1,5 +1,6 @@
-// The blocks of Django's {% live %} tag. They are marked by comments, which are valid anywhere:
+// The blocks of the {% live %} tag. They are marked by comments, which are valid anywhere:
 // <!--tidegate TAG CHANNEL SIGNATURE every=SECONDS--> ... <!--/tidegate-->
+// A Jinja block has the URL of a route for its CHANNEL, and the word "route" for its SIGNATURE.
 import type { Span } from "./morph.js";
 import { listSiblings } from "./tree.js";
 

@@ -15,7 +15,7 @@ const ACTION =
   /^(form|(form)?action|(data-)?hx-(get|post|put|patch|delete|vals)|(on|@|x-on:|hx-on).+|data-(.+-)?(id|pk|key|uuid|slug|code))$/;
 /** Names of fields, parameters and data attributes that describe a state, a place or a response. */
 const VOLATILE =
-  /csrf|(^|[-_])(token|nonce|signature|sig|expires|timestamp|version|v|next|return_url|page|index|position|rank|status|state|count|total|updated|modified|time|progress|toggle)(_at|-at)?$/i;
+  /csrf|(^|[-_])(token|nonce|signature|sig|expires|timestamp|version|revision|rev|etag|v|next|return_url|page|index|position|rank|status|state|count|total|(total|initial)_forms|updated|modified|time|progress|toggle)(_at|-at)?$/i;
 
 /** Returns the id, or an attribute that serves as one, or "". */
 export function getKey({ attributes }: Tree): string {
@@ -80,10 +80,12 @@ export const getClues: (tree: Tree) => Clues = memoize((tree) =>
   ]),
 );
 
-/** Returns the first text that is not just a number or a sign. */
+/** Returns the first text that is not just a number or a sign, or part of a control. */
 export const getTitle: (tree: Tree) => string = memoize((tree) => {
   if (tree.name === "#text") return /\p{L}/u.test(tree.value) ? tree.value.trim() : "";
-  return tree.name === "button" ? "" : (tree.children.map(getTitle).find(Boolean) ?? "");
+  return /^(button|select|textarea)$/.test(tree.name)
+    ? ""
+    : (tree.children.map(getTitle).find(Boolean) ?? "");
 });
 
 /** Lists the links and form controls in an element, without their values. */

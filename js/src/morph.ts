@@ -49,17 +49,42 @@ export function attach(trees: Tree[], span: Span): Set<Node> {
   return owned;
 }
 
-/** Changes `span` from `olds` to `news`, and binds `news` for the next time. */
-export function morph(span: Span, olds: Tree[], news: Tree[], changes: Changes): void {
+/** Protects the edited forms of a block. */
+export interface Guard {
+  /** Whether a node is or contains a part of one. */
+  isPinned(node: Node | undefined): boolean;
+  /** Returns the trees to show instead of the new ones, which are paired by now. */
+  hold(): Tree[];
+}
+
+/** Changes `span` from `olds` to `news`. Returns the trees that it shows, bound for the next time. */
+export function morph(
+  span: Span,
+  olds: Tree[],
+  news: Tree[],
+  changes: Changes,
+  guard?: Guard,
+): Tree[] {
   const update = { ...changes, owned: attach(olds, span) };
   pairTrees(olds, news);
   pairMoved(olds, news);
+  if (guard) {
+    // The user may be editing a row that the application has inserted itself.
+    if (guard.isPinned(span.parent)) olds.push(...adopt(span, news, update));
+    for (const { previous, children } of walk(news)) {
+      if (previous?.live && guard.isPinned(previous.live) && !isIgnored(previous)) {
+        previous.children.push(...adopt({ parent: previous.live }, children, update));
+      }
+    }
+    news = guard.hold();
+  }
   updateChildren(span, olds, news, update);
   // Removals come last, because a row can move out of an element that goes.
   const gone = new Set([...update.owned].filter((node) => !update.current.has(node)));
   for (const node of gone)
     if (!gone.has(node.parentNode as Node)) node.parentNode?.removeChild(node);
   for (const tree of walk(news)) tree.previous = undefined;
+  return news;
 }
 
 function listNodes({ parent, start, end }: Span): ChildNode[] {
@@ -94,8 +119,10 @@ function acceptsCode(): boolean {
 }
 let allowsCode = true;
 
-function link(old: Tree, next: Tree, item?: Tree): void {
+/** Pairs two trees, and then their descendants. `item` is the row that they are in. */
+export function link(old: Tree, next: Tree, item?: Tree): void {
   next.previous = old;
+  for (const child of next.children) child.inPanel = next.inPanel;
   if (next.children.length) pairTrees(old.children, next.children, isItem(next) ? next : item);
 }
 
@@ -238,13 +265,14 @@ function dropRewrite(old: Tree, olds: Tree[], span: Span, { owned }: Update): vo
 
 /**
  * Finds new elements that the application has put into the page itself, such as a row from a POST.
- * Gives each a `previous`.
+ * Gives each a `previous`, and returns those.
  */
-function adopt(span: Span, news: Tree[], update: Update): void {
+function adopt(span: Span, news: Tree[], update: Update): Tree[] {
+  const adopted: Tree[] = [];
   const missing = news.filter(({ previous }) => !previous || !isBound(previous, span.parent));
-  if (!missing.length) return;
+  if (!missing.length) return adopted;
   const foreign = readLiveTrees(listNodes(span).filter((node) => !update.owned.has(node)));
-  if (!foreign.length) return;
+  if (!foreign.length) return adopted;
   const pairs = pairElements(foreign, missing);
   const getContents = (tree: Tree) =>
     isTag(tree) && !readText(tree) ? [] : [tree.name + readText(tree)];
@@ -276,7 +304,9 @@ function adopt(span: Span, news: Tree[], update: Update): void {
     for (const tree of walk([next])) tree.previous = undefined;
     for (const { live } of walk([old])) if (live) update.owned.add(live);
     link(old, next);
+    adopted.push(old);
   }
+  return adopted;
 }
 
 /** Gives a tree new nodes. They come from a document without scripting, so no script runs. */

@@ -14,12 +14,25 @@ import {
   listOwnClues,
   outweighs,
 } from "./identity.js";
-import { groupBy, isIgnored, isTag, memoize, readText, serialize, type Tree } from "./tree.js";
+import {
+  groupBy,
+  isIgnored,
+  isTag,
+  memoize,
+  readText,
+  serialize,
+  type Tree,
+  walk,
+} from "./tree.js";
 
 const ROW = /^(li|tr|article|dt|dd|option)$/;
 const CELL = /^t[dh]$/;
 const INLINE = /^(a|button|input|select|textarea|label|span|img)$/;
 const LIST = /^(ul|ol|dl|table|thead|tbody|tfoot)$/;
+/** Matches the kind of a heading, such as "h2." or "div.card-header". */
+const HEADING = /^h\d|head(er|ing)|title|label$/;
+/** Matches the slots of data that a panel displays. */
+const FIGURE = /(values?|percent|amount|src)$/;
 
 /** Maps new trees to old ones. */
 export type Pairs = Map<Tree, Tree>;
@@ -157,21 +170,28 @@ export function pairElements(olds: Tree[], news: Tree[], parent?: { item?: Tree 
   const siblings = new Siblings(olds.filter(isTag), news.filter(isTag));
   if (parent) markRepeated(siblings);
   pairByKey(siblings);
+  // <option value="7">Ash</option> → <option value="7">Elm</option>
   siblings.pairUnique(getType, (_, { name }) => name === "option");
+  // <li>Ash</li> → <li>Ash</li>
   siblings.pairUnique(serialize, (_, { name }) => name !== "dd");
   pairDuplicates(siblings);
   pairGroups(siblings);
   pairByClues(siblings);
-  if (parent) pairLayout(siblings, parent.item);
+  if (parent) {
+    pairPanels(siblings);
+    pairLayout(siblings, parent.item);
+  }
   pairDuplicates(siblings);
   pairDefinitions(siblings);
   for (const [next, old] of siblings.pairs) {
     next.repeated ||= old.repeated;
     next.listed ||= old.listed;
+    next.inPanel ||= next.repeated && !!getHeading(next) && getHeading(old) === getHeading(next);
   }
   return siblings.pairs;
 }
 
+/** Marks possible rows: `<div class="note">…</div><div class="note">…</div>` */
 function markRepeated({ olds, news }: Siblings): void {
   const getLooks = (tree: Tree) => {
     const controls = describeControls(tree);
@@ -185,6 +205,7 @@ function markRepeated({ olds, news }: Siblings): void {
   }
 }
 
+/** `<li id="row-7">Ash</li>` → `<li id="row-7">Elm</li>` */
 function pairByKey(siblings: Siblings): void {
   const getKeyPattern = (tree: Tree) => getKey(tree).replace(/\d+/, "#");
   // Ids that count from 0 or 1 may be a loop's counter, which passes from row to row.
@@ -212,7 +233,7 @@ function pairByKey(siblings: Siblings): void {
   });
 }
 
-/** Equal elements, such as a hidden form after each row, belong to the element before them. */
+/** Equal elements belong to the element before them: `<p>Ash</p><hr><p>Elm</p><hr>` */
 function pairDuplicates(siblings: Siblings): void {
   if (siblings.done) return;
   const { olds, news, pairs } = siblings;
@@ -237,7 +258,7 @@ function pairDuplicates(siblings: Siblings): void {
   }
 }
 
-/** A <dd> belongs to the term before it. */
+/** A <dd> belongs to the term before it: `<dt>Due</dt><dd>May</dd>` → `…<dd>June</dd>` */
 function pairDefinitions(siblings: Siblings): void {
   const { olds, news, pairs } = siblings;
   news.forEach((next, index) => {
@@ -247,16 +268,19 @@ function pairDefinitions(siblings: Siblings): void {
   });
 }
 
-/** A group, such as a column of a board, stays the same while its items come and go. */
+/**
+ * A group, such as a column of a board, stays the same while its items come and go:
+ * `<div>To do (0)<ul></ul></div>` → `<div>To do (1)<ul><li>Ash</li></ul></div>`
+ */
 function pairGroups(siblings: Siblings): void {
-  const getHeading = memoize((tree) => getKind(tree) + split(tree).text.replace(/\d+/g, ""));
+  const getFrame = memoize((tree) => getKind(tree) + split(tree).text.replace(/\d+/g, ""));
   const agrees = (old: Tree, next: Tree) =>
-    getHeading(old) === getHeading(next) && !compareAroundItems(old, next).conflicts.length;
+    getFrame(old) === getFrame(next) && !compareAroundItems(old, next).conflicts.length;
   const listItems = (tree: Tree) =>
     split(tree)
       .items.filter((item) => isItem(item) || describeControls(item))
       .map((item) => getKey(item) || serialize(item));
-  siblings.pairUnique(getHeading, (old, next) => {
+  siblings.pairUnique(getFrame, (old, next) => {
     const [before, after] = [listItems(old), listItems(next)];
     if (!split(next).text || !agrees(old, next) || `${before}` === `${after}`) return false;
     const kept = new Set(before);
@@ -264,12 +288,14 @@ function pairGroups(siblings: Siblings): void {
     const { conflicts } = compareClues(getClues(old), getClues(next));
     return !conflicts.length || after.some(isNumbered);
   });
+  // Groups that differ only in a number, such as `<div>Week 1<ul>…</ul></div>`, need a shared item.
   siblings.pairUnique(listItems, (old, next) => {
     const isAlone = siblings.find(getKind, getKind(next)).some(({ length }) => length < 2);
     return !isAlone && !ROW.test(next.name) && agrees(old, next);
   });
 }
 
+/** `<li><a href="/rows/7">Ash</a></li>` → `<li><a href="/rows/7">Elm</a></li>` */
 function pairByClues(siblings: Siblings): void {
   const listKeys = (tree: Tree) => getClues(tree).keys();
   const listSlots = (tree: Tree) => [...getClues(tree).values()].map(({ slot }) => slot);
@@ -298,7 +324,7 @@ function pairByClues(siblings: Siblings): void {
     const isTelling = hasPeers || sameTitle || hasNumber(clue) || clue.rank === "link";
     return isTelling && !siblings.hasShifted(old, next);
   });
-  // A row's only link can change, as from /rows/3/done to /rows/3/undo.
+  // A row's only link can change: <li>Ash <a href="/3/done"> → <li>Ash <a href="/3/undo">
   siblings.pairUnique(getTitle, (old, next, title) => {
     const { shared, conflicts } = compareClues(getClues(old), getClues(next));
     if (!title || getKey(next) || !conflicts.some(({ rank }) => rank !== "data")) return false;
@@ -306,7 +332,49 @@ function pairByClues(siblings: Siblings): void {
   });
 }
 
-/** Pairs wrappers, cells and labels by their place. `item` is the row that they are in. */
+/** Returns the text of the first heading. Except in a list's item, any first text can be one. */
+const getHeading = memoize((tree) => {
+  const headings = walk(tree.children).filter((one) => HEADING.test(getKind(one)));
+  return headings.map(getTitle).find(Boolean) ?? (ROW.test(tree.name) ? "" : getTitle(tree));
+});
+
+/** `<div><h2>Sales</h2><p>4 orders</p></div>` → `<div><h2>Sales</h2><p>5 orders</p></div>` */
+function pairPanels(siblings: Siblings): void {
+  const listPatterns = (tree: Tree) => [...getClues(tree).values()].map(getPattern);
+  const readItems = (tree: Tree) => `${split(tree).items.map(readText)}`;
+  siblings.pairUnique(getHeading, (old, next, heading) => {
+    if (!heading || getKey(next) || INLINE.test(next.name)) return false;
+    // The keys in a panel's list are not its own, unlike those in a row's menu.
+    const { conflicts } =
+      split(next).text && readItems(old) !== readItems(next)
+        ? compareAroundItems(old, next)
+        : compareClues(getClues(old), getClues(next));
+    const isAlone = siblings.find(getKind, getKind(old))[0].length < 2;
+    return conflicts.every((clue) => {
+      if (clue.rank === "data" && (!clue.renumbered || FIGURE.test(clue.slot))) return true;
+      // Every row of a loop has a key, so a link that only this panel has is none.
+      const isOwn = siblings.find(listPatterns, getPattern(clue))[0].length < 2;
+      return clue.rank !== "action" && clue.renumbered && isOwn && !isAlone;
+    });
+  });
+  // A panel's figures and slides: <p><b>4</b> today</p> → <p><b>5</b> today</p>
+  const isFigure = (old: Tree, next: Tree) =>
+    !!next.inPanel && [old, next].every((one) => !getClues(one).size && !describeControls(one));
+  const listTexts = (tree: Tree) =>
+    (ROW.test(tree.name) ? [tree] : walk([tree]))
+      .map(getTitle)
+      .filter((text) => /^\D+$/.test(text));
+  siblings.pairUnique(listTexts, isFigure);
+  siblings.pairInOrder(
+    getKind,
+    (old, next) => isFigure(old, next) && !ROW.test(next.name) && !siblings.hasShifted(old, next),
+  );
+}
+
+/**
+ * Pairs wrappers, cells and labels by their place: `<td>Ash</td>` → `<td>Elm</td>`.
+ * `item` is the row that they are in.
+ */
 function pairLayout(siblings: Siblings, item?: Tree): void {
   const getName = ({ name }: Tree) => name;
   const getControls = (tree: Tree) => getKind(tree) + (describeControls(tree) || getShape(tree));
@@ -351,7 +419,7 @@ function pairLayout(siblings: Siblings, item?: Tree): void {
   siblings.pairUnique(getType, (old, next) => next.attributes.has("name") && accept(old, next));
 }
 
-/** Adds the texts and comments to `pairs`. They belong to the node before or after them. */
+/** Adds the texts and comments to `pairs`. They belong to a neighbour: `<b>Ash</b> 4 m` */
 export function pairTexts(olds: Tree[], news: Tree[], pairs: Pairs): void {
   const positions = new Map(olds.map((old, index) => [old, index]));
   const taken = new Set(pairs.values());

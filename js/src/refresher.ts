@@ -1,4 +1,4 @@
-// Decides when a Django page is refreshed. All of its blocks share one stream.
+// Decides when a page is refreshed. Its signed channels share one stream, and each route has one.
 import { findBlocks } from "./blocks.js";
 import { watchChanges } from "./follow.js";
 import { createLoader } from "./loader.js";
@@ -10,6 +10,11 @@ const MAX_RECHECKS = 20;
 const MAX_DISCARDS = 2;
 /** Most replicas have caught up by then. */
 const USUAL_LAG_MS = 1500;
+/** How soon a response is offered again to a page that has postponed it. */
+const POSTPONE_MS = 1000;
+/** Stands in for the signature of a block that follows a route. */
+const ROUTE = "route";
+const STOPPED = "data-tidegate-stopped";
 
 export interface Fetched {
   /** Null if the page is gone or forbidden. */
@@ -39,6 +44,8 @@ export interface Refresher {
    * progress, follows the channels that the blocks now have, and refreshes them.
    */
   sync(): void;
+  /** Refreshes without a pause. */
+  refresh(): void;
 }
 
 type Timer = ReturnType<typeof setTimeout> | undefined;
@@ -54,8 +61,10 @@ function mapSignatures(blocks: Marker[]): Map<string, string> {
 export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher {
   // It outlives the streams, so loads are paced even if each one changes the channels.
   const loader = createLoader({ load, onData: show }, console.warn);
-  let stream: ReturnType<typeof watchChanges> | undefined;
-  /** The channels of the stream. Empty once it is closed. */
+  let streams: ReturnType<typeof watchChanges>[] = [];
+  /** Routes that have denied access. They are tried again after a swap, or when the tab is shown. */
+  const denied = new Set<string>();
+  /** The channels and routes of the streams. Empty once one is closed. */
   let followed = "";
   /** Consecutive refusals of the stream, and consecutive doubtful responses. */
   let refusals = 0;
@@ -71,6 +80,7 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
   let lifetimeMs = 0;
   let lagMs = 0;
   let startTimer: Timer;
+  /** Starts the next refresh by the clock, or offers a postponed one again. */
   let clockTimer: Timer;
   let lagTimers: Timer[] = [];
 
@@ -78,7 +88,7 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
   function listSigned(): [string, string][] {
     const own = mapSignatures(live.listBlocks());
     const signatures = latest && latest.address === readAddress() ? latest.signatures : own;
-    return [...signatures].filter(([channel]) => own.has(channel));
+    return [...signatures].filter(([channel]) => own.has(channel) && !denied.has(channel));
   }
 
   function listChannels(): string {
@@ -110,15 +120,22 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
     const { page, doubtful } = fetched;
     latest = { signatures: mapSignatures(page ? findBlocks(page) : []), address, at };
     onRenewed?.();
+    clearTimeout(clockTimer);
+    // A page cannot postpone the loss of its access.
+    const cancelable = latest.signatures.size > 0 || !mapSignatures(live.listBlocks()).size;
+    if (page && !document.dispatchEvent(new Event("tidegate:before-refresh", { cancelable }))) {
+      clockTimer = setTimeout(show, POSTPONE_MS, { address, at, fetched });
+      return;
+    }
     const emptied = page !== null && live.apply(page, fetched);
     const channels = listChannels();
     const clockMs = page ? findClockMs() : Infinity;
     const stopped = !channels && clockMs === Infinity;
+    document.documentElement.toggleAttribute(STOPPED, stopped);
     if (stopped && !rechecks) document.dispatchEvent(new Event("tidegate:stop"));
     // Without Content-Length, a truncated page looks like one that has fewer blocks.
     rechecks = !channels && (doubtful || emptied) ? rechecks + 1 : 0;
 
-    clearTimeout(clockTimer);
     const recheckMs = rechecks && rechecks <= MAX_RECHECKS ? backoff(rechecks - 1) : Infinity;
     const delay = Math.min(clockMs, recheckMs);
     if (delay < Infinity) clockTimer = setTimeout(loader.invalidate, delay);
@@ -140,7 +157,7 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
   }
 
   /** Requests the stream. Only a refresh renews signatures, because the view authorizes them. */
-  async function send(url: URL, init: RequestInit): Promise<Response> {
+  async function sendSigned(url: URL, init: RequestInit): Promise<Response> {
     // A signature's time is rounded down to the second.
     if (latest && lifetimeMs && Date.now() - latest.at > 0.9 * lifetimeMs - 1000) {
       loader.invalidate();
@@ -158,21 +175,35 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
     return response;
   }
 
+  async function sendToRoute(route: string, url: URL, init: RequestInit): Promise<Response> {
+    const response = await fetch(url, init);
+    const { status, redirected, headers } = response;
+    const isLoginPage =
+      redirected && status === 200 && /html/.test(`${headers.get("Content-Type")}`);
+    if (status === 401 || status === 403 || isLoginPage) denied.add(route);
+    return response;
+  }
+
   function stop(): void {
-    stream?.close();
+    for (const stream of streams) stream.close();
     followed = "";
     for (const timer of [startTimer, ...lagTimers]) clearTimeout(timer);
   }
 
-  /** Opens a stream, which causes a refresh even if it fails. */
+  /** Opens the streams, which causes a refresh even if they fail. */
   function start(): void {
     stop();
     followed = listChannels();
-    if (!followed) return;
-    stream = watchChanges(
-      new URL(".", import.meta.url),
+    const routes = listSigned().map(([route, signature]) => (signature === ROUTE ? route : ""));
+    streams = [...new Set(routes)].map(openStream);
+  }
+
+  /** Follows a route or, without one, the signed channels. */
+  function openStream(route: string) {
+    return watchChanges(
+      route ? decodeURIComponent(route) : new URL(".", import.meta.url),
       {
-        send,
+        send: route ? (url, init) => sendToRoute(route, url, init) : sendSigned,
         // A hidden tab then renders at most once per poll.
         keepOpen: false,
         onStatus(status) {
@@ -194,6 +225,8 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
   function sync(): void {
     overtaken = true;
     rechecks = 0;
+    denied.clear();
+    document.documentElement.removeAttribute(STOPPED);
     clearTimeout(clockTimer);
     if (listChannels() !== followed) {
       start();
@@ -209,9 +242,10 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
   // The user may have logged in or out in another tab.
   document.addEventListener("visibilitychange", () => {
     if (document.hidden || !(rechecks || isLive())) return;
-    if (stream?.status === "closed") followed = "";
+    denied.clear();
+    if (streams.some(({ status }) => status === "closed")) followed = "";
     loader.invalidate();
   });
   sync();
-  return { sync };
+  return { sync, refresh: loader.refresh };
 }

@@ -17,6 +17,8 @@ export interface Tree {
   repeated?: boolean;
   /** Whether such a sibling has also had its structure, so that its parent is a list. */
   listed?: boolean;
+  /** Whether it is a panel beside others, such as a card of a dashboard, or inside one. */
+  inPanel?: boolean;
 }
 
 export function readTrees(nodes: Iterable<Node>, decode = (text: string) => text): Tree[] {
@@ -100,11 +102,14 @@ export function memoize<T>(compute: (tree: Tree) => T): (tree: Tree) => T {
   };
 }
 
+/** Matches the names of the fields that hold a CSRF token. */
+export const TOKEN_FIELD = /[cx]srf/i;
+
 /** Equal for trees with the same HTML, except for CSRF tokens and the signatures in markers. */
 export const serialize: (tree: Tree) => string = memoize((tree) => {
   if (tree.name === "#text") return tree.value;
   if (tree.name === "#comment") return `<!${isMarker(tree) ? describeMarker(tree) : tree.value}>`;
-  const isToken = tree.attributes.get("name") === "csrfmiddlewaretoken";
+  const isToken = TOKEN_FIELD.test(tree.attributes.get("name") ?? "");
   const attributes = [...tree.attributes]
     .filter(([name]) => !(isToken && name === "value") && !/csrf/i.test(name))
     .map(([name, value]) => [name, unmaskTokens(value)]);
@@ -163,6 +168,11 @@ export function listSiblings(first: Node | null, end: Node | null): ChildNode[] 
     nodes.push(node as ChildNode);
   }
   return nodes;
+}
+
+/** Returns a node and its ancestors, from the inside out. */
+export function listAncestors(node: Node | null): Node[] {
+  return node ? [node, ...listAncestors(node.parentNode)] : [];
 }
 
 /** Groups items under each of their keys, in order. */

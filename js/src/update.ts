@@ -1,10 +1,11 @@
 // Updates the document's blocks from a new response.
-import { getBaseline, isFromPage, setBaseline } from "./baseline.js";
+import { findLastTrees, getBaseline, isFromPage, setBaseline } from "./baseline.js";
 import { type Block, findBlocks, findWholeBlocks, getSpan, listContent } from "./blocks.js";
+import { Drafts } from "./forms.js";
 import { compareClues, getClues, getKey } from "./identity.js";
 import { type Changes, morph } from "./morph.js";
 import { pairElements } from "./pairing.js";
-import { groupBy, readTrees, serialize, type Tree, walk } from "./tree.js";
+import { groupBy, listAncestors, readTrees, serialize, type Tree, walk } from "./tree.js";
 
 /** The start markers of blocks from a POST or a partial that the last response did not have. */
 const absent = new WeakSet<Comment>();
@@ -18,11 +19,15 @@ export function listLiveBlocks(): Block[] {
  * Updates each block from its counterpart in `page`. A block of the page that has none is emptied,
  * and any other stays as it is. `emptied` tells whether one that had a signature was emptied.
  */
-export function updateBlocks(page: Document): Changes & { emptied: boolean } {
+export function updateBlocks(page: Document): Changes & { emptied: boolean; drafts: Drafts } {
   const changes: Changes = { added: [], retargeted: [], current: new Set() };
   let emptied = false;
   const blocks = findWholeBlocks(document);
   const sources = findSources(blocks, findWholeBlocks(page));
+  const drafts = new Drafts(
+    page,
+    blocks.flatMap((block) => findLastTrees(block) ?? []),
+  );
   for (const block of blocks) {
     const { start } = block;
     // The update of an outer block covers those in it, unless they are in an ignored element.
@@ -38,10 +43,19 @@ export function updateBlocks(page: Document): Changes & { emptied: boolean } {
     // An emptied block loses its signature. It keeps its channel, so that it can fill again.
     start.data = source?.start.data ?? start.data.split(" ", 3).join(" ");
     const news = source ? readTrees(listContent(source)) : [];
-    morph(getSpan(block), olds, news, changes);
-    setBaseline(block, news, source);
+    const hasAccess = source && (source.signature || !block.signature);
+    const guard = hasAccess
+      ? {
+          isPinned: (node?: Node) => drafts.isPinned(node),
+          hold: () => drafts.hold(block, source, olds, news),
+        }
+      : undefined;
+    const shown = morph(getSpan(block), olds, news, changes, guard);
+    // The server's copy does not describe a block in which changes wait.
+    setBaseline(block, shown, drafts.staleBlocks.has(block) ? undefined : source);
   }
-  return { ...changes, emptied };
+  drafts.finish(changes.current);
+  return { ...changes, emptied, drafts };
 }
 
 function findSources(blocks: Block[], fetched: Block[]): Map<Block, Block> {
@@ -77,8 +91,6 @@ function findSources(blocks: Block[], fetched: Block[]): Map<Block, Block> {
 function pairByRows(blocks: Block[], fetched: Block[]): [Block, Block | undefined][] {
   const [first, second] = blocks.length > 1 ? blocks : fetched;
   if (!first || !second || first.nested) return [];
-  const listAncestors = (node: Node | null): Node[] =>
-    node ? [node, ...listAncestors(node.parentNode)] : [];
   const depth = listAncestors(first.start).findIndex((one) => one.contains(second.start)) - 1;
   const readRows = (all: Block[]) => {
     const rows = all.map(({ start }) => listAncestors(start)[depth] ?? start);

@@ -9,6 +9,6 @@ __all__ = ["app_name", "urlpatterns"]
 app_name = "tidegate"
 urlpatterns = [
     path("", serve_stream, name="stream"),
-    path("live.js", serve_script, {"script": "django.js"}, name="script"),
+    path("live.js", serve_script, {"script": "live.js"}, name="script"),
     path("client.js", serve_script, {"script": "index.js"}, name="client"),
 ]

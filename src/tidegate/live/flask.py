@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final
 
 import flask
 import sqlalchemy as sa
+from werkzeug.routing import BuildError
 from werkzeug.wrappers import Response
 
 from tidegate.errors import ConfigError
+from tidegate.live.blocks import REFRESH_HEADER, PageRequest
 from tidegate.live.flask_sessions import leave_session_alone
 from tidegate.live.grants import to_grant
 from tidegate.live.polling import build_denial, respond_to_poll
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, MutableMapping
 
     from tidegate.live.binding import Binding
 
@@ -114,6 +117,36 @@ def add_routes(
     name = getattr(choose, "__name__", "live")
     app.add_url_rule(path, name, poll)
     app.add_url_rule(f"{path.rstrip('/')}/client.js", f"{name}_client", _serve_client)
+    app.add_url_rule(f"{path.rstrip('/')}/live.js", f"{name}_blocks", _serve_blocks)
+
+
+def list_route_urls(request: flask.Request) -> set[str]:
+    """Return the URLs of the routes above that can be built from a page's path parameters."""
+    app, given, urls = flask.current_app, request.view_args or {}, set()
+    for name, view in app.view_functions.items():
+        if view is _serve_blocks:
+            for rule in app.url_map.iter_rules(name.removesuffix("_blocks")):
+                values = {key: given[key] for key in rule.arguments & given.keys()}
+                with suppress(BuildError):
+                    urls.add(flask.url_for(rule.endpoint, **values))
+    return urls
+
+
+def describe_request(request: flask.Request) -> PageRequest:
+    """Return what a block needs to know about its request."""
+    query = request.query_string.decode("latin-1")
+    return PageRequest(request.method, request.script_root + request.path, query, request.headers)
+
+
+def keep_flashed_messages(template_globals: MutableMapping[str, Any]) -> None:
+    """Hide flashed messages from a refresh, which would take them from the user's next page."""
+
+    def get_flashed_messages(*args: Any, **kwargs: Any) -> Any:
+        is_refresh = REFRESH_HEADER in flask.request.headers
+        return [] if is_refresh else flask.get_flashed_messages(*args, **kwargs)
+
+    if template_globals.get("get_flashed_messages") is flask.get_flashed_messages:
+        template_globals["get_flashed_messages"] = get_flashed_messages
 
 
 def _is_response(result: object) -> bool:
@@ -133,7 +166,15 @@ def _describe_login() -> object:
 
 
 def _serve_client(**_: object) -> Response:
-    body = files("tidegate").joinpath("web", "client", "index.js").read_bytes()
+    return _serve_script("index.js")
+
+
+def _serve_blocks(**_: object) -> Response:
+    return _serve_script("live.js")
+
+
+def _serve_script(name: str) -> Response:
+    body = files("tidegate").joinpath("web", "client", name).read_bytes()
     response = flask.Response(body, mimetype="text/javascript")
     response.cache_control.no_cache = True
     response.add_etag()

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     from flask import Blueprint, Flask
     from flask_sqlalchemy import SQLAlchemy
+    from jinja2 import Environment
     from starlette.applications import Starlette
     from starlette.routing import Router
 
@@ -224,10 +225,10 @@ class Live:
     ) -> Callable[[_Function], _Function]:
         """Decorate a function that returns the channels that a request may read.
 
-        This adds ``GET path``, ``path/client.js`` and Tidegate's lifespan. Under FastAPI the
-        function is a dependency, and all dependencies are released before streaming. Under
-        Starlette it receives the request. Under Flask it runs as a view, and clients poll. It may
-        be async. Return a `Grant` to name the user too, or ``None`` to deny access.
+        This adds ``GET path``, ``path/client.js``, ``path/live.js`` and Tidegate's lifespan. Under
+        FastAPI the function is a dependency, and all dependencies are released before streaming.
+        Under Starlette it receives the request. Under Flask it runs as a view, and clients poll. It
+        may be async. Return a `Grant` to name the user too, or ``None`` to deny access.
 
         Raises:
             ConfigError: ``app`` or ``path`` is invalid.
@@ -245,6 +246,26 @@ class Live:
             return function
 
         return decorate
+
+    def add_templates(self, environment: Environment) -> None:
+        """Add ``{% live %}…{% endlive %}`` to a Jinja environment.
+
+        A block refreshes after each event from the route of `channels`, or from its ``url=``.
+
+        Args:
+            environment: Flask's ``app.jinja_env``, or ``templates.env`` under Starlette.
+
+        Raises:
+            ConfigError: ``environment`` has another type.
+        """
+        if not _is_instance(environment, "jinja2", "Environment"):
+            raise ConfigError(
+                f"live.add_templates needs a Jinja environment, not {environment!r:.60}. Pass "
+                "app.jinja_env under Flask, or templates.env under Starlette and FastAPI."
+            )
+        from tidegate.live.jinja import add_tag  # noqa: PLC0415 - not a dependency of Tidegate
+
+        add_tag(environment)
 
     def close(self) -> None:
         """Under Flask, stop the thread that the current application's first poll has started.

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import combinations, product
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+from weakref import WeakKeyDictionary
 
 from anyio.lowlevel import RunVar
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request  # noqa: TC002 - FastAPI evaluates the annotations
 from starlette.responses import Response
-from starlette.routing import Router
+from starlette.routing import Mount, NoMatchFound, Router
 
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant
+from tidegate.live.blocks import PageRequest
 from tidegate.live.grants import to_grant
 from tidegate.live.service import serve_client
 from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.responses import deny, refuse
+from tidegate.web import build_blocks_route
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
@@ -33,6 +38,9 @@ that hold one cannot finish, so clients that reconnect after a restart would blo
 
 _LOGIN_WAIT_SECONDS: Final = 30.0
 _logins: Final[RunVar[asyncio.Semaphore]] = RunVar("tidegate logins")
+
+_blocks_scripts: Final[WeakKeyDictionary[object, tuple[str, str]]] = WeakKeyDictionary()
+"""For the endpoint of each ``live.js``: its route's name, and what it adds to the stream's path."""
 
 
 def find_router(app: object, path: object) -> Router:
@@ -58,10 +66,18 @@ def add_routes(
             return chosen
         return await get_service().stream(request, chosen)
 
-    script = f"{path.rstrip('/')}/client.js"
+    serve_blocks = build_blocks_route().endpoint
+    # Routers can be nested and mounted later, so a block finds its URL through this name.
+    blocks_name = f"tidegate_blocks_{id(serve_blocks)}"
+    _blocks_scripts[serve_blocks] = blocks_name, "live.js" if path.endswith("/") else "/live.js"
+    scripts = [
+        (f"{path.rstrip('/')}/client.js", serve_client, serve_client.__name__),
+        (f"{path.rstrip('/')}/live.js", serve_blocks, blocks_name),
+    ]
     if hasattr(router, "add_api_route"):
         _add_fastapi_route(router, path, choose, respond)
-        _add_fastapi_script(router, script)
+        for script, serve, name in scripts:
+            _add_fastapi_script(router, script, serve, name)
     else:
 
         async def stream(request: Request) -> Response:
@@ -70,7 +86,8 @@ def add_routes(
             return await respond(request, await _read_choice(chosen))
 
         router.add_route(path, stream, methods=["GET"])
-        router.add_route(script, serve_client, methods=["GET"], include_in_schema=False)
+        for script, serve, name in scripts:
+            router.add_route(script, serve, methods=["GET"], name=name, include_in_schema=False)
     own_lifespan = router.lifespan_context
 
     @asynccontextmanager
@@ -80,6 +97,43 @@ def add_routes(
             yield state
 
     router.lifespan_context = lifespan
+
+
+def list_route_urls(request: Request) -> set[str]:
+    """Return the URLs of the routes above that can be built from a page's path parameters."""
+    router, given, urls = request.scope["router"], request.path_params.items(), set()
+    # A route takes exactly its own parameters, and Starlette does not tell which those are.
+    subsets = [dict(one) for size in range(len(given) + 1) for one in combinations(given, size)]
+    names = product(_list_name_prefixes(router), _blocks_scripts.values())
+    for (prefix, (name, suffix)), values in product(names, subsets):
+        with suppress(NoMatchFound, ValueError):  # a parameter of another type
+            script = router.url_path_for(prefix + name, **values)
+            if "{" not in script:  # a mount leaves a missing parameter in its path
+                urls.add(quote(_get_root_path(request) + script.removesuffix(suffix)))
+    return urls
+
+
+def describe_request(request: Request) -> PageRequest:
+    """Return what a block needs to know about its request."""
+    root, path = _get_root_path(request), request.scope["path"]
+    # Servers differ in whether the path includes the root path.
+    path = path if f"{path}/".startswith(f"{root}/") else root + path
+    query = request.scope["query_string"].decode("latin-1")
+    return PageRequest(request.method, path, query, request.headers)
+
+
+def _get_root_path(request: Request) -> str:
+    return request.base_url.path.rstrip("/")
+
+
+def _list_name_prefixes(router: Router | Mount) -> set[str]:
+    """Return what named mounts put before the names of their routes."""
+    return {""} | {
+        f"{mount.name}:{prefix}" if mount.name else prefix
+        for mount in router.routes
+        if isinstance(mount, Mount)
+        for prefix in _list_name_prefixes(mount)
+    }
 
 
 def _add_fastapi_route(
@@ -110,8 +164,10 @@ def _add_fastapi_route(
     )
 
 
-def _add_fastapi_script(router: Any, path: str) -> None:
-    """Add the client without the router's login dependencies.
+def _add_fastapi_script(
+    router: Any, path: str, serve_file: Callable[[Request], Response], name: str
+) -> None:
+    """Add a script without the router's login dependencies.
 
     A plain route has none either, but older versions of FastAPI drop a prefix from its path when
     routers are nested.
@@ -119,7 +175,7 @@ def _add_fastapi_script(router: Any, path: str) -> None:
     from fastapi.routing import APIRoute  # noqa: PLC0415 - not a dependency of Tidegate
 
     async def serve(request: Request) -> Response:
-        return await run_in_threadpool(serve_client, request)
+        return await run_in_threadpool(serve_file, request)
 
     class ScriptRoute(APIRoute):
         def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
@@ -129,7 +185,7 @@ def _add_fastapi_script(router: Any, path: str) -> None:
         path,
         lambda: None,
         methods=["GET", "HEAD"],
-        name=serve_client.__name__,
+        name=name,
         include_in_schema=False,
         route_class_override=ScriptRoute,
     )

@@ -12,7 +12,7 @@ from starlette.routing import Route
 if TYPE_CHECKING:
     from starlette.requests import Request
 
-__all__ = ["PUBLIC_PATHS", "build_client_routes", "build_page_routes"]
+__all__ = ["PUBLIC_PATHS", "build_blocks_route", "build_client_routes", "build_page_routes"]
 
 _ROOT: Final = Path(__file__).parent
 _CLIENT: Final = {"/v1/client.js": "client/index.js", "/v1/client-shared.js": "client/shared.js"}
@@ -38,6 +38,11 @@ def build_client_routes() -> list[Route]:
     """Return the routes of the browser client, which pages of any origin may import."""
     headers = {"access-control-allow-origin": "*"}
     return [_build_route(path, _ROOT / name, headers) for path, name in _CLIENT.items()]
+
+
+def build_blocks_route() -> Route:
+    """Return the route of the script that refreshes ``{% live %}`` blocks."""
+    return _build_route("/live.js", _ROOT / "client/live.js", {})
 
 
 def build_page_routes() -> list[Route]:

@@ -17,14 +17,8 @@ def log_in():
 @bp.get("/")
 @login_required
 def show_page():
-    return render_template("index.html")
-
-
-@bp.get("/loans")
-@login_required
-def list_loans():
     books = Book.query.filter_by(borrower_id=current_user.id).order_by(Book.title)
-    return render_template("loans.html", books=books)
+    return render_template("index.html", books=books)
 
 
 @bp.post("/lend")

@@ -1,13 +1,18 @@
-// The script that Django's {% live %} tag includes. It fetches the page and updates its blocks.
+// The script that the {% live %} tag includes. It fetches the page and updates its blocks.
 import { isFromPage, loadBaselines } from "./baseline.js";
 import { findBlocks } from "./blocks.js";
+import { watchEditors } from "./edits.js";
 import { type Fetched, startRefresher } from "./refresher.js";
 import { getAddress, watchSwaps } from "./swaps.js";
 import { listLiveBlocks, updateBlocks } from "./update.js";
 
 declare const window: {
+  tidegateStarted?: boolean;
   htmx?: { process?(element: Element): void; trigger?(element: Element, type: string): void };
 };
+
+/** Scripts can reset a form without any event, so stale forms are checked this often. */
+const RELEASE_CHECK_MS = 250;
 
 /** Unlike DOMParser, XHR suits Trusted Types. */
 function request(address: string, signal: AbortSignal): Promise<XMLHttpRequest> {
@@ -52,23 +57,41 @@ function removeScripts(): void {
   if (window.htmx && scripts[0]) document.body.append(scripts[0]);
 }
 
-function apply(page: Document): boolean {
-  const { added, retargeted, emptied } = updateBlocks(page);
-  rememberBlocks();
-  for (const element of [...added, ...retargeted]) window.htmx?.process?.(element);
-  for (const element of added) window.htmx?.trigger?.(element, "htmx:load");
-  document.dispatchEvent(new CustomEvent("tidegate:refresh", { detail: { added } }));
-  return emptied;
-}
-
 function prepareBlocks(): void {
   removeScripts();
   loadBaselines();
 }
 
-const rememberBlocks = watchSwaps(() => {
+function start(): void {
+  let releaseTimer: ReturnType<typeof setInterval> | undefined;
+
+  function apply(page: Document): boolean {
+    const { added, retargeted, emptied, drafts } = updateBlocks(page);
+    rememberBlocks();
+    clearInterval(releaseTimer);
+    if (drafts.staleBlocks.size) {
+      releaseTimer = setInterval(() => {
+        if (!drafts.canRelease()) return;
+        clearInterval(releaseTimer);
+        refresh();
+      }, RELEASE_CHECK_MS);
+    }
+    for (const element of [...added, ...retargeted]) window.htmx?.process?.(element);
+    for (const element of added) window.htmx?.trigger?.(element, "htmx:load");
+    document.dispatchEvent(new CustomEvent("tidegate:refresh", { detail: { added } }));
+    return emptied;
+  }
+
+  const rememberBlocks = watchSwaps(() => {
+    clearInterval(releaseTimer);
+    prepareBlocks();
+    sync();
+  });
+  const { sync, refresh } = startRefresher({ listBlocks: listLiveBlocks, fetchPage, apply });
+  watchEditors();
   prepareBlocks();
-  sync();
-});
-const { sync } = startRefresher({ listBlocks: listLiveBlocks, fetchPage, apply });
-prepareBlocks();
+}
+
+// Each route serves this script, so a page can load it from several URLs.
+if (!window.tidegateStarted) start();
+window.tidegateStarted = true;

@@ -1,0 +1,92 @@
+// Tells which forms the user has edited. It compares values instead of listening for events,
+// because widgets set values without any, and the user can type before this script has loaded.
+import { getClues } from "./identity.js";
+import { readTrees, type Tree } from "./tree.js";
+
+/** The code here uses only what the other controls share with <input>, or checks the type. */
+export type Control = HTMLInputElement;
+
+/** The text of each rich text editor before the user changed it. */
+const originals = new WeakMap<Element, string>();
+/** Forms that a POST has sent back with errors. Their default values are the draft. */
+export const rejectedForms = new WeakSet<Element>();
+
+export function watchEditors(): void {
+  const remember = ({ target }: Event) => {
+    const editor = target as Control;
+    if (editor.isContentEditable && !originals.has(editor))
+      originals.set(editor, readValue(editor));
+  };
+  document.addEventListener("beforeinput", remember, true);
+}
+
+/** Call it when a form takes the server's HTML again. */
+export function forgetEdits(form: HTMLFormElement): void {
+  rejectedForms.delete(form);
+  for (const control of listControls(form)) originals.delete(control);
+}
+
+export function listControls(form: HTMLFormElement): Control[] {
+  // A field named "elements" would hide the property.
+  const elements = Reflect.get(HTMLFormElement.prototype, "elements", form);
+  return [...elements, ...form.querySelectorAll("[contenteditable]")] as Control[];
+}
+
+export function isEdited(form: HTMLFormElement): boolean {
+  const isChanged = (field: Control) => readValue(field) !== readDefault(field);
+  return rejectedForms.has(form) || listFields(form).some(isChanged);
+}
+
+/** Equal for forms with the same visible values. A blank row of a formset adds nothing. */
+export function describeValues(form: HTMLFormElement): string {
+  const filled = listFields(form).filter(readValue);
+  return JSON.stringify(filled.map((field) => [field.name, readValue(field)]));
+}
+
+/** Returns the controls in which a change is an edit. */
+function listFields(form: HTMLFormElement): Control[] {
+  const controls = listControls(form);
+  const selections = new Map<string, boolean>();
+  return controls.filter(({ name, type }) => {
+    if (type !== "checkbox") return !/hidden|submit|button|reset|fieldset|output/.test(type);
+    if (!selections.has(name)) {
+      const group = controls.filter((one) => one.name === name && one.type === type);
+      selections.set(name, isSelection(group, form));
+    }
+    return !selections.get(name);
+  });
+}
+
+/** Whether the checkboxes of one name select rows, as opposed to storing a value. */
+function isSelection(group: Control[], form: Element): boolean {
+  const [box, second = form] = group as [Control, Element?];
+  const { id, name, value } = box;
+  if (!name) return true; // "select all"
+  // Formsets number their names, and a multiple-choice field numbers its ids from 0.
+  const isField = /\d/.test(name) || /[-_]0$/.test(id) || /^(on|y|yes|true)$/i.test(value);
+  if (isField || group.some((one) => one.defaultChecked)) return false;
+  const [item, wrapper] = ["li, tr, article", "div, p"]
+    .map((selector) => box.closest(selector))
+    .map((row) => (row?.contains(second) ? null : row));
+  // A lone checkbox with the value 1 is a flag, unless its row has that key elsewhere too.
+  if (second === form ? item && value !== "1" : item || /\d/.test(value)) return true;
+  const clues = getClues(readTrees([item ?? wrapper ?? box])[0] as Tree).values();
+  return [...clues].some((one) => !one.slot.startsWith("input ") && one.value.includes(value));
+}
+
+function readValue(field: Control): string {
+  if (field instanceof HTMLSelectElement) {
+    return `${[...field.selectedOptions].map(({ value }) => value)}`;
+  }
+  if (/checkbox|radio/.test(field.type)) return field.checked ? `=${field.value}` : "";
+  return field.value ?? field.textContent;
+}
+
+/** Resets a copy, because the browser derives some defaults, as for a slider or a <select>. */
+function readDefault(field: Control): string {
+  if (!field.form) return originals.get(field) ?? readValue(field);
+  const form = document.createElement("form");
+  const copy = form.appendChild(field.cloneNode(true) as Control);
+  HTMLFormElement.prototype.reset.call(form);
+  return readValue(copy);
+}

@@ -1,0 +1,146 @@
+// Pairs an edited form, and the elements around its controls, where pairing.ts had doubts. Those
+// elements cannot be replaced, so leaving them unpaired would show the form twice.
+import {
+  compareClues,
+  describeControls,
+  getClues,
+  getKey,
+  getTitle,
+  hasNumber,
+  listOwnClues,
+} from "./identity.js";
+import { link } from "./morph.js";
+import { getKind, isItem } from "./pairing.js";
+import { memoize, type Tree, walk } from "./tree.js";
+
+export const CONTROL = /^(button|input|select|textarea)$/;
+
+const dropDigits = (text: string) => text.replace(/\d+/g, "");
+
+/** Equal for the rows of one loop. */
+const getLooks = memoize((tree) => getKind(tree) + dropDigits(describeControls(tree)));
+
+const listNames = (tree: Tree) => walk([tree]).flatMap((one) => one.attributes.get("name") ?? []);
+
+/** Returns the values of fields such as "id" and "form-0-id". */
+export function listRecords(trees: Tree[]): string[] {
+  return walk(trees)
+    .filter(({ attributes }) => /\b(id|pk|uuid)\]?$/.test(attributes.get("name") ?? ""))
+    .map(({ attributes }) => attributes.get("value") ?? "");
+}
+
+/**
+ * Whether two elements show the same record. Unless a key decides, one sign is enough, but a row
+ * that has look-alikes among `others` needs two.
+ */
+export function isSameRecord(old: Tree, next: Tree, others: Tree[] = []): boolean {
+  const [before, after] = [listRecords([old]), listRecords([next])];
+  if (before.length === 1 && after.length === 1) return before[0] === after[0];
+  const { shared, conflicts } = compareClues(getClues(old), getClues(next));
+  const doubts = conflicts.filter(({ rank, renumbered }) => renumbered && rank !== "data");
+  if (doubts.some(({ slot }) => /^form (?!.*vals)/.test(slot))) return false;
+  if (isItem(old) && getKey(old) !== getKey(next)) return false;
+  // Fields can carry the key in their names, as "qty-7" does.
+  const [oldNames, newNames] = [new Set(listNames(old)), listNames(next)];
+  const isRenamed = oldNames.size && newNames.length && !newNames.some((one) => oldNames.has(one));
+  if (isRenamed && getTitle(old) !== getTitle(next)) return false;
+  const peers = others.filter((one) => one !== old && getLooks(one) === getLooks(old));
+  const hasTitle = (tree: Tree) => dropDigits(getTitle(tree)) === dropDigits(getTitle(old));
+  const signs = [
+    !doubts.length,
+    peers.some(hasTitle)
+      ? [next, ...peers].every((one) => (getTitle(one) === getTitle(old)) === (one === next))
+      : hasTitle(next),
+    shared.some(
+      (clue) =>
+        (clue.rank === "data" ? clue.slot === "form id" : hasNumber(clue)) &&
+        !peers.some((one) => getClues(one).has(`${clue.slot}=${clue.value}`)),
+    ),
+  ];
+  return signs.filter(Boolean).length > (peers.length ? 1 : 0);
+}
+
+/** Pairs a form, its ancestors, and the elements that `isWanted`. Returns the form's successor. */
+export function pairAround(
+  form: Element,
+  olds: Tree[],
+  news: Tree[],
+  isWanted: (old: Tree) => boolean,
+): Tree | undefined {
+  const next = pairForm(form, olds, news);
+  // Controls and forms are never paired by likeness alone.
+  const isWrapper = (old: Tree) => !CONTROL.test(old.name) && old.live !== form && isWanted(old);
+  pairWrappers(next?.previous?.children ?? olds, next?.children ?? news, isWrapper);
+  return next;
+}
+
+/** Pairs each element that `isWanted`, at any depth, if exactly one can be its successor. */
+function pairWrappers(olds: Tree[], news: Tree[], isWanted: (old: Tree) => boolean): void {
+  for (const old of olds.filter(isWanted)) {
+    let next = news.find(({ previous }) => previous === old);
+    if (!next) {
+      const describe = old.repeated ? getLooks : getKind;
+      const candidates = news.filter(
+        (one) => !one.previous && describe(one) === describe(old) && isSameRecord(old, one, olds),
+      );
+      if (candidates.length !== 1) continue;
+      next = candidates[0] as Tree;
+      link(old, next);
+    }
+    pairWrappers(old.children, next.children, isWanted);
+  }
+}
+
+/** Returns the successor of a form, and pairs their ancestors. */
+function pairForm(form: Element, oldRoots: Tree[], newRoots: Tree[]): Tree | undefined {
+  const [olds, news] = [walk(oldRoots), walk(newRoots)];
+  const old = olds.find(({ live }) => live === form);
+  const paired = news.find(({ previous }) => previous?.live === form);
+  if (paired || !old) return paired;
+
+  const taken = new Set(news.flatMap((one) => (one.previous ? [one, one.previous] : [])));
+  /** Returns a tree and its unpaired ancestors, from the inside out. */
+  const listPath = (tree: Tree | undefined, all: Tree[]): Tree[] => {
+    if (!tree || taken.has(tree)) return [];
+    return [tree, ...listPath(findParent(tree, all), all)];
+  };
+  const path = listPath(old, olds);
+  const hasPeers = (tree: Tree) =>
+    olds.some((one) => one !== tree && getLooks(one) === getLooks(tree) && one.repeated);
+  // A lone <article> is usually the frame of a page.
+  const row =
+    path.find((one) => isItem(one) && (one.name !== "article" || getKey(one))) ??
+    path.find(hasPeers);
+  const getTarget = (tree: Tree) => JSON.stringify(listOwnClues(tree));
+  const isNamed = getKey(old) || listOwnClues(old).some(hasNumber);
+  const candidates = news.filter((one) => {
+    if (one.name !== "form" || one.previous) return false;
+    const nextPath = listPath(one, news);
+    // Elsewhere in the block, a form without an id or a key in its action is another row's.
+    const hasMoved = findParent(nextPath.at(-1), news)?.previous !== findParent(path.at(-1), olds);
+    if (hasMoved && !(isNamed && getTarget(one) === getTarget(old))) return false;
+    return !row || isSameRecord(row, nextPath[path.indexOf(row)] ?? one, olds);
+  });
+  for (const describe of [getTarget, getLooks, (tree: Tree) => getKey(tree) || tree]) {
+    const [next, rival] = candidates.filter((one) => describe(one) === describe(old));
+    if (!next || rival) continue;
+    // From the outside in. If the server has added or removed a wrapper, the form moves.
+    const nextPath = listPath(next, news);
+    while (path.length > 1 && nextPath.length > 1) {
+      relink(path.pop() as Tree, nextPath.pop() as Tree, news);
+    }
+    relink(old, next, news);
+    return next;
+  }
+}
+
+function findParent(tree: Tree | undefined, all: Tree[]): Tree | undefined {
+  return all.find(({ children }) => children.includes(tree as Tree));
+}
+
+function relink(old: Tree, next: Tree, news: Tree[]): void {
+  for (const tree of walk(news.filter((one) => one === next || one.previous === old))) {
+    tree.previous = undefined;
+  }
+  link(old, next);
+}

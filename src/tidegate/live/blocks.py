@@ -1,0 +1,90 @@
+"""The HTML of a ``{% live %}`` block, in Django and in Jinja. js/src/blocks.ts reads it."""
+
+from __future__ import annotations
+
+import hashlib
+import html
+import re
+import zlib
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+REFRESH_HEADER: Final = "Tidegate-Refresh"
+
+_MAX_EVERY: Final = 7 * 86400
+"""A browser's timer overflows after 24 days."""
+
+_PUNCTUATION: Final = str.maketrans("0123456789abcdef", "()*+,/:;=[]^_`|~")
+"""Stands for hex digits, so that a test's ``assertNotContains`` finds no word or number in them."""
+
+_BACKUP: Final = re.compile(r'<template data-tidegate="[^"]*"></template>')
+_BASELINE: Final = re.compile(r"<!--tidegate-html [^>]*-->")
+
+
+class PageRequest(NamedTuple):
+    """The request that renders a block. ``path`` is decoded, and ``query`` is not."""
+
+    method: str
+    path: str
+    query: str
+    headers: Any
+
+
+def render_block(request: PageRequest, marker: str, content: str) -> str:
+    """Return `content` between its markers. `marker` is ``TAG [CHANNEL SIGNATURE] [every=N]``."""
+    start = _render_marker(request, f"tidegate {marker}")
+    if " " in marker or "<" in content:
+        start = _render_marker(request, _pack_baseline(request, content)) + start
+    return f"{start}{content}{_render_marker(request, '/tidegate')}"
+
+
+def render_script(url: str, nonce: object) -> str:
+    """Return the element that loads the blocks' script."""
+    # django-csp's and Django's nonces are lazy, and false until they are converted.
+    attribute = "" if nonce is None else f' nonce="{html.escape(str(nonce))}"'
+    return f'<script type="module" src="{html.escape(url)}" data-tidegate{attribute}></script>'
+
+
+def format_every(value: Any, error: Callable[[str], Exception]) -> str:
+    """Return the end of a marker for the argument ``every``, or raise `error`."""
+    with suppress(TypeError, ValueError):
+        if 0 < (seconds := float(value)) <= _MAX_EVERY:
+            return f" every={seconds:g}"
+    raise error(
+        f"{{% live %}} got every={value!r}. Pass a number of seconds above 0 and up to "
+        f"{_MAX_EVERY}, as in every=60."
+    )
+
+
+def _render_marker(request: PageRequest, data: str) -> str:
+    """Return a comment. htmx's parser can drop it, so htmx also gets its data in an element."""
+    backup = f'<template data-tidegate="{data}"></template>'
+    return f"<!--{data}-->{backup if 'HX-Request' in request.headers else ''}"
+
+
+def _pack_baseline(request: PageRequest, content: str) -> str:
+    """Return a marker with a compressed copy of `content`, which js/src/baseline.ts reads.
+
+    Scripts can change the block before ours runs, and a second render can differ from this one.
+    """
+    data = _BASELINE.sub("<!--tidegate-html-->", _BACKUP.sub("", content)).encode(errors="replace")
+    packed = zlib.compress(data).hex().translate(_PUNCTUATION)
+    # Like GZipMiddleware's padding, this blurs the length that a BREACH attack measures.
+    padding = "." * (hashlib.sha256(data).digest()[0] % 100)
+    address = f"{request.path}?{request.query}"
+    origin = f"{zlib.crc32(address.encode(errors='replace')):x}" if _is_page(request) else "partial"
+    return f"tidegate-html {origin} {packed} {padding}"
+
+
+def _is_page(request: PageRequest) -> bool:
+    """Return whether a plain GET of the same address would reproduce this response."""
+    headers = request.headers
+    is_visit = "HX-Boosted" in headers or "HX-History-Restore-Request" in headers
+    return request.method == "GET" and not (
+        ("HX-Request" in headers and not is_visit)
+        or "Turbo-Frame" in headers
+        or headers.get("X-Requested-With") == "XMLHttpRequest"
+    )

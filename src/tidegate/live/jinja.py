@@ -1,0 +1,119 @@
+"""``{% live %}…{% endlive %}`` for Jinja, under Flask and Starlette.
+
+A block names a route of `Live.channels`. That route authorizes its own requests, so unlike Django's
+blocks, these have no signatures.
+"""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+from weakref import WeakSet
+
+import jinja2
+from jinja2 import nodes
+from jinja2.ext import Extension
+from markupsafe import Markup
+from starlette.requests import Request
+
+from tidegate.errors import ConfigError
+from tidegate.live import routes
+from tidegate.live.blocks import format_every, render_block, render_script
+
+if TYPE_CHECKING:
+    from jinja2.parser import Parser
+    from jinja2.runtime import Context
+
+_FILTER: Final = "tidegate_live"
+
+_renders_with_script: Final[WeakSet[nodes.EvalContext]] = WeakSet()
+"""An included template is a render of its own, and repeats the script. Browsers run it once."""
+
+
+def add_tag(environment: jinja2.Environment) -> None:
+    """Add the tag to an environment. Repeating this changes nothing."""
+    if _FILTER in environment.filters:
+        return
+    environment.add_extension(_LiveExtension)
+    environment.filters[_FILTER] = _render
+    if "flask" in sys.modules:
+        from tidegate.live import flask  # noqa: PLC0415 - not a dependency of Tidegate
+
+        flask.keep_flashed_messages(environment.globals)
+
+
+class _LiveExtension(Extension):
+    tags = {"live"}  # noqa: RUF012 - declared by Jinja
+
+    def parse(self, parser: Parser) -> nodes.Node:
+        line = next(parser.stream).lineno
+        options: dict[str, nodes.Expr] = {}
+        while parser.stream.current.type != "block_end":
+            token = next(parser.stream)
+            is_known = token.test_any("name:url", "name:every") and token.value not in options
+            if not is_known or not parser.stream.skip_if("assign"):
+                parser.fail(
+                    f"{{% live %}} got {token.value!r}, but takes only url= and every=, once each. "
+                    "Choose the channels in the function of live.channels.",
+                    line,
+                )
+            options[token.value] = parser.parse_expression()
+            parser.stream.skip_if("comma")
+        # The position tells a template's tags apart. Unlike a line, it survives most deploys.
+        tag = zlib.crc32(f"{parser.name} {parser.free_identifier().name}".encode())
+        body = parser.parse_statements(("name:endlive",), drop_needle=True)
+        # Unlike a call block, a filter block is no macro, so super() and caller() work in it.
+        keywords = [nodes.Keyword(name, value) for name, value in options.items()]
+        call = nodes.Filter(None, _FILTER, [nodes.Const(tag)], keywords, None, None)
+        return nodes.FilterBlock(body, call).set_lineno(line)
+
+
+@jinja2.pass_context
+def _render(context: Context, content: str, tag: int, url: Any = None, every: Any = None) -> str:
+    if (found := _find_request(context)) is None:
+        return content
+    framework, request = found
+    if url is None:
+        url = _choose_route(framework.list_route_urls(request))
+    elif not str(url).startswith(("/", "http://", "https://")):
+        raise ConfigError(
+            f"{{% live %}} got url={url!r:.80}. Pass the URL of a route of live.channels, as in "
+            'url="/live".'
+        )
+    marker = f"{tag:x} {quote(str(url))} route"
+    if every is not None and not isinstance(every, jinja2.Undefined):
+        marker += format_every(every, ConfigError)
+    html = render_block(framework.describe_request(request), marker, str(content))
+    if context.eval_ctx not in _renders_with_script:
+        _renders_with_script.add(context.eval_ctx)
+        nonce = context.get("csp_nonce")  # Flask-Talisman's is a function
+        script = f"{str(url).partition('?')[0].rstrip('/')}/live.js"
+        html += render_script(script, nonce() if callable(nonce) else nonce)
+    return Markup(html)  # noqa: S704 - the template has escaped its content
+
+
+def _find_request(context: Context) -> tuple[Any, Any] | None:
+    """Return the current request, after the module that handles its framework."""
+    if isinstance(request := context.get("request"), Request):
+        return routes, request
+    if (package := sys.modules.get("flask")) and package.has_request_context():
+        from tidegate.live import flask  # noqa: PLC0415 - not a dependency of Tidegate
+
+        return flask, package.request
+    return None
+
+
+def _choose_route(urls: set[str]) -> str:
+    if len(urls) > 1:
+        raise ConfigError(
+            f"{{% live %}} could follow any of {', '.join(sorted(urls))}. Choose one, as in "
+            f'{{% live url="{min(urls)}" %}}.'
+        )
+    if not urls:
+        raise ConfigError(
+            '{% live %} found no route to follow. Add one with @live.channels(app, "/live"). If '
+            "its path has parameters that this page's path lacks, pass url= to the tag."
+        )
+    return urls.pop()

@@ -1,0 +1,252 @@
+"""Edited forms and fixed panels in {% live %} blocks, in Chromium and without a server."""
+
+import re
+import subprocess
+
+import pytest
+
+from tests.test_readme import ROOT
+
+pytestmark = [pytest.mark.browser, pytest.mark.slow]
+
+DRAFT = '<input name="note">'
+STAMP = '<input type="hidden" name="stamp" value="{1|2}">'
+
+
+@pytest.fixture(scope="module")
+async def page(browser):
+    page = await browser.new_page()
+    page.set_default_timeout(20_000)
+    await page.add_script_tag(content=build_bundle())
+    yield page
+    await page.close()
+
+
+def build_bundle():
+    command = [ROOT / "js/node_modules/.bin/esbuild", "--bundle", ROOT / "tests/browser/forms.js"]
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=120).stdout
+
+
+def choose(html, side):
+    """Replace each {before|after} with one side."""
+    html = html.replace("DRAFT", DRAFT).replace("STAMP", STAMP)
+    return re.sub(r"\{(.*?)\|(.*?)\}", lambda match: match[side], html)
+
+
+async def show(page, html):
+    await page.evaluate("html => show(html)", choose(html, 1))
+
+
+async def update(page, html):
+    await page.evaluate("html => update(html)", choose(html, 2))
+
+
+async def read_data(page):
+    read = "all => all.map(form => `${new URLSearchParams(new FormData(form))}`)"
+    return await page.locator("form").evaluate_all(read)
+
+
+async def is_stale(page):
+    return await page.locator("form[data-tidegate-stale]").count() == 1
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(400), pytest.param(range(400, 4000), marks=pytest.mark.long)], ids=str
+)
+async def test_edited_form_submits_what_its_twin_does(page, seeds):
+    run = "async seeds => { for (const seed of seeds) await runTwins(seed, 8) }"
+    await page.evaluate(run, list(seeds))
+
+
+@pytest.mark.parametrize(
+    "html",
+    [
+        "<form>STAMP<p>Seen {1|2} times</p>DRAFT</form>",
+        "<form>STAMP Seen {1|2} times DRAFT</form>",
+        "<form>STAMP<label>Up to {1|2} DRAFT</label></form>",
+        "<form><div><p>Stock {1|2}</p>STAMP DRAFT</div></form>",
+        '<form id="reply">STAMP<p>{Ann|Bob}</p>DRAFT</form>',
+        "<form>STAMP<table><tr><td>Ash<td>{1|2}<td>DRAFT<tr><td>Elm<td><input></table></form>",
+        '<form action="/7/{done|undo}"><p>{Open|Done}</p>DRAFT</form>',
+        """<form hx-vals='"rev": {1|2}'><p>Version {1|2}</p>DRAFT</form>""",
+        '<form>DRAFT<p>{1|2}</p><button name="next" value="{close|open}">Go</button></form>',
+        '<form><p>{1|2}</p>DRAFT{<input name="id">|<input name="elements">}</form>',
+        '<form><input name="reset"><input name="elements">STAMP DRAFT</form>',
+        '<article><h1>{Ash|Elm}</h1><form action="/7/">STAMP DRAFT</form></article>',
+        "<article><h1>{Ash|Elm}</h1><form>STAMP DRAFT</form></article>",
+        "<{div|section}><h1>{Ash|Elm}</h1><form>STAMP DRAFT</form></{div|section}>",
+        "<h1>{Ash|Elm}</h1>{|<div>}<form>STAMP DRAFT</form>{|</div>}",
+        "<div><h1>{Ash|Elm}</h1><form>STAMP DRAFT</form></div><div><form><input></form></div>",
+        "<form>DRAFT[[<p>{1|2}</p>STAMP]]</form>",
+        '<form id="f">DRAFT</form>[[<p>{1|2}</p>{|<input form="f" name="new">}]]',
+    ],
+)
+async def test_text_updates_around_a_held_form(page, html):
+    await show(page, choose(html, 2))
+    text, newest = await page.text_content("body"), await page.inner_html("body")
+    await show(page, html)
+    await page.fill("[name=note]", "hel")
+    (data, *_), tag = await read_data(page), re.search("<form[^>]*", await page.content())[0]
+    for _ in range(2):
+        await update(page, html)
+        assert await page.text_content("body") == text
+        assert await is_stale(page)
+    await page.keyboard.type("lo")
+    assert (await read_data(page))[0] == data.replace("hel", "hello")
+    assert tag in await page.content()
+
+    await page.fill("[name=note]", "")
+    await update(page, html)
+    assert re.sub("<!--tidegate-html.*?>", "", await page.inner_html("body")) == newest
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        '<li id="row-KEY"><b>NAME</b><form>STAMP DRAFT</form></li>',
+        '<li><b>NAME</b><form action="/rows/KEY">STAMP DRAFT</form></li>',
+        '<form><input type="hidden" name="row" value="KEY"><b>NAME</b>STAMP DRAFT</form>',
+        '<div><a href="/rows/KEY"><b>NAME</b></a><form>STAMP DRAFT</form></div>',
+    ],
+)
+async def test_only_the_edited_row_waits(page, row):
+    def render(*names):
+        rows = (row.replace("NAME", one).replace("KEY", str(ord(one[0]))) for one in names)
+        return f"<section>{''.join(rows)}</section>"
+
+    await show(page, render("Ash", "Birch"))
+    await page.locator("[name=note]").last.fill("draft")
+    draft = (await read_data(page))[1]
+    for sent in ["Cedar", "Ash", "Birch"], ["Elm", "Cedar", "Ash"], ["Fir"], []:
+        await update(page, render(*sent))
+        names = await page.locator("b").all_inner_texts()
+        assert sorted(names) == sorted({*sent, "Birch"})
+        for name, data in zip(names, await read_data(page), strict=True):
+            assert data == draft if name == "Birch" else data.endswith("stamp=2&note=")
+        assert await is_stale(page)
+
+
+async def test_form_keeps_the_text_of_its_own_record(page):
+    html = '<form><input type="hidden" name="row" value="{7|8}"><p>{Ash|Elm}</p>DRAFT</form>'
+    await show(page, html)
+    await page.fill("[name=note]", "x")
+    await update(page, html)
+    assert (await page.inner_text("p"), await read_data(page)) == ("Ash", ["row=7&note=x"])
+
+
+async def test_new_text_and_token_do_not_make_a_form_stale(page):
+    html = '<form><input type="hidden" name="csrf_token" value="{a|b}"><p>{1|2}</p>DRAFT</form>'
+    await show(page, html)
+    await page.fill("[name=note]", "x")
+    await update(page, html)
+    assert await read_data(page) == ["csrf_token=b&note=x"]
+    assert not await is_stale(page)
+
+
+@pytest.mark.parametrize("layout", ["<form>%s</form>", "<form>[[%s]]</form>"])
+async def test_autosave_releases_a_form_and_keeps_the_focus(page, layout):
+    html = layout % '<div>STAMP<input name="note" value="{|hel}"></div>'
+    await show(page, html)
+    await page.fill("[name=note]", "hel")
+    await update(page, html)
+    await page.keyboard.type("lo")
+    assert await read_data(page) == ["stamp=2&note=hello"]
+    assert not await is_stale(page)
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        "<!-- no block -->",
+        "<!--tidegate 0--><!--/tidegate-->",
+        "<!--tidegate 0 other signature--><!--/tidegate-->",
+    ],
+)
+async def test_losing_access_removes_an_edited_form(page, response):
+    await show(page, "<form>DRAFT</form>")
+    await page.fill("input", "x")
+    await update(page, response)
+    assert await read_data(page) == []
+
+
+@pytest.mark.parametrize(
+    ("boxes", "is_edit"),
+    [
+        ("<li>BOX name=ids value=7><li>BOX name=ids value=8>", False),
+        ("<li>BOX name=ids value=ash><li>BOX name=ids value=elm>", False),
+        ("<div>BOX name=ids value=7></div><div>BOX name=ids value=8></div>", False),
+        ("<li>BOX name=ids value=7>", False),
+        ("<div id=row-1>BOX name=ids value=1></div>", False),
+        ("BOX id=select-all>", False),
+        ("<li>BOX name=form-0-DELETE><li>BOX name=form-1-DELETE>", True),
+        ("<li>BOX name=public value=1>", True),
+        ("<li>BOX name=tags value=7><li>BOX name=tags value=8 checked>", True),
+        ("<li>BOX name=tags value=7 id=id_tags_0><li>BOX name=tags value=8 id=id_tags_1>", True),
+        ("BOX name=colors value=red>BOX name=colors value=blue>", True),
+    ],
+)
+async def test_selection_is_no_edit(page, boxes, is_edit):
+    html = f"<form>STAMP<ul>{boxes.replace('BOX', '<input type=checkbox')}</ul></form>"
+    await show(page, html)
+    await page.check("[type=checkbox]")
+    await update(page, html)
+    assert await page.input_value("[name=stamp]") == ("1" if is_edit else "2")
+    assert await page.is_checked("[type=checkbox]")
+
+
+async def test_defaults_of_the_browser_are_no_edit(page):
+    html = """<form>STAMP<input type=range><input type=color><input type=date value=never>
+        <input type=file><select size=2><option>a</select><select><option>a</select></form>"""
+    await show(page, html)
+    await update(page, html)
+    assert await page.input_value("[name=stamp]") == "2"
+
+
+@pytest.mark.parametrize("kind", ["editor", "file", "added row"])
+async def test_other_edits_hold_a_form(page, kind):
+    html = """<form>STAMP<input type=hidden name=form-TOTAL_FORMS value=1>
+        <div contenteditable>Text</div><input type=file name=photo></form>"""
+    await show(page, html)
+    if kind == "editor":
+        await page.fill("div", "Draft")
+    elif kind == "file":
+        await page.set_input_files("[type=file]", __file__)
+    else:
+        await page.evaluate("document.forms[0]['form-TOTAL_FORMS'].value++")
+    await update(page, html)
+    assert await page.input_value("[name=stamp]") == "1"
+
+
+async def test_form_that_the_application_inserted_is_held(page):
+    row = '<li id="row-7"><b>{Ash|Elm}</b><form>STAMP DRAFT</form></li>'
+    await show(page, "<ul></ul>")
+    await page.locator("ul").evaluate("(list, row) => list.innerHTML = row", choose(row, 1))
+    await page.fill("[name=note]", "x")
+    await update(page, f"<ul>{row}</ul>")
+    assert (await page.inner_text("b"), await read_data(page)) == ("Elm", ["stamp=1&note=x"])
+
+
+@pytest.mark.parametrize(
+    ("card", "stays"),
+    [
+        ("<div><h2>NAME</h2><p>{4|5} orders</p><p>{1|2} late</p></div>", True),
+        ("<div><p>{4|5} orders</p><h2>NAME</h2></div>", True),
+        ("<div><h2>{4|5}</h2><span>NAME</span></div>", True),
+        ('<article data-value="{4|5}"><h3>NAME</h3>{4|5}</article>', True),
+        ('<li><div class="card-header"><a href="/all">NAME</a></div>{4|5}</li>', True),
+        ("<div>NAME<table><tr><th>Open<td>{4|5}<tr><th>Late<td>{5|6}</table></div>", True),
+        ("<div>NAME<p><b>{4|5}</b> today</p>{|<p>New</p>}<p><b>{1|2}</b> ever</p></div>", True),
+        ("<div><h2>Same</h2>NAME {4|5}</div>", False),
+        ('<div data-order="{4|5}"><h2>NAME</h2></div>', False),
+        ('<div><h2>NAME</h2><a href="/orders/{4|5}">Open</a></div>', False),
+        ('<div><h2>NAME</h2><ul><li><a href="/orders/{4|5}">Open</a></ul></div>', False),
+        ('<div><h2>NAME</h2><button name="remove" value="{4|5}">Remove</button></div>', False),
+    ],
+)
+async def test_panel_keeps_its_elements(page, card, stays):
+    html = "".join(card.replace("NAME", name) for name in ("Sales", "Stock"))
+    await show(page, html)
+    await page.evaluate("window.elements = [...document.body.querySelectorAll('*')]")
+    await update(page, html)
+    assert set(await page.evaluate("elements.map(one => one.isConnected)")) == {stays}
+    assert "4" not in re.sub("<!--.*?>", "", await page.inner_html("body"))
