@@ -92,6 +92,10 @@ export class Drafts {
   /** Call it after all blocks are updated. `updated` holds their nodes. */
   finish(updated: Set<Node>): void {
     for (const { form } of this.#stale) form.setAttribute(STALE, "");
+    // While rows move, two can briefly have the same radio group, so that one loses its choice.
+    for (const radio of document.querySelectorAll<Control>("[type=radio][checked]")) {
+      if (radio.form && updated.has(radio) && !this.isPinned(radio.form)) radio.checked = true;
+    }
     for (const { form, newest } of this.#drafts) {
       for (const control of listControls(form)) {
         if (!TOKEN_FIELD.test(control.name) || !updated.has(control)) continue;

@@ -40,6 +40,8 @@ export interface Changes {
 interface Update extends Changes {
   /** The nodes that stand for either response. Scripts have added all others. */
   owned: Set<Node>;
+  /** Set the values of controls. They run last, when a <select> has lost its old options. */
+  restores: (() => void)[];
 }
 
 /** Finds the nodes of `trees` in the page. Returns all that it knows. */
@@ -65,7 +67,7 @@ export function morph(
   changes: Changes,
   guard?: Guard,
 ): Tree[] {
-  const update = { ...changes, owned: attach(olds, span) };
+  const update: Update = { ...changes, owned: attach(olds, span), restores: [] };
   pairTrees(olds, news);
   pairMoved(olds, news);
   if (guard) {
@@ -83,6 +85,7 @@ export function morph(
   const gone = new Set([...update.owned].filter((node) => !update.current.has(node)));
   for (const node of gone)
     if (!gone.has(node.parentNode as Node)) node.parentNode?.removeChild(node);
+  for (const restore of update.restores) restore();
   for (const tree of walk(news)) tree.previous = undefined;
   return news;
 }
@@ -224,6 +227,7 @@ function updateNode(old: Tree, next: Tree, update: Update): void {
     return;
   }
   const restoreInput = trackInput(node);
+  if (restoreInput) update.restores.push(restoreInput);
   const changed = updateAttributes(node, old, next);
   if (changed.some((name) => /hx-|^(href|action)$/.test(name))) update.retargeted.push(node);
   if ((node as HTMLElement).isContentEditable && holdsDraft(node, old)) release(old, update);
@@ -236,7 +240,6 @@ function updateNode(old: Tree, next: Tree, update: Update): void {
     }
     updateChildren({ parent: getContent(node) }, old.children, next.children, update);
   }
-  restoreInput?.();
 }
 
 function holdsDraft(element: Element, old: Tree): boolean {

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from playwright.async_api import async_playwright, expect
+from playwright.async_api import expect
 
 from tests.redis_servers import free_port
 from tests.servers import serve_command
@@ -36,8 +36,6 @@ TEMPLATES = {
         <b>{{ title }}</b>{% for n in range(lines) %}<br>{{ n }}{% endfor %}</div>{% endfor %}
         </div>{% endlive %}<script src="/static/masonry-layout/dist/masonry.pkgd.js"></script>""",
 }
-# Firefox's own background requests go to a closed loopback port. Loopback URLs bypass a proxy.
-FIREFOX_PROXY = {"type": 1, "http": "127.0.0.1", "ssl": "127.0.0.1", "failover_direct": False}
 
 
 @pytest.fixture(scope="module")
@@ -58,9 +56,7 @@ class Site:
     """A page, and a list of its own."""
 
     def __init__(self, page, url):
-        self.page, self.url, self.name, self.errors = page, url, uuid.uuid4().hex, []
-        page.set_default_timeout(TIMEOUT_MS)
-        page.on("pageerror", self.errors.append)
+        self.page, self.url, self.name = page, url, uuid.uuid4().hex
 
     async def open(self, template, *rows):
         await self.page.add_init_script(
@@ -81,13 +77,16 @@ class Site:
 
 @pytest.fixture
 def site(page, url):
-    site = Site(page, url)
-    yield site
-    assert site.errors == []
+    errors = []
+    page.set_default_timeout(TIMEOUT_MS)
+    page.on("pageerror", errors.append)
+    yield Site(page, url)
+    assert errors == []
 
 
-async def edit_and_reset(site):
-    page, read = site.page, "[...new FormData(document.forms[0]).values()]"
+@pytest.mark.parametrize("url", ["flask", "fastapi"], indirect=True)
+async def test_a_draft_waits_until_its_form_is_reset(page, site):
+    read = "[...new FormData(document.forms[0]).values()]"
     await site.open("form", "Jam")
     await page.fill("[name=f-2-name]", "Milk")
     await page.click("button")
@@ -99,30 +98,24 @@ async def edit_and_reset(site):
     assert await page.evaluate(read) == ["Jam", "Jam", "Tea", "Tea", "", ""]
 
 
-@pytest.mark.parametrize("url", ["flask", "fastapi"], indirect=True)
-async def test_a_draft_waits_until_its_form_is_reset(site):
-    await edit_and_reset(site)
-
-
 @pytest.mark.backends
 @pytest.mark.parametrize("url", ["fastapi"], indirect=True)
-async def test_firefox(url):
-    program = shutil.which("firefox-esr") or shutil.which("firefox")
-    assert program, "Firefox is not installed. Run scripts/bootstrap.sh firefox."
-    proxy = FIREFOX_PROXY | dict.fromkeys(["http_port", "ssl_port"], free_port())
-    async with async_playwright() as playwright:
-        # This channel drives an unpatched Firefox through WebDriver BiDi.
-        browser = await playwright.firefox.launch(
-            channel="moz-firefox",
-            executable_path=program,
-            firefox_user_prefs={f"network.proxy.{key}": value for key, value in proxy.items()},
-        )
-        # Firefox ESR cannot emulate these, which Playwright does by default.
-        media = ["color_scheme", "contrast", "forced_colors", "reduced_motion"]
-        site = Site(await browser.new_page(**dict.fromkeys(media, "null")), url)
-        await edit_and_reset(site)
-        assert site.errors == []
-        await browser.close()
+async def test_firefox(url, tmp_path):
+    from tests.browser.firefox import open_in_firefox  # `make test` does not install its package
+
+    site, read = Site(None, url), "[...new FormData(document.forms[0]).values()].join()"
+    await site.write("Jam")
+    async with open_in_firefox(f"{url}/pages/form/{site.name}", tmp_path) as tab:
+        await tab.evaluate("document.forms[0]['f-2-name'].focus()")
+        await tab.type("Mi")
+        await site.write("Jam", "Tea")
+        await tab.wait_for("form[data-tidegate-stale]")
+        await tab.type("lk")
+        assert await tab.evaluate("document.querySelector('h1').textContent") == "2"
+        assert await tab.evaluate(read) == "Jam,Jam,Milk,"
+        await tab.evaluate("document.forms[0].reset()")
+        await tab.wait_for("form:not([data-tidegate-stale])")
+        assert await tab.evaluate(read) == "Jam,Jam,Tea,Tea,,"
 
 
 async def test_a_page_can_postpone_updates_but_not_the_loss_of_access(page, site):
