@@ -178,7 +178,9 @@ export function pairElements(olds: Tree[], news: Tree[], parent?: { item?: Tree 
   pairGroups(siblings);
   pairByClues(siblings);
   if (parent) {
+    pairSlides(siblings);
     pairPanels(siblings);
+    pairFigures(siblings);
     pairLayout(siblings, parent.item);
   }
   pairDuplicates(siblings);
@@ -357,9 +359,29 @@ function pairPanels(siblings: Siblings): void {
       return clue.rank !== "action" && clue.renumbered && isOwn && !isAlone;
     });
   });
-  // A panel's figures and slides: <p><b>4</b> today</p> → <p><b>5</b> today</p>
-  const isFigure = (old: Tree, next: Tree) =>
-    !!next.inPanel && [old, next].every((one) => !getClues(one).size && !describeControls(one));
+}
+
+/** Whether both are parts of a panel that only display something. */
+function isFigure(old: Tree, next: Tree): boolean {
+  return (
+    !!next.inPanel && [old, next].every((one) => !getClues(one).size && !describeControls(one))
+  );
+}
+
+/** Values can pass from slide to slide: `<p><b>Tea</b> latest</p>` → `<p><b>Jam</b> latest</p>` */
+function pairSlides(siblings: Siblings): void {
+  const getCaption = (tree: Tree) => walk([tree]).map(getTitle).filter(Boolean).slice(-1);
+  const { olds, news } = siblings;
+  if (!news[0]?.inPanel) return;
+  siblings.pairUnique(
+    getCaption,
+    (old, next) =>
+      isFigure(old, next) && !ROW.test(next.name) && olds.indexOf(old) === news.indexOf(next),
+  );
+}
+
+/** A panel's other parts pair by a label, or by their place: `<p>4 late</p>` → `<p>5 late</p>` */
+function pairFigures(siblings: Siblings): void {
   const listTexts = (tree: Tree) =>
     (ROW.test(tree.name) ? [tree] : walk([tree]))
       .map(getTitle)

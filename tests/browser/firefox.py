@@ -22,7 +22,9 @@ class Tab:
     async def open(self, url):
         await self._send("session.new", capabilities={})
         self._context = (await self._send("browsingContext.create", type="tab"))["context"]
-        await self._send("browsingContext.navigate", context=self._context, url=url, wait="complete")
+        await self._send(
+            "browsingContext.navigate", context=self._context, url=url, wait="complete"
+        )
 
     async def evaluate(self, expression):
         """Return the value of an expression, which must be a primitive."""

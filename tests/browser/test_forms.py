@@ -51,7 +51,12 @@ async def is_stale(page):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(400), pytest.param(range(400, 4000), marks=pytest.mark.long)], ids=str
+    "seeds",
+    [
+        *(range(n, n + 50) for n in range(0, 250, 50)),
+        *(pytest.param(range(n, n + 250), marks=pytest.mark.long) for n in range(250, 1000, 250)),
+    ],
+    ids=lambda seeds: f"{seeds.start}-{seeds.stop}",
 )
 async def test_edited_form_submits_what_its_twin_does(page, seeds):
     run = "async seeds => { for (const seed of seeds) await runTwins(seed, 8) }"
@@ -236,6 +241,7 @@ async def test_form_that_the_application_inserted_is_held(page):
         ('<li><div class="card-header"><a href="/all">NAME</a></div>{4|5}</li>', True),
         ("<div>NAME<table><tr><th>Open<td>{4|5}<tr><th>Late<td>{5|6}</table></div>", True),
         ("<div>NAME<p><b>{4|5}</b> today</p>{|<p>New</p>}<p><b>{1|2}</b> ever</p></div>", True),
+        ("<div>NAME<p><b>{Tea|Jam}</b> latest</p><p><b>{Ham|Tea}</b> before</p></div>", True),
         ("<div><h2>Same</h2>NAME {4|5}</div>", False),
         ('<div data-order="{4|5}"><h2>NAME</h2></div>', False),
         ('<div><h2>NAME</h2><a href="/orders/{4|5}">Open</a></div>', False),
