@@ -218,7 +218,7 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
           loader.invalidate();
         },
       },
-      { invalidate, retry: loader.retry },
+      { ...loader, invalidate },
     );
   }
 
