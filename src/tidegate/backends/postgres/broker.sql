@@ -166,8 +166,8 @@ END $$;
 -- Keys are distinct. A policy is the index of 5 numbers in policies, which are size, ttl,
 -- idempotency ttl, keep, and keep with state. The fence is empty, or source, store id, expected
 -- value and new value. A result is a byte of flags (1 suppressed, 2 duplicate), epoch, position
--- and prev.
-CREATE OR REPLACE FUNCTION tidegate_broker_append(
+-- and prev. The caller notifies after its commit, as for a reset.
+CREATE OR REPLACE FUNCTION tidegate_broker_store(
     channels text[], keys bytea[], versions bigint[], headers bytea[], payloads bytea[],
     policy integer[], policies float8[], noise bytea, fence text[]
 ) RETURNS bytea[] {settings} AS $$
@@ -244,9 +244,21 @@ BEGIN
     SET head = n.head, prev = n.prev, version = n.version, total = n.total, trimmed = n.trimmed,
         expires = n.expires, keep = n.keep, used = clock
     FROM unnest(changed) n WHERE t.name = n.name;
-    PERFORM pg_notify('tidegate_broker', '');
     RETURN results;
 END $$;
+
+-- For nodes of earlier releases, which do not notify by themselves. An upgrade keeps their own
+-- version, because their user may lack the permission to call a new function.
+IF to_regproc('tidegate_broker_append') IS NULL THEN
+    CREATE OR REPLACE FUNCTION tidegate_broker_append(
+        channels text[], keys bytea[], versions bigint[], headers bytea[], payloads bytea[],
+        policy integer[], policies float8[], noise bytea, fence text[]
+    ) RETURNS bytea[] {settings} AS $$
+    BEGIN
+        PERFORM pg_notify('tidegate_broker', '');
+        RETURN tidegate_broker_store($1, $2, $3, $4, $5, $6, $7, $8, $9);
+    END $$;
+END IF;
 
 CREATE OR REPLACE FUNCTION tidegate_broker_reset(target text) RETURNS text {settings} AS $$
 DECLARE
@@ -261,7 +273,6 @@ BEGIN
     INSERT INTO tidegate_broker_event VALUES (
         greatest(tidegate_broker_last(), (c.used * 1e6)::bigint) + 1,
         c.total, c.used, target, c.epoch, '', '', '', '');
-    PERFORM pg_notify('tidegate_broker', '');
     RETURN c.epoch;
 END $$;
 

@@ -30,7 +30,8 @@ def build_broker_schema(schema: str | None) -> str:
     """Return a PL/pgSQL block that creates what is missing. A repeat blocks no running node.
 
     It also replaces an earlier release's functions that return a table's row type. Their callers
-    select columns by name, so they keep working.
+    select columns by name, so they keep working. Nodes can do without ``tidegate_broker_store``,
+    so a user who may not add it gets no error.
     """
     script = _read_script()
     start = script.index("CREATE OR REPLACE FUNCTION")  # after the tables
@@ -60,7 +61,11 @@ INSERT INTO tidegate_broker_schema VALUES ({BROKER_VERSION}) ON CONFLICT DO NOTH
 created := true;
 END IF;
 IF created
-OR EXISTS (SELECT FROM unnest('{{{functions}}}'::text[]) n WHERE to_regproc(n) IS NULL) THEN
+OR EXISTS (SELECT FROM unnest('{{{functions}}}'::text[]) n
+    WHERE to_regproc(n) IS NULL AND n <> 'tidegate_broker_store')
+OR to_regproc('tidegate_broker_store') IS NULL AND has_schema_privilege(current_schema(), 'CREATE')
+AND (SELECT bool_and(pg_has_role(proowner, 'USAGE')) FROM pg_proc
+    WHERE proname = ANY ('{{{functions}}}') AND pg_function_is_visible(oid)) THEN
 {script[start:].strip()}
 END IF;
 PERFORM set_config('search_path', original_path, true);

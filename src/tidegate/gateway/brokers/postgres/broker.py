@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import secrets
 from contextlib import aclosing, contextmanager, nullcontext
@@ -32,6 +33,7 @@ from tidegate.gateway.brokers.base import (
     build_error,
     lookup_policy,
 )
+from tidegate.gateway.brokers.postgres.notifier import NodeNotifier
 from tidegate.gateway.brokers.postgres.pool import NOT_RUNNING, Pool
 from tidegate.gateway.brokers.postgres.publisher import BatchPublisher
 from tidegate.gateway.brokers.postgres.rows import (
@@ -61,11 +63,13 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import BrokerSink
 
 
+_LOG: Final = logging.getLogger("tidegate.gateway")
 _HEADS: Final = 2000
 _FIND_SCHEMA: Final = """
 SELECT current_setting('server_version_num')::integer / 10000, (
     SELECT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE c.oid = to_regclass($1))"""
+_CAN_CALL: Final = "SELECT has_function_privilege(to_regproc($1)::oid, 'EXECUTE')"
 _SHARES_DATABASE: Final = """
 SELECT CASE WHEN pg_try_advisory_xact_lock($1) THEN false
             ELSE pg_has_role($2::name, current_user, 'USAGE') END"""
@@ -80,10 +84,13 @@ class _Running(NamedTuple):
     tail_pool: Pool
     tail: Tail
     publisher: BatchPublisher
+    notifier: NodeNotifier
     sweeper: Sweeper
     tasks: TaskOwner
 
     def note_append(self) -> None:
+        if self.publisher.function == "store":  # the older function notifies by itself
+            self.notifier.notify_soon()
         self.tail.note_append()
         self.sweeper.note_append()
 
@@ -150,12 +157,14 @@ class PostgresBroker(
             tail_pool,
             Tail(tail_pool, direct.listener, sink),
             BatchPublisher(pool, lambda: state.note_append()),  # noqa: PLW0108 - not defined yet
+            NodeNotifier(tail_pool),
             Sweeper(pool, self._sweep_interval),
             TaskOwner("tidegate postgres broker"),
         )
         try:
             await self._check_database(pool, None if direct is shared else direct)
             tail_pool.schema = pool.schema
+            state.publisher.function = await self._choose_function(pool)
             await state.tail.start()
         except BaseException as error:
             await self.stop()
@@ -168,7 +177,19 @@ class PostgresBroker(
                 ) from None
             raise
         state.tasks.spawn(state.publisher.run())
+        state.tasks.spawn(state.notifier.run())
         state.sweeper.start()
+
+    async def _choose_function(self, pool: Pool) -> str:
+        ((can_store,),) = await pool.fetch(_CAN_CALL, f"{pool.schema}.tidegate_broker_store")
+        if can_store:
+            return "store"
+        _LOG.info(
+            "The function tidegate_broker_store is missing or forbidden in %s, so writes can wait "
+            "for the broker's commits. Run `tidegate db upgrade --url URL`, and restart.",
+            self._database,
+        )
+        return "append"
 
     async def _check_database(self, pool: Pool, direct: SharedPostgres | None) -> None:
         prefix = self._schema and f"{quote_name(self._schema)}."
@@ -203,6 +224,12 @@ class PostgresBroker(
         state, self._state = self._state, None
         if state is None:
             return
+        try:
+            await state.notifier.flush()
+        finally:
+            await self._close(state)
+
+    async def _close(self, state: _Running) -> None:
         state.tasks.cancel()
         state.publisher.close()
         try:
@@ -248,10 +275,11 @@ class PostgresBroker(
         if connection.dialect.name != "postgresql":
             return None
         state, key = self._running, secrets.randbits(63)
+        stage = AppendStage(self, self._schema, state.publisher.function, state.note_append)
         lock = sa.func.pg_advisory_xact_lock(sa.literal(key, sa.BigInteger))
         user = await connection.scalar(sa.select(sa.func.current_user(), lock))
         ((shared,),) = await state.pool.fetch(_SHARES_DATABASE, key, user)
-        return AppendStage(self, self._schema, state.note_append) if shared else None
+        return stage if shared else None
 
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Append and deliver events; see `Broker.publish`."""
@@ -329,6 +357,7 @@ class PostgresBroker(
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
         state = self._running
         ((epoch,),) = await state.pool.call("reset", channel)
+        state.notifier.notify_soon()
         state.note_append()
         return Head(epoch, NONE)
 
@@ -365,12 +394,14 @@ class AppendStage(Stage):
     Consecutive appends are merged into one, from the first checkpoint to the last.
     """
 
-    def __init__(self, broker: object, schema: str, on_stored: Callable[[], None]) -> None:
+    def __init__(
+        self, broker: object, schema: str, function: str, on_stored: Callable[[], None]
+    ) -> None:
         self._broker = broker
         self._on_stored = on_stored
         # As text, because sa.Function does not quote a mixed-case schema.
         prefix = quote_name(schema).replace(":", r"\:")
-        call = sa.text(f"{prefix}.tidegate_broker_append(:{', :'.join(_STAGED_NAMES)})")
+        call = sa.text(f"{prefix}.tidegate_broker_{function}(:{', :'.join(_STAGED_NAMES)})")
         self._function = sa.type_coerce(call, sa.ARRAY(sa.LargeBinary))
         self._events: list[Event] = []
         self._fence: list[str] = []

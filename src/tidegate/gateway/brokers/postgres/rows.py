@@ -87,7 +87,7 @@ def encode_policy(policy: HistoryPolicy) -> list[float]:
 
 
 def encode_batch(events: Sequence[Event], fence: Sequence[str]) -> tuple[Any, ...]:
-    """Return the arguments of ``tidegate_broker_append``, without repeated keys."""
+    """Return the arguments of ``tidegate_broker_store``, without repeated keys."""
     distinct: dict[bytes | int, Event] = {}
     for index, event in enumerate(events):
         distinct.setdefault(event.key or index, event)

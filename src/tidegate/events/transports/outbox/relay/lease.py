@@ -16,12 +16,13 @@ import os
 import socket
 import time
 import uuid
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
 
 from tidegate.activity import MAX_SLEEP
+from tidegate.errors import DatabaseUnavailable
 from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.tables import RELAY_VERSION
 from tidegate.events.transports.outbox.notifier import CLAIMS_CHANNEL, WAKE_UP
@@ -195,9 +196,7 @@ class Lease:
 
     async def wake_others(self) -> bool:
         """Ask sleeping relays to wake up, and return whether the database can tell them."""
-        if self._notify:
-            async with self._database.begin() as connection:
-                await self._announce(connection, WAKE_UP)
+        await self._announce(WAKE_UP)
         return self._notify
 
     async def sleep(self, keep: Claim | None) -> bool:
@@ -228,11 +227,14 @@ class Lease:
                 extend = relay.update().where(relay.c.id == self.id)
                 await connection.execute(extend.values(expires_at=until, host=host))
             await self._release_claims(connection, keep)
-            await self._announce(connection, announcement)
+        await self._announce(announcement)
 
-    async def _announce(self, connection: AsyncConnection, payload: str) -> None:
+    async def _announce(self, payload: str) -> None:
+        """Notify the other relays in a transaction that writes nothing; see ``notifier.py``."""
         if self._notify:
-            await connection.execute(sa.select(sa.func.pg_notify(CLAIMS_CHANNEL, payload)))
+            with suppress(DatabaseUnavailable):  # they also poll
+                async with self._database.begin() as connection:
+                    await connection.execute(sa.select(sa.func.pg_notify(CLAIMS_CHANNEL, payload)))
 
     async def _release_claims(self, connection: AsyncConnection, keep: Claim | None) -> None:
         claim = self._tables.claim
@@ -290,8 +292,8 @@ class Lease:
                     rows.append(_claim_row(self.id, name, own))
             if rows:
                 await connection.execute(table.insert(), rows)
-            if granted:
-                await self._announce(connection, "")
+        if granted:
+            await self._announce("")
         return granted
 
     @asynccontextmanager
