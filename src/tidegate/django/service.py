@@ -77,17 +77,19 @@ class ProjectService(LiveService):
         finally:
             chain.remove(relays)
 
+    def _create_bus(self, outbox: OutboxTransport) -> EventBus:
+        bus = EventBus(
+            routes=[{"pattern": "*", "transports": ["outbox", "live"]}],
+            transports=[outbox, LiveTransport(self.gateway)],
+        )
+        outbox.limit_connections(self._choose_connection_limit(bus))
+        return bus
+
     async def _relay(self, url: str, alias: str, relays: _Relays) -> None:
         reported = ""
         while True:
             try:
-                async with EventBus(
-                    routes=[{"pattern": "*", "transports": ["outbox", "live"]}],
-                    transports=[
-                        OutboxTransport(url, **self.outbox_settings),
-                        LiveTransport(self.gateway),
-                    ],
-                ) as bus:
+                async with self._create_bus(OutboxTransport(url, **self.outbox_settings)) as bus:
                     relays.buses.append(bus)
                     await asyncio.Event().wait()
             except Exception as error:  # noqa: BLE001 - logged and retried

@@ -22,6 +22,8 @@ _View = TypeVar("_View")
 _MAX_CHANNELS: Final = 100
 _REPLICA_LAG_SECONDS: Final = 5
 _DEVELOPMENT_SERVERS: Final = ("WSGIServer", "Werkzeug/")  # no version since Python 3.15
+_LOGIN_WAIT_SECONDS: Final = 30.0
+_logins: Final = threading.BoundedSemaphore(4)
 
 
 def _exempt(view: _View) -> _View:
@@ -44,11 +46,23 @@ def serve_script(request: Any, script: str, **_: object) -> Any:
 @require_GET  # type: ignore[untyped-decorator]
 def serve_stream(request: Any, **_: object) -> Any:
     """Stream or poll the channels that a page has signed for this session."""
-    response = _respond(request)
-    return response if _can_stream(request) else leave_session_alone(request, response)
+    if not _can_stream(request):
+        return leave_session_alone(request, _respond(request, *_authorize(request)))
+    if any(one.connection is not None for one in connections.all(initialized_only=True)):
+        return _respond(request, *_authorize(request))  # waiting would only hold it for longer
+    # Each of these requests has its own thread, so a burst would open a connection per stream.
+    if not _logins.acquire(timeout=_LOGIN_WAIT_SECONDS):
+        return _refuse(503, "rate_limited", "Too many streams are opening. Retry later.")
+    try:
+        user, channels = _authorize(request)
+        connections.close_all()
+    finally:
+        _logins.release()
+    return _respond(request, user, channels)
 
 
-def _respond(request: Any) -> Any:
+def _authorize(request: Any) -> tuple[object, list[str]]:
+    """Return the user's key and the channels whose signatures are valid."""
     signed = request.GET.getlist("signed")
     # Loading the user and the session discards a session that has ended.
     user = getattr(getattr(request, "user", None), "pk", None)
@@ -57,6 +71,10 @@ def _respond(request: Any) -> Any:
         channels = [] if is_locked_out else verify_channels(request, signed)
     except BadSignature:
         channels = []
+    return user, channels
+
+
+def _respond(request: Any, user: object, channels: list[str]) -> Any:
     if not channels:
         problem = "The signature is missing, expired or for another session. Load the page again."
         return _refuse(403, "access_denied", problem)

@@ -32,6 +32,7 @@ from tidegate.events.envelope import MAX_BODY_BYTES
 from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.gateway import Gateway, Grant
+from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.gateway.cursor import MAX_SLOTS
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.limits import StreamLimits
@@ -65,6 +66,8 @@ The last two are for CDNs that ignore ``Vary``, and for nginx once middleware ha
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 2.0
+_MIN_CONNECTIONS: Final = 3  # one listens, one relays, and one does the rest
+_USUAL_CONNECTIONS: Final = 4
 _IDLE_NAMESPACE: Final = "tidegate-idle"
 _IDLE_CHANNELS: Final = (f"{_IDLE_NAMESPACE}:0",)
 _OUTBOX_SETTINGS: Final = frozenset(OutboxTransportConfig.__struct_fields__) - {"enabled", "sink"}
@@ -86,6 +89,8 @@ class LiveService:
         broker: by default the database itself on PostgreSQL, and otherwise ``memory:``.
         schema: the PostgreSQL schema of Tidegate's tables.
         max_age: seconds until a stream reconnects.
+        max_connections: per database server; at least 3. By default 4, one more for each further
+            target of ``routes``, and another if one of those runs handlers in this process.
         routes: bus routes. Events that match none go through the outbox to the gateway.
         transports: the additional transports that ``routes`` name.
         runs: the options of `runs`.
@@ -105,12 +110,14 @@ class LiveService:
         broker: str | Broker | None = None,
         schema: str | None = None,
         max_age: float = MAX_AGE,
+        max_connections: int | None = None,
         routes: Iterable[Route | Mapping[str, Any]] = (),
         transports: Iterable[Transport] = (),
         runs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
         self.outbox_settings = _take_outbox_settings(options)
+        self._max_connections = _check_max_connections(max_connections)
         defaults: dict[str, Any] = {
             "max_age": max_age,
             "retry_ms": 1000,
@@ -144,7 +151,15 @@ class LiveService:
         bus = EventBus(routes=self._routes, transports=[*own, *self._transports])
         # Keys must outlast the retries, and no option sets them for the default namespaces.
         self.gateway.namespaces.extend_default_keys(self._outbox.retry_window + 60)
+        limit = self._choose_connection_limit(bus)
+        self._outbox.limit_connections(limit)
+        if isinstance(broker := self.gateway.node.broker, PostgresBroker):
+            broker.limit_connections(limit)
         return bus
+
+    def _choose_connection_limit(self, bus: EventBus) -> int:
+        targets = {name for route in bus.inspector.routes for name in route.relayed} - {"live"}
+        return self._max_connections or _USUAL_CONNECTIONS + len(targets) + ("memory" in targets)
 
     @cached_property
     def _outbox(self) -> OutboxTransport:
@@ -348,7 +363,7 @@ class LiveService:
 
 def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     """Remove the outbox's settings from ``options``, and check them and the remaining names."""
-    known = {*_OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters, "runs"}
+    known = {*_OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters, "runs", "max_connections"}
     for name in sorted(options.keys() - known):
         similar = difflib.get_close_matches(str(name).lower(), known, 1)
         advice = f"Did you mean {similar[0]}? " if similar else ""
@@ -360,6 +375,15 @@ def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     if settings:
         load_config(environ={}, overrides={"events": {"transports": {"outbox": settings}}})
     return settings
+
+
+def _check_max_connections(limit: object) -> int | None:
+    if limit is None or (isinstance(limit, int) and limit >= _MIN_CONNECTIONS):
+        return limit
+    raise ConfigError(
+        f"max_connections is {limit!r:.80}. Use an integer of at least {_MIN_CONNECTIONS}: one "
+        "connection listens, one relays, and one serves streams."
+    )
 
 
 def _hash_login(request: Request, user: str | None) -> str:

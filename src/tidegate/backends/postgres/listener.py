@@ -57,13 +57,16 @@ class _Statement(NamedTuple):
 class Listener:
     """Connects at the first `subscribe`. Behind a pooler it does nothing.
 
+    It holds ``slot``, its share of the connection limit, while it is connected.
+
     Attributes:
         wanted: clear it to leave a dropped connection closed.
     """
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, slot: asyncio.Semaphore) -> None:
         self.wanted = asyncio.Event()
         self._database = database
+        self._slot = slot
         self._jobs = Jobs(_LOG)
         self._subscriptions: dict[Subscription, bool] = {}  # whether each is being served
         self._checks: list[_Statement] = []  # for the next combined statement
@@ -92,7 +95,9 @@ class Listener:
         """Return whether a subscription gets notifications now. Thread-safe."""
         return self._subscriptions.get(subscription, False)
 
-    async def fetch(self, sql: str, arguments: Sequence[object], *, combine: bool) -> Any:
+    async def fetch(
+        self, sql: str, arguments: Sequence[object], *, combine: bool, wait: float = _WAIT_TIMEOUT
+    ) -> Any:
         """Run a quick, idempotent statement. Return its rows, or ``None`` if the caller has to."""
         queue, loop = self._checks if combine else self._reads, asyncio.get_running_loop()
         if not self._accepting or len(queue) >= _MAX_WAITING:
@@ -103,7 +108,7 @@ class Listener:
         elif not queue:
             loop.call_later(_GATHER, self._end_gathering)
         queue.append(statement)
-        timer = loop.call_later(_WAIT_TIMEOUT, self._give_up, statement)
+        timer = loop.call_later(wait, self._give_up, statement)
         try:
             return await statement.rows
         finally:
@@ -122,10 +127,14 @@ class Listener:
         _give_back([statement])
 
     async def _run(self) -> None:
-        """Listen until the connection fails."""
         await self.wanted.wait()
         if self._behind_pooler:
             await asyncio.Future()
+        async with self._slot:
+            await self._listen()
+
+    async def _listen(self) -> None:
+        """Listen until the connection fails."""
         session = None
         try:
             async with asyncio.timeout(TIMEOUT):

@@ -81,13 +81,20 @@ class Session:
         """Apply settings to all later statements. The session must then end with `discard`."""
         if self.direct:
             settings = settings | {"default_transaction_isolation": "read committed"}
-        calls = ", ".join(
-            f"set_config('{k}', '{v}', {not self.direct})" for k, v in settings.items()
-        )
-        self._begin = "" if self.direct else f"{_BEGIN}; SELECT {calls}"
+        statement = _build_settings(settings, local=not self.direct)
+        self._begin = "" if self.direct else f"{_BEGIN}; {statement}"
         if self.direct:
             with self.watch:
-                await self.driver.execute(f"SELECT {calls}")
+                await self.driver.execute(statement)
+
+    async def fetch_with(
+        self, settings: dict[str, str], sql: str, arguments: Sequence[object]
+    ) -> Any:
+        """Like `fetch`, with settings for this statement only. The session survives no failure."""
+        usual, self._begin = self._begin, f"{_BEGIN}; {_build_settings(settings, local=True)}"
+        rows = await self.fetch(sql, arguments)
+        self._begin = usual
+        return rows
 
     async def fetch(self, sql: str, arguments: Sequence[object], *, reuse: bool = False) -> Any:
         """Return a statement's rows.
@@ -147,3 +154,7 @@ class Session:
                     "SELECT NULL::bytea[], NULL::int2[], NULL::int4[], NULL::int8[], NULL::float8[]"
                 )
                 await driver.execute("ROLLBACK")
+
+
+def _build_settings(settings: dict[str, str], *, local: bool) -> str:
+    return "SELECT " + ", ".join(f"set_config('{k}', '{v}', {local})" for k, v in settings.items())

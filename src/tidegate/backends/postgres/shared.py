@@ -13,11 +13,11 @@ from sqlalchemy.util import greenlet_spawn
 
 from tidegate.backends.postgres.listener import Listener
 from tidegate.backends.postgres.session import Session
-from tidegate.backends.sql.database import Database
+from tidegate.backends.sql.database import TIMEOUT, Database
 from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncEngine
     from sqlalchemy.pool import ConnectionPoolEntry
@@ -25,11 +25,12 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _USUAL_SIZE: Final = 2
-_MAX_SIZE: Final = 20
+_DEFAULT_LIMIT: Final = 20
+_URGENT_RETRY: Final = 0.05
 _GROW_AFTER: Final = 0.25
 _IDLE_SECONDS: Final = 5.0
 
-_open: Final[dict[tuple[asyncio.AbstractEventLoop, str], SharedPostgres]] = {}
+_open: Final[dict[tuple[asyncio.AbstractEventLoop, str, int], SharedPostgres]] = {}
 
 
 class SharedPostgres(Database):
@@ -38,12 +39,20 @@ class SharedPostgres(Database):
     The pool grows past `_USUAL_SIZE` only for a caller that has waited `_GROW_AFTER`. So a burst
     takes turns, but nobody is stuck behind slow statements. Idle connections close, except for the
     last one while any user is awake.
+
+    Each connection in use takes one of ``limit`` slots. One slot is reserved for the listener and
+    `fetch_urgently`. Lanes may keep all but one of the others. That one serves everything else in
+    turn, so nobody may wait for a second connection while holding it.
     """
 
-    def __init__(self, url: str) -> None:
-        super().__init__(url, pool_size=_MAX_SIZE, max_overflow=0, pool_use_lifo=True)
-        self.listener = Listener(self)
-        self._key = asyncio.get_running_loop(), url
+    def __init__(self, url: str, limit: int) -> None:
+        super().__init__(url, pool_use_lifo=True)
+        self.max_connections = limit
+        self._reserved_slot = asyncio.Semaphore()
+        self._slots = asyncio.Semaphore(limit - 1)
+        self._keepable = asyncio.Semaphore(limit - 2)
+        self.listener = Listener(self, self._reserved_slot)
+        self._key = asyncio.get_running_loop(), url, limit
         self._users: dict[object, bool] = {}  # whether each is awake
         self._turns = asyncio.Semaphore(_USUAL_SIZE)
         self._idle: dict[ConnectionPoolEntry, float] = {}  # since when; the oldest first
@@ -52,14 +61,15 @@ class SharedPostgres(Database):
 
     @staticmethod
     def acquire(database: Database, user: object) -> SharedPostgres:
-        """Return the running event loop's connections to the same URL as ``database``."""
+        """Return the running event loop's connections with the URL and limit of ``database``."""
         database.follow_test_database()
         url = database.url.difference_update_query(["listen_url"])
         if not url.drivername.endswith(("+asyncpg", "+pg8000")):  # those ignore some PG* variables
             url = url.set(drivername="postgresql")
-        key = asyncio.get_running_loop(), url.render_as_string(hide_password=False)
+        limit = database.max_connections or _DEFAULT_LIMIT
+        key = asyncio.get_running_loop(), url.render_as_string(hide_password=False), limit
         if key not in _open:
-            _open[key] = SharedPostgres(key[1])
+            _open[key] = SharedPostgres(key[1], limit)
         shared = _open[key]
         shared._users[user] = True  # noqa: SLF001
         shared.set_awake(user, awake=True)
@@ -88,20 +98,51 @@ class SharedPostgres(Database):
     @asynccontextmanager
     async def session(self) -> AsyncIterator[Session]:
         """Borrow a connection for single statements. The caller sets the timeout."""
-        async with self.take_turn():
+        async with self.take_turn(), self._borrow_session() as session:
+            yield session
+
+    @property
+    def can_keep_session(self) -> bool:
+        """Whether the limit has room for `keep_session`."""
+        return not self._keepable.locked()
+
+    @asynccontextmanager
+    async def keep_session(self) -> AsyncIterator[Session]:
+        """Borrow a connection for long. It is closed afterwards, so its settings may be changed."""
+        async with self._keepable, self._slots:
             session = await Session.borrow(self)
             try:
                 yield session
-            except BaseException as error:
-                if not session.survives(error):
-                    await session.discard(error)
-                raise
             finally:
-                await session.release()
+                await session.discard()
+
+    async def fetch_urgently(self, sql: str, arguments: Sequence[object]) -> Any:
+        """Run a quick, idempotent statement without queueing. The caller sets the timeout."""
+        while True:
+            for slot in self._slots, self._reserved_slot:
+                if not slot.locked():
+                    async with slot, self._borrow_session() as session:
+                        return await session.fetch(sql, arguments)
+            rows = await self.listener.fetch(sql, arguments, combine=False, wait=TIMEOUT)
+            if rows is not None:
+                return rows
+            await asyncio.sleep(_URGENT_RETRY)
+
+    @asynccontextmanager
+    async def _borrow_session(self) -> AsyncIterator[Session]:
+        session = await Session.borrow(self)
+        try:
+            yield session
+        except BaseException as error:
+            if not session.survives(error):
+                await session.discard(error)
+            raise
+        finally:
+            await session.release()
 
     @asynccontextmanager
     async def take_turn(self) -> AsyncIterator[None]:
-        """Wait briefly for a connection to become free, instead of opening another."""
+        """Wait for a connection to become free: briefly, unless the limit allows no other."""
         has_turn = False
         if not self._turns.locked():
             has_turn = await self._turns.acquire()
@@ -110,7 +151,8 @@ class SharedPostgres(Database):
                 async with asyncio.timeout(_GROW_AFTER):
                     has_turn = await self._turns.acquire()
         try:
-            yield
+            async with self._slots:
+                yield
         finally:
             if has_turn:
                 self._turns.release()

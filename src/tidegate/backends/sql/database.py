@@ -89,12 +89,14 @@ class Database:
     Attributes:
         dialect: ``postgresql``, ``mysql`` or ``sqlite``.
         name: the database name, or the absolute path of a SQLite file.
+        max_connections: limits the pool for a server, if it is set before the first use.
 
     Raises:
         InvalidConfig: the URL is malformed or names an unsupported database.
     """
 
     migration_advice = "Create them with `tidegate db upgrade`."
+    max_connections: int | None = None
 
     def __init__(
         self,
@@ -319,6 +321,8 @@ class Database:
         if self.dialect == "sqlite":
             options["connect_args"] = {"timeout": CONNECT_TIMEOUT}
             return create_async_engine(url, **options | self._options)
+        if self.max_connections is not None:
+            options |= {"pool_size": self.max_connections, "max_overflow": 0}
         options["isolation_level"] = "READ COMMITTED"
         options["connect_args"] = {"async_creator_fn": self._open}
         if self.dialect == "postgresql":

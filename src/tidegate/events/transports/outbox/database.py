@@ -73,10 +73,13 @@ class OutboxDatabase(BackgroundDatabase):
         values = defaults | values
         return text, [values[name] for name in names]
 
-    async def fetch(self, statement: sa.Executable, **values: Any) -> Sequence[Any]:
+    async def fetch(
+        self, statement: sa.Executable, *, urgent: bool = False, **values: Any
+    ) -> Sequence[Any]:
         """Return the rows, as tuples, of an idempotent statement that needs no transaction.
 
         In a periodic job on PostgreSQL, it is sent together with the process's other checks.
+        An ``urgent`` one does not queue behind the other users of the shared connections.
 
         Raises:
             SchemaMismatch: a table is missing.
@@ -90,8 +93,11 @@ class OutboxDatabase(BackgroundDatabase):
             if rows is not None:
                 return rows
         try:
-            async with asyncio.timeout(sql.TIMEOUT), shared.session() as session:
-                return list(await session.fetch(text, arguments))
+            async with asyncio.timeout(sql.TIMEOUT):
+                if urgent:
+                    return list(await shared.fetch_urgently(text, arguments))
+                async with shared.session() as session:
+                    return list(await session.fetch(text, arguments))
         except Exception as error:
             raise self.translate(error) from error
 

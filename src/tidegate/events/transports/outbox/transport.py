@@ -129,6 +129,10 @@ class OutboxTransport(PreparesRelay, Monitored):
         sends = self._config.max_retries * timeout
         return retry_policy(self._config).longest() + sends + lease_seconds(self._config)
 
+    def limit_connections(self, limit: int) -> None:
+        """Before `start`, set the most connections to a database server; at least 3."""
+        self._database.max_connections = limit
+
     def bind(self, context: BusContext) -> None:
         """Attach the transport to its bus."""
         self._context = context

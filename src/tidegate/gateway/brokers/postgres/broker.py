@@ -135,6 +135,13 @@ class PostgresBroker(
             raise BrokerUnavailable(NOT_RUNNING)
         return self._state
 
+    def limit_connections(self, limit: int) -> None:
+        """Before `start`, set the most connections; at least 3.
+
+        An outbox with the same URL and limit shares them.
+        """
+        self._database.max_connections = self._listen_database.max_connections = limit
+
     async def start(self, sink: BrokerSink) -> None:
         """Check the database and connect.
 
@@ -276,6 +283,8 @@ class PostgresBroker(
             return None
         state, key = self._running, secrets.randbits(63)
         stage = AppendStage(self, self._schema, state.publisher.function, state.note_append)
+        if state.pool.owns(connection):
+            return stage  # the limit may leave no second connection for the test below
         lock = sa.func.pg_advisory_xact_lock(sa.literal(key, sa.BigInteger))
         user = await connection.scalar(sa.select(sa.func.current_user(), lock))
         ((shared,),) = await state.pool.fetch(_SHARES_DATABASE, key, user)

@@ -10,6 +10,8 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.tasks import is_periodic
 
 if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncConnection
+
     from tidegate.backends.postgres.listener import Listener
     from tidegate.backends.postgres.shared import SharedPostgres
 
@@ -51,6 +53,10 @@ class Pool:
         self._calls: set[asyncio.Task[Any]] = set()
         self._fail_until = 0.0
         self._closed = False
+
+    def owns(self, connection: AsyncConnection) -> bool:
+        """Return whether a connection is one of those that the broker shares."""
+        return connection.engine is self._database.engine
 
     async def call(
         self, function: str, *arguments: object, columns: str = "*", check: bool = False

@@ -126,7 +126,8 @@ class Lease:
             async with self._transaction() as connection:
                 held = (await connection.execute(self._renewal, {"lease": lease_id})).rowcount
         else:
-            held = len(await self._database.fetch(self._returning_renewal, lease=lease_id))
+            rows = await self._database.fetch(self._returning_renewal, urgent=True, lease=lease_id)
+            held = len(rows)
         self._extended = False
         if lease_id == self.id:
             self._usable_until = asked + self.seconds * _USABLE if held else 0.0

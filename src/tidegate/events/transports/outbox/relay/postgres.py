@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -11,6 +12,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, REGCLASS
 from tidegate.backends.postgres.schema import quote_name
 from tidegate.backends.postgres.session import IDLE_LIMIT, INDEX_SCANS, Session
 from tidegate.backends.sql.database import TIMEOUT
+from tidegate.errors import BusStopped
 from tidegate.events.transports.outbox.relay.journal import JournalWrite
 from tidegate.events.transports.outbox.relay.lease import LeaseLost
 from tidegate.events.transports.outbox.relay.store import SAMPLE_ROWS, Store
@@ -47,6 +49,7 @@ class PostgresStore(Store):
         self._storage = ""  # changes with a restart, a failover or a restored table
         self._complete: dict[tuple[bool, bool], sa.Select[Any]] = {}
         self._session: Session | None = None
+        self._kept = AsyncExitStack()  # ends the use of `_session`
 
     def rewind(self) -> None:
         """Also forget the open transactions."""
@@ -75,9 +78,8 @@ class PostgresStore(Store):
 
     async def aclose(self) -> None:
         """Discard the batch connection; its settings must not reach other users of the pool."""
-        session, self._session = self._session, None
-        if session is not None:
-            await session.discard()
+        self._session = None
+        await self._kept.aclose()
 
     async def _before_commit(self, connection: AsyncConnection, effect: Effect | None) -> None:
         if isinstance(effect, JournalWrite) and (staged := effect.staged):
@@ -162,13 +164,18 @@ class PostgresStore(Store):
         return super()._scope() | {"open_ids": ids, "open_floors": floors}
 
     async def _fetch(self, statement: Any, **values: Any) -> Any:
-        """Run a statement on a dedicated connection."""
+        """Run a statement on a dedicated connection, if the connection limit leaves one."""
+        if (shared := self._database.shared) is None:
+            raise BusStopped
         text, arguments = self._database.compile(statement, values)
         try:
             async with asyncio.timeout(TIMEOUT):
                 if self._session is None or not self._session.usable:
                     await self.aclose()
-                    self._session = await Session.borrow(self._database)
+                    if not shared.can_keep_session:
+                        async with shared.session() as session:
+                            return await session.fetch_with(INDEX_SCANS, text, arguments)
+                    self._session = await self._kept.enter_async_context(shared.keep_session())
                     await self._session.configure(INDEX_SCANS)
                 return await self._session.fetch(text, arguments, reuse=True)
         except Exception as error:
