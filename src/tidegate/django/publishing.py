@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
+from django import conf
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
@@ -13,8 +14,9 @@ from django.db import connections, transaction
 from tidegate.capture.catalog import read_facts
 from tidegate.capture.django.recording import Recording
 from tidegate.capture.recording import is_capturing
+from tidegate.django.conf import read_settings
 from tidegate.django.databases import build_url, is_test_database, list_aliases
-from tidegate.errors import SchemaMismatch
+from tidegate.errors import ConfigError, SchemaMismatch
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -81,8 +83,7 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
     from tidegate.capture.frames import build_outbox_row  # noqa: PLC0415
 
     connection = connections[alias]
-    # Tests may count their on_commit callbacks, and a relay also polls.
-    writer = _get_writer(build_url(connection), notify=not is_test_database(connection))
+    writer = _get_writer(build_url(connection), in_tests=is_test_database(connection))
     with join_transaction(alias):
         try:
             writer.write_sync(connection, [build_outbox_row(frame) for _, frame in events])
@@ -96,11 +97,22 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
 
 
 @lru_cache(maxsize=64)
-def _get_writer(url: str, *, notify: bool) -> Writer:
+def _get_writer(url: str, *, in_tests: bool) -> Writer:
     import sqlalchemy as sa  # noqa: PLC0415
 
     from tidegate.backends.sql.database import Database  # noqa: PLC0415
+    from tidegate.config.live import read_outbox_config  # noqa: PLC0415
     from tidegate.events.sql.tables import Tables  # noqa: PLC0415
+    from tidegate.events.transports.outbox.backlog_check import BacklogCheck  # noqa: PLC0415
     from tidegate.events.transports.outbox.writer import Writer  # noqa: PLC0415
 
-    return Writer(Database(url, allow_memory=True), Tables(sa.MetaData()).outbox, notify=notify)
+    database, table = Database(url, allow_memory=True), Tables(sa.MetaData()).outbox
+    if in_tests:  # they may count their on_commit callbacks, and a relay also polls
+        return Writer(database, table, notify=False)
+    try:
+        config = read_outbox_config(read_settings().options)
+    except ConfigError:  # it must fail no write; the first stream reports it
+        config = read_outbox_config({})
+    command = f"tidegate outbox flush --django {conf.settings.SETTINGS_MODULE or 'SETTINGS'}"
+    check = BacklogCheck(database, config.cleanup_interval, command)
+    return Writer(database, table, notify=config.notify == "on", backlog_check=check)

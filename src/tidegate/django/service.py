@@ -65,6 +65,12 @@ class ProjectService(LiveService):
             await asyncio.wait([supervisor])
         await super().stop()
 
+    async def _flush_outboxes(self) -> None:
+        await super()._flush_outboxes()
+        for url in self._secondary:
+            async with self._create_bus(outbox := OutboxTransport(url, **self.outbox_settings)):
+                await outbox.flush_backlog()
+
     async def _supervise(self) -> None:
         chain, relays = chain_of_loop(), _Relays(self.bus)
         chain.add(relays)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
+from tidegate.config.live import read_outbox_config
 from tidegate.live.engines import build_engine_url
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
@@ -44,7 +45,7 @@ class Binding:
         self._options = options
         self._runtime: Runtime[LiveService] | None = None  # created by the first poll
         self._lock = threading.Lock()
-        self.outbox = Outbox(engine, self._url)
+        self.outbox = Outbox(engine, self._url, read_outbox_config(options))
         self.use_schema(schema)
 
     def use_schema(self, schema: str | None) -> None:

@@ -13,6 +13,7 @@ from tidegate.backends.sql.database import Database
 from tidegate.capture.frames import build_outbox_row
 from tidegate.capture.recording import is_capturing
 from tidegate.events.sql.tables import Tables
+from tidegate.events.transports.outbox.backlog_check import BacklogCheck
 from tidegate.events.transports.outbox.writer import Writer
 from tidegate.live.engines import MEMORY, describe_engine
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import Session
 
+    from tidegate.config.events import OutboxTransportConfig
     from tidegate.events.transports.base import Frame
 
 
@@ -29,6 +31,7 @@ MIGRATION_ADVICE: Final = (
     "upgrade head`) or `create_all`. Without either, run `tidegate db upgrade --url URL`."
 )
 
+_FLUSH_COMMAND: Final = "tidegate outbox flush MODULE:LIVE"
 _LOG: Final = logging.getLogger("tidegate.live")
 
 
@@ -38,12 +41,14 @@ class Outbox:
     Args:
         engine: the application's engine.
         url: the URL that the relay connects to.
+        config: the outbox's settings.
 
     Raises:
         InvalidConfig: the URL is invalid, or the database is not supported.
     """
 
-    def __init__(self, engine: sa.Engine, url: str) -> None:
+    def __init__(self, engine: sa.Engine, url: str, config: OutboxTransportConfig) -> None:
+        self._config = config
         self._engine = engine
         self._url = describe_engine(engine)
         self._in_memory = self._url.database == MEMORY
@@ -57,7 +62,9 @@ class Outbox:
         """Set the table's PostgreSQL schema. With ``None``, the relay's search path decides."""
         self.schema = schema
         table = Tables(sa.MetaData(schema=schema)).outbox
-        self._writer = Writer(self._database, table, notify=True)
+        check = BacklogCheck(self._database, self._config.cleanup_interval, _FLUSH_COMMAND)
+        notify = self._config.notify == "on"
+        self._writer = Writer(self._database, table, notify=notify, backlog_check=check)
 
     def is_reached_by(self, bind: sa.Engine | sa.Connection) -> bool:
         """Return whether an engine uses this database. Like the bus, this ignores hosts."""

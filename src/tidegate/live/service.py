@@ -18,8 +18,7 @@ from tidegate.backends.sql.drivers import parse_url
 from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.capture import misses
 from tidegate.capture.channels import encode_channel
-from tidegate.config import load_config
-from tidegate.config.events import OutboxTransportConfig
+from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
 from tidegate.errors import (
     BrokerUnavailable,
     BusNotStarted,
@@ -70,7 +69,6 @@ _MIN_CONNECTIONS: Final = 3  # one listens, one relays, and one does the rest
 _USUAL_CONNECTIONS: Final = 4
 _IDLE_NAMESPACE: Final = "tidegate-idle"
 _IDLE_CHANNELS: Final = (f"{_IDLE_NAMESPACE}:0",)
-_OUTBOX_SETTINGS: Final = frozenset(OutboxTransportConfig.__struct_fields__) - {"enabled", "sink"}
 _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
 
 serve_client: Final[Callable[[Request], Response]] = build_client_routes()[0].endpoint
@@ -202,6 +200,23 @@ class LiveService:
             if not self._started.done():
                 task.cancel()
             await asyncio.wait([task])
+
+    async def flush(self) -> None:
+        """Instead of `start`: relay the rows that are due, delete expired ones, and stop.
+
+        The caller sets the timeout. Raises as `start` does.
+        """
+        bus = self.bus
+        async with self.gateway, bus:
+            if self.gateway.node.standby is not None:
+                return  # a running server process has the outbox, and wakes every hour
+            async with self.gateway.subscribe(*_IDLE_CHANNELS):  # keeps this process awake
+                await self._flush_outboxes()
+                if isinstance(broker := self.gateway.node.broker, PostgresBroker):
+                    await broker.sweep()
+
+    async def _flush_outboxes(self) -> None:
+        await self._outbox.flush_backlog()
 
     @asynccontextmanager
     async def lifespan(self) -> AsyncIterator[None]:
@@ -363,18 +378,16 @@ class LiveService:
 
 def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     """Remove the outbox's settings from ``options``, and check them and the remaining names."""
-    known = {*_OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters, "runs", "max_connections"}
+    known = {*OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters, "runs", "max_connections"}
     for name in sorted(options.keys() - known):
         similar = difflib.get_close_matches(str(name).lower(), known, 1)
         advice = f"Did you mean {similar[0]}? " if similar else ""
         raise _UnknownOption(
             f"The option {name!r:.80} is unknown. {advice}Use an argument of Gateway, or one of "
-            f"the outbox's settings: {', '.join(sorted(_OUTBOX_SETTINGS))}."
+            f"the outbox's settings: {', '.join(sorted(OUTBOX_SETTINGS))}."
         )
-    settings = {name: options.pop(name) for name in _OUTBOX_SETTINGS & options.keys()}
-    if settings:
-        load_config(environ={}, overrides={"events": {"transports": {"outbox": settings}}})
-    return settings
+    read_outbox_config(options)
+    return {name: options.pop(name) for name in OUTBOX_SETTINGS & options.keys()}
 
 
 def _check_max_connections(limit: object) -> int | None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import typer
 
+from tidegate.cli.commands.flush import flush
 from tidegate.cli.console import CommandFailed, write_line
 from tidegate.cli.interrupts import run_command
 from tidegate.cli.operations import (
@@ -211,6 +212,9 @@ def forget(
         )
         raise CommandFailed(problem, 1)
     write_line(f"Handler {handler_id} gets no more events.")
+
+
+outbox.command()(flush)
 
 
 def _describe_state(handler: HandlerInfo) -> str:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import importlib
 import sys
-from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from tidegate.cli.console import CommandFailed
+from tidegate.cli.loading import load_object
 from tidegate.cli.service import (
     MetricsHostOption,
     MetricsPortOption,
@@ -57,20 +56,7 @@ def worker(
 def _load_bus(target: str) -> EventBus:
     from tidegate.events import EventBus  # noqa: PLC0415 - needs an extra
 
-    name, _, attribute = target.partition(":")
-    if not name or not attribute or name.startswith("."):
-        raise CommandFailed(f"{target!a} is not MODULE:BUS, such as shop.events:bus.", 2)
-    try:
-        module = importlib.import_module(name)
-    except ModuleNotFoundError as error:
-        if not f"{name}.".startswith(f"{error.name}."):
-            raise  # the traceback shows which of the application's imports failed
-        raise CommandFailed(f"No module is named {name!a}. Check --app-dir.", 2) from None
-    try:
-        found = attrgetter(attribute)(module)
-    except AttributeError:
-        raise CommandFailed(f"The module {name} has no attribute {attribute!a}.", 2) from None
-    bus = found() if hasattr(found, "__name__") and callable(found) else found
+    bus = load_object(target, "MODULE:BUS, such as shop.events:bus")
     if not isinstance(bus, EventBus):
         raise CommandFailed(f"{target} is a {type(bus).__name__}, not an EventBus.", 2)
     return bus

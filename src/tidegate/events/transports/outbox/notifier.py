@@ -58,11 +58,7 @@ class Notifier:
 
     def after_release(self, connection: sa.Connection) -> None:
         """Notify when a connection returns to its pool, as a session's does when it commits."""
-        connection.info[_PENDING] = self
-        pool = connection.engine.pool
-        with _registration:
-            if _on_reset not in pool.dispatch.reset:
-                sa.event.listen(pool, "reset", _on_reset)
+        call_on_release(connection, Notifier, self.notify)
 
     def after_django_commit(self, connection: Any) -> None:
         """Notify when the outermost ``atomic`` block commits."""
@@ -97,7 +93,17 @@ class Notifier:
             self.notify(connection.connection)
 
 
+def call_on_release(connection: sa.Connection, key: object, call: Callable[[Any], None]) -> None:
+    """Pass the DBAPI connection to one function per key, when it next returns to its pool."""
+    connection.info.setdefault(_PENDING, {})[key] = call
+    pool = connection.engine.pool
+    with _registration:
+        if _on_reset not in pool.dispatch.reset:
+            sa.event.listen(pool, "reset", _on_reset)
+
+
 def _on_reset(connection: Any, entry: ConnectionPoolEntry | None, state: PoolResetState) -> None:
-    notifier = None if entry is None else entry.info.pop(_PENDING, None)
-    if notifier is not None and state.asyncio_safe and not state.terminate_only:
-        notifier.notify(connection)
+    calls = {} if entry is None else entry.info.pop(_PENDING, {})
+    if state.asyncio_safe and not state.terminate_only:
+        for call in calls.values():
+            call(connection)

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _STATUS_INTERVAL: Final = 2.0
+_FLUSH_POLL: Final = 1.0
 _RESTART_TIMEOUT: Final = 20.0
 _HANDOVER_TIMEOUT: Final = 0.1
 """Allowed for returning jobs to other processes, even if handlers have used up the timeout."""
@@ -239,6 +240,21 @@ class OutboxTransport(PreparesRelay, Monitored):
                 await connection.run_sync(check)
 
         await self._database.run(run())
+
+    async def flush_backlog(self) -> None:
+        """Wait until relays have sent the rows that are waiting now, and delete expired ones.
+
+        The caller sets the timeout.
+        """
+        clock = asyncio.get_running_loop().time
+        started = clock()
+        while True:
+            await asyncio.sleep(_FLUSH_POLL)  # first, so that due delayed rows are queued
+            if (await self.admin.status()).oldest_seconds < clock() - started - _FLUSH_POLL / 2:
+                break
+        await self._clean_up()
+        if self._relay is not None:
+            await self._relay.prune_journals()
 
     def find_problems(self) -> Problems:
         """Return the state of the database, the relay's lanes and the durable handlers."""

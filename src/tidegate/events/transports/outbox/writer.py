@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from tidegate.events.transports.base import Frame
+    from tidegate.events.transports.outbox.backlog_check import BacklogCheck
 
 
 SLOTS: Final = 64
@@ -75,7 +76,15 @@ def build_row(frame: Frame, targets: Sequence[str]) -> dict[str, Any]:
 class Writer:
     """Builds the statements that add or delete rows, and validates callers' transactions."""
 
-    def __init__(self, database: Database, table: sa.Table, *, notify: bool) -> None:
+    def __init__(
+        self,
+        database: Database,
+        table: sa.Table,
+        *,
+        notify: bool,
+        backlog_check: BacklogCheck | None = None,
+    ) -> None:
+        self._backlog_check = backlog_check
         self._database = database
         self._table = table
         self.notifier = Notifier() if notify and database.dialect == "postgresql" else None
@@ -198,6 +207,8 @@ class Writer:
             self._schema = self._choose_schema(found, rows, is_async=connection.dialect.is_async)
         if self.notifier is not None:
             self.notifier.after_release(connection)
+        if self._backlog_check is not None:
+            self._backlog_check.after_release(connection, self._schema)
         announce_write(self._database.name)
 
     def _execute(self, connection: sa.Connection, rows: list[dict[str, Any]]) -> None:
@@ -301,6 +312,8 @@ class Writer:
                 )
         if self.notifier is not None and hasattr(tx, "in_atomic_block"):
             self.notifier.after_django_commit(tx)
+        if self._backlog_check is not None and hasattr(tx, "in_atomic_block"):
+            self._backlog_check.after_django_commit(tx, self._schema)
         announce_write(self._database.name)
 
     def _list_statements(

@@ -249,6 +249,10 @@ class PostgresBroker(
             for shared in state.connections:
                 await shared.release(self)
 
+    async def sweep(self) -> None:
+        """Delete old events now, for a process that stops before its first ``sweep_interval``."""
+        await self._running.sweeper.sweep()
+
     async def plan_sleep(self) -> float:
         """See `Sleeper.plan_sleep`."""
         return 0.0 if self._running.sweeper.jobs.busy else math.inf

@@ -28,17 +28,20 @@ class Sweeper:
 
     def start(self) -> None:
         """Start the passes."""
-        self.jobs.repeat("Deleting old events", self._sweep, self._interval, wait_first=True)
+        self.jobs.repeat("Deleting old events", self._sweep_if_due, self._interval, wait_first=True)
 
     def note_append(self) -> None:
         """Return to the usual interval."""
         if self._backoff > 1:
             self._backoff, self._due = 1, 0.0
 
-    async def _sweep(self) -> None:
+    async def _sweep_if_due(self) -> None:
+        if monotonic() >= self._due:
+            await self.sweep()
+
+    async def sweep(self) -> None:
+        """Run one pass."""
         started, interval = monotonic(), self._interval
-        if started < self._due:
-            return
         name: str | None = ""
         more_keys = False
         while name is not None:

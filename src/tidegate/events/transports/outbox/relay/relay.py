@@ -204,7 +204,7 @@ class Relay(activity.Sleeper):
             "The outbox scan for delayed rows", scan, self._poll_interval, periodic=True
         )
         repeat("The outbox poll", wakeups.poll, self._poll_interval, wait_first=True, periodic=True)
-        repeat("The outbox journal cleanup", self._prune_journals, self._config.cleanup_interval)
+        repeat("The outbox journal cleanup", self.prune_journals, self._config.cleanup_interval)
         for claim, transport in self._gateways.items():
             identify = partial(self._identify, claim)
             repeat("The gateway check", identify, _TARGET_INTERVAL, wait_first=True, periodic=True)
@@ -376,7 +376,8 @@ class Relay(activity.Sleeper):
             claim.destinations.append(destination)
         return True
 
-    async def _prune_journals(self) -> None:
+    async def prune_journals(self) -> None:
+        """Delete the batches that no repair can need any more."""
         for journal, transport in self._journals:
             seconds = max(self._config.completed_ttl, transport.cursor_lifetime)
             await journal.prune(seconds + _JOURNAL_MARGIN)
