@@ -199,6 +199,11 @@ export class Connection {
       if (response.headers.has("Tidegate-Epoch")) this.#opened();
       const reader = response.body.getReader();
       const decoder = new Decoder(this.cursor);
+      const audiences = new Map<string, number>();
+      decoder.onComment = (text) => {
+        const [, size, channel] = /^audience (\d{1,9}) (.+)/.exec(text) ?? [];
+        if (channel) audiences.set(channel, Number(size));
+      };
       for (;;) {
         const { done, value } = await watch(reader.read());
         if (done) {
@@ -227,7 +232,10 @@ export class Connection {
           if (frame.id === RUN_END) this.outcome = { status: type.slice("run_".length), ...data };
           const isControl = frame.id === undefined;
           const starts = isControl && type === "stream_open" ? data.channels : undefined;
-          if (starts) this.#polled = data.poll === true;
+          if (starts) {
+            this.#polled = data.poll === true;
+            this.#options.onAudiences?.(audiences);
+          }
           this.#opened(starts);
           yield frame;
           this.cursor = frame.cursor;
@@ -319,8 +327,9 @@ export class Connection {
       // Consecutive polls are like one stream, which notices a new login only when it reconnects.
       const continues = this.#polled && recovered && this.status === "open";
       const recent = Date.now() - this.#loginChangedAt < LOGIN_CHANGE_MS;
-      if (!(continues && recent && `${names}` === this.#names)) {
-        if (changed || !recovered) this.#options.onRestart?.();
+      const sameChannels = `${names}` === this.#names;
+      if (!(continues && recent && sameChannels)) {
+        if (changed || !recovered) this.#options.onRestart?.(sameChannels);
         if (changed && continues) this.#loginChangedAt = Date.now();
         this.#identity = identity;
       }

@@ -10,6 +10,8 @@ export interface ServerSentEvent {
 export class Decoder {
   /** The server's reconnection time in milliseconds, once it has sent one. */
   retry: number | undefined;
+  /** Receives the text of each comment line. */
+  onComment: ((text: string) => void) | undefined;
   #utf8 = new TextDecoder();
   #line = "";
   #afterCr = false;
@@ -51,6 +53,7 @@ export class Decoder {
       }
       this.#type = this.#data = "";
     } else if (field === "data") this.#data += `${value}\n`;
+    else if (!field) this.onComment?.(value);
     else if (field === "event") this.#type = value;
     else if (field === "id" && !value.includes("\0")) this.#id = value;
     else if (field === "retry" && /^\d+$/.test(value)) this.retry = Number(value);

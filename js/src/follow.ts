@@ -5,6 +5,8 @@ import type { Address, ConnectionOptions, Options } from "./types.js";
 
 /** How long the first load waits for a stream that neither opens nor fails. */
 const OPEN_WAIT_MS = 1000;
+/** A restarted server counts too few clients until they have all reconnected. */
+const RECONNECT_MS = 5000;
 
 export interface FollowOptions<T> extends Omit<Options, "load">, LoadOptions<T> {}
 
@@ -52,14 +54,25 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
 export function watchChanges(
   url: Address,
   options: ConnectionOptions,
-  loader: Pick<Loader, "invalidate" | "retry">,
+  loader: Pick<Loader, "invalidate" | "retry"> & Partial<Loader>,
 ): Omit<Follower, "refresh"> {
   /** Until the first load is requested, a stream that does not open must not hold it up. */
   let waiting = true;
+  /** The audiences of the current request and of the one before, and when the former opened. */
+  let audiences = new Map<string, number>();
+  let earlier = audiences;
+  let openedAt = 0;
 
-  function invalidate(): void {
+  /** Returns the size of a channel's audience, or without one the largest. */
+  function findAudience(channel?: string): number {
+    const known = [...audiences, ...(Date.now() - openedAt < RECONNECT_MS ? earlier : [])];
+    return Math.max(0, ...known.map(([name, size]) => (!channel || name === channel ? size : 0)));
+  }
+
+  function invalidate(audience = 0): void {
     waiting = false;
     clearTimeout(timer);
+    loader.setAudience?.(audience);
     loader.invalidate();
   }
 
@@ -67,9 +80,13 @@ export function watchChanges(
     // The login may choose the channels, so the stream must not outlast it.
     cacheToken: false,
     ...options,
-    onRestart: invalidate,
+    onAudiences(sizes) {
+      [earlier, audiences, openedAt] = [audiences, sizes, Date.now()];
+    },
+    onRestart: (sameChannels) => invalidate(sameChannels ? findAudience() : 0),
     onEvent(event) {
-      invalidate();
+      // The whole audience resyncs after a restart, also on each client's private channels.
+      invalidate(findAudience(event.id ? event.channel : undefined));
       return options.onEvent?.(event);
     },
     onStatus(status) {

@@ -1,4 +1,7 @@
 // Runs loads one at a time and spaces them. A change during a load or a pause causes one more.
+//
+// A large audience also takes turns. A change starts a round that is long enough for everybody's
+// load, and each page loads at its own random point of it. Rounds do not overlap.
 import { type TidegateError, wrapError } from "./errors.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
@@ -6,6 +9,11 @@ import { backoff, sleep, withTimeout } from "./waits.js";
 const JITTER = 0.2;
 const MAX_SLOW_PAUSE_MS = 30_000;
 const MAX_INTERVAL_MS = 86_400_000;
+/** A round has this much time for each load, so loads keep a server busy for under half of it. */
+const ROUND_PER_LOAD = 2;
+/** Added to a load's duration, for the server's work around it. */
+const OVERHEAD_MS = 5;
+const MAX_ROUND_MS = 60_000;
 
 export interface LoadOptions<T> {
   /** Returns the current data, or throws. `signal` aborts on close and after `stallTimeoutMs`. */
@@ -18,8 +26,10 @@ export interface LoadOptions<T> {
 }
 
 export interface Loader {
-  /** Loads as soon as the pause after the previous load is over. */
+  /** Loads after the pause that follows the previous load, when it is this page's turn. */
   invalidate(): void;
+  /** Sets how many pages get the same calls of `invalidate` from now on; 0 for a few. */
+  setAudience(size: number): void;
   /** Loads without a pause, after the load in progress. */
   refresh(): void;
   /** Ends the backoff after a failed load, but not the usual pause. */
@@ -44,6 +54,32 @@ export function createLoader<T>(
   let pause: AbortController | undefined;
   let failurePause: AbortController | undefined;
   let loading: AbortController | undefined;
+  let audience = 0;
+  /** While `outdated`: since when, and the smallest audience of any of the changes. */
+  let outdatedAt = 0;
+  let smallestAudience = 0;
+  /** Of the last two successful loads. The shorter counts, so one slow response delays nothing. */
+  let durations: number[] = [];
+  let lastRoundAt = -Infinity;
+  const place = Math.random();
+  /** Aborted when `smallestAudience` falls, which brings the turn forward. */
+  let turn: AbortController | undefined;
+
+  async function waitForTurn(): Promise<void> {
+    while (smallestAudience && durations.length && !closed) {
+      const perLoad = ROUND_PER_LOAD * (Math.min(...durations) + OVERHEAD_MS);
+      const roundMs = Math.min(smallestAudience * perLoad, MAX_ROUND_MS);
+      const roundAt = Math.max(outdatedAt, lastRoundAt + roundMs);
+      const dueAt = Math.min(roundAt + place * roundMs, outdatedAt + roundMs);
+      turn = new AbortController();
+      // The system's clock may have been set back.
+      await sleep(Math.min(Math.max(dueAt - Date.now(), 0), roundMs), turn.signal);
+      if (!turn.signal.aborted) {
+        lastRoundAt = dueAt - place * roundMs;
+        return;
+      }
+    }
+  }
 
   /** Returns whether the load succeeded. */
   async function loadOnce(): Promise<boolean> {
@@ -58,6 +94,7 @@ export function createLoader<T>(
       return false;
     }
     loading = undefined;
+    durations = [...durations.slice(-1), Date.now() - startedAt];
     try {
       if (!closed) await onData?.(data);
     } catch (cause) {
@@ -68,12 +105,14 @@ export function createLoader<T>(
 
   async function loadUntilCurrent(): Promise<void> {
     for (let failures = 0; outdated && !closed; ) {
+      await waitForTurn();
+      if (closed) break;
       outdated = false;
       pause = new AbortController();
       failurePause = new AbortController();
       restartClock();
       failures = (await loadOnce()) ? 0 : failures + 1;
-      if (failures) outdated = true;
+      if (failures) invalidate(audience);
       // Pausing for as long as the load took halves the demand on a struggling server.
       const duration = Math.min(Date.now() - startedAt, MAX_SLOW_PAUSE_MS);
       await Promise.all([
@@ -88,7 +127,12 @@ export function createLoader<T>(
     startedAt = Date.now();
   }
 
-  function invalidate(): void {
+  function invalidate(size: number): void {
+    if (!outdated) outdatedAt = Date.now();
+    if (!outdated || size < smallestAudience) {
+      smallestAudience = size;
+      turn?.abort();
+    }
     outdated = true;
     if (running) return;
     running = true;
@@ -97,6 +141,7 @@ export function createLoader<T>(
   }
 
   function endPauses(): void {
+    turn?.abort();
     pause?.abort();
     failurePause?.abort();
   }
@@ -105,10 +150,13 @@ export function createLoader<T>(
   globalThis.addEventListener?.("pageshow", restartClock);
 
   return {
-    invalidate,
+    invalidate: () => invalidate(audience),
+    setAudience(size) {
+      audience = size;
+    },
     refresh() {
       endPauses();
-      invalidate();
+      invalidate(0);
     },
     retry: () => failurePause?.abort(),
     close() {

@@ -74,7 +74,9 @@ export interface Options {
 /** Not public. */
 export interface ConnectionOptions extends Options {
   /** Called when a request opens, unless it has the previous login and channels, and no gap. */
-  onRestart?: () => void;
+  onRestart?: (sameChannels: boolean) => void;
+  /** Called before that, with each large audience's size by channel. The request updates the map. */
+  onAudiences?: (sizes: Map<string, number>) => void;
   /** Replaces `fetch`. */
   send?: (url: URL, init: RequestInit) => Promise<Response>;
 }

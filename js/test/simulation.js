@@ -43,8 +43,11 @@ export function simulate(t) {
     polls: false,
     /** The time and the signal of each request. */
     requests: [],
-    publish() {
-      const frame = { id: `${++position}`, type: "tick", channel: "a" };
+    /** The size of each large audience, which every response starts with. */
+    audiences: {},
+    announce: (channel, size) => body.enqueue(Buffer.from(`: audience ${size} ${channel}\n\n`)),
+    publish(channel = "a") {
+      const frame = { id: `${++position}`, type: "tick", channel };
       if (server.polls) missed.push(frame);
       else write(frame);
     },
@@ -57,6 +60,7 @@ export function simulate(t) {
     const resumes = headers.has("Last-Event-ID");
     const start = { position: "", recovered: resumes && server.recovered };
     const channels = Object.fromEntries(server.channels.map((name) => [name, start]));
+    for (const entry of Object.entries(server.audiences)) server.announce(...entry);
     write({ type: "stream_open", data: { channels, denied: {}, poll: server.polls } });
     missed.splice(0).forEach(write);
     for (const channel of resumes ? server.channels : []) {

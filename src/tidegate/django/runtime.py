@@ -5,9 +5,10 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Final
 
-from django.core.signals import setting_changed
+from django.core.signals import request_started, setting_changed
 
 from tidegate.django.service import ProjectService
+from tidegate.live.polling import note_request_start
 from tidegate.live.runtime import Runtime
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ def get_runtime(loop: asyncio.AbstractEventLoop | None) -> Runtime[ProjectServic
         if not _current or not _current[0].usable:
             _current[:] = [Runtime(ProjectService(), loop)]
             if loop is None:
+                request_started.connect(note_request_start)
                 setting_changed.connect(_stop_after_live_server)
         return _current[0]
 

@@ -30,6 +30,7 @@ class HostedGateway(Gateway):
         **options: Any,
     ) -> None:
         super().__init__(*args, **options)
+        self.node.announces_audiences = True
         self.start_host, self.host_readings = start_host, host_readings
         self.run_closers: set[Callable[[], Awaitable[None]]] | None = None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from tidegate.capture.sqlalchemy.graph import check_declaration
@@ -10,6 +11,7 @@ from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import read_outbox_config
 from tidegate.live.engines import build_engine_url
 from tidegate.live.outbox import Outbox
+from tidegate.live.polling import note_request_start
 from tidegate.live.runtime import Runtime
 from tidegate.live.service import LiveService
 
@@ -62,6 +64,7 @@ class Binding:
                 if self._runtime is not None:
                     self._assemble()  # after a fork, the old service has the parent's connections
                 self._runtime = Runtime(self.service)
+                _time_flask_requests()
             return self._runtime
 
     def close(self) -> None:
@@ -77,3 +80,10 @@ class Binding:
         for declaration in self._watches:
             check_declaration(declaration)
         warn_about_cascades(connection, self._watches)
+
+
+@cache
+def _time_flask_requests() -> None:
+    import flask  # noqa: PLC0415 - only Flask's routes poll
+
+    flask.request_started.connect(lambda _: note_request_start(flask.request.environ), weak=False)

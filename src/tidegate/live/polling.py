@@ -15,9 +15,11 @@ from msgspec.structs import replace
 
 from tidegate.channel.frames import stream_error
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
-from tidegate.gateway.polling import poll_channels
+from tidegate.gateway.audience import encode_audiences
+from tidegate.gateway.polling import Polled, poll_channels
 from tidegate.gateway.streams import denial
 from tidegate.gateway.subscription.subscription import StreamRequest
+from tidegate.live.poll_meter import MIN_INTERVAL
 from tidegate.live.service import NO_CACHE_HEADERS
 from tidegate.serialization import dump_json
 from tidegate.stream.cursor import given_cursor, read_query_cursor
@@ -34,7 +36,8 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.live")
 
-_INTERVAL_MS: Final = 2000
+_STARTED: Final = "tidegate.started"
+_INTERVAL_MS: Final = round(1000 * MIN_INTERVAL)
 _TIMEOUT: Final = 2.0
 _TIMED_OUT: Final = f"live updates did not respond within {_TIMEOUT:g} s"
 _READ_SECONDS: Final = 1.75
@@ -57,6 +60,12 @@ class PollResponse(NamedTuple):
     body: bytes
     status: int
     headers: dict[str, str]
+
+
+def note_request_start(environ: dict[str, Any] | None = None, **_: object) -> None:
+    """Let a poll's cost include the application's middleware and login."""
+    if environ is not None:
+        environ[_STARTED] = time.monotonic()
 
 
 def respond_to_poll(
@@ -99,6 +108,11 @@ def respond_to_poll(
         if time.monotonic() - started > _SLOW_FAILURE:
             runtime.breaker.trip(partial(_check, poll, request))
         return _refuse(environ, _describe_failure(error))
+    if isinstance(response, Polled):
+        pace = runtime.meter.record(names, environ.get(_STARTED, started), time.monotonic())
+        retry = retry_bytes(round(1000 * pace.interval) if response.complete else 0)
+        body = retry + encode_audiences(pace.audiences.items()) + response.frames
+        response = PollResponse(body, 200, {**_EVENT_HEADERS, "last-event-id": response.start})
     response.headers["Tidegate-Login"] = hashlib.sha256(repr(login).encode()).hexdigest()[:16]
     return response
 
@@ -115,7 +129,7 @@ async def _poll(
     grant: Grant,
     standby_advice: str,
     request: StreamRequest,
-) -> PollResponse:
+) -> Polled | PollResponse:
     """Raises `TimeoutError` or `TidegateError` if the service or the broker is unavailable."""
     gateway = service.gateway
     deadline = asyncio.get_running_loop().time() + _READ_SECONDS
@@ -129,13 +143,10 @@ async def _poll(
             if _is_event_source(environ):
                 return PollResponse(b"", 204, dict(_NO_STORE))  # this stops its reconnects
             return build_denial(403, REVOKED, "your credentials have been revoked")
-        polled = await poll_channels(gateway.node, request, deadline=deadline)
+        return await poll_channels(gateway.node, request, deadline=deadline)
     except StreamDenied as denied:
         refusal = denial(denied)
         return build_denial(403, "unknown_namespace", refusal.error)
-    retry = retry_bytes(_INTERVAL_MS if polled.complete else 0)
-    headers = {**_EVENT_HEADERS, "last-event-id": polled.start}
-    return PollResponse(retry + polled.frames, 200, headers)
 
 
 async def _check(

@@ -7,9 +7,11 @@ import atexit
 import contextvars
 import os
 import threading
+import time
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from tidegate.live.breaker import PollBreaker
+from tidegate.live.poll_meter import PollMeter
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -31,6 +33,7 @@ class Runtime(Generic[_Service]):
         self.service = service
         self.loop = loop or asyncio.new_event_loop()
         self.breaker = PollBreaker(self.submit)
+        self.meter = PollMeter(time.monotonic())
         self._pid = os.getpid()
         self._thread: threading.Thread | None = None
         if loop is None:

@@ -56,7 +56,7 @@ def flush(
 
 
 def _load_live(target: str, flask: str | None) -> LiveService:
-    from tidegate.live import Live  # noqa: PLC0415 - needs an extra
+    from tidegate.live.live import Live  # noqa: PLC0415 - needs an extra
 
     app: Any = flask and load_object(flask, "MODULE:APP, such as shop:create_app")
     if flask and not hasattr(app, "app_context"):

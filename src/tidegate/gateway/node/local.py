@@ -41,6 +41,7 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 from tidegate.channel.budget import history_budget
 from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.audience import AudienceFrame, round_audience
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.continuity import Chain, Link, classify_gap
 from tidegate.gateway.cursor import HASH_LENGTH, epoch_hash, name_hash
@@ -93,6 +94,7 @@ class ChannelHost(Protocol):
 
     broker: Broker
     counts: NodeCounts
+    announces_audiences: bool
     interrupted_at: float
     """The monotonic time at which the broker last disconnected or reconnected."""
 
@@ -113,6 +115,7 @@ class LocalChannel:
     """One channel on this node.
 
     Attributes:
+        audience: the size that its streams were last sent; see `round_audience`.
         chain: the ring buffer of recent events. Its head is this node's position.
         sharing: additional streams that share a follower through a socket group.
         verified: the monotonic time at which the head last matched the broker's.
@@ -137,6 +140,7 @@ class LocalChannel:
         "_unlinked",
         "_waiting",
         "_wake_reader",
+        "audience",
         "chain",
         "name",
         "options",
@@ -156,6 +160,7 @@ class LocalChannel:
         self._followers: dict[ChannelFollower, None] | tuple[ChannelFollower, ...] = ()
         self.phase = Phase.SUBSCRIBING
         self.sharing = 0
+        self.audience = 0
         self.verified = 0.0
         self.vacated_at = 0.0
         self._host = host
@@ -258,6 +263,7 @@ class LocalChannel:
         if isinstance(self._followers, tuple):
             self._followers = dict.fromkeys(self._followers)
         self._followers[follower] = None
+        self._check_audience()
 
     def _remove(self, follower: ChannelFollower) -> bool:
         if follower not in self._followers:
@@ -266,7 +272,26 @@ class LocalChannel:
             del self._followers[follower]
         if isinstance(self._followers, tuple) or not self._followers:
             self._followers = ()
+        self._check_audience()
         return True
+
+    def share(self, streams: int) -> None:
+        """Adjust `sharing` by a signed amount."""
+        self.sharing += streams
+        self._check_audience()
+
+    def _check_audience(self) -> None:
+        announced = self.audience
+        if self._host.announces_audiences and round_audience(self.streams, announced) != announced:
+            # Not now, because the caller may be moving a stream to or from a group.
+            with suppress(RuntimeError):  # a stream can be closed after its event loop
+                asyncio.get_running_loop().call_soon(self._announce_audience)
+
+    def _announce_audience(self) -> None:
+        if (size := round_audience(self.streams, self.audience)) != self.audience:
+            self.audience, frame = size, AudienceFrame(self.name, size)
+            for follower in tuple(self._followers):
+                follower.subscription.announce(frame)
 
     @property
     def streams(self) -> int:

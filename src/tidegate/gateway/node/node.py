@@ -86,6 +86,7 @@ class Node:
         rng: Callable[[], float] = random.random,
     ) -> None:
         self.broker = broker
+        self.announces_audiences = False  # set for `Live` and the Django app; see audience.py
         self.namespaces = namespaces
         self.name = secrets.token_hex(4) if name is None else name
         self._named_in_pid = os.getpid() if name is None else None

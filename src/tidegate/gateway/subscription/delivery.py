@@ -37,6 +37,7 @@ import msgspec
 
 from tidegate.channel.names import CLIENT_EVICTED, SLOW_CLIENT_WARNING
 from tidegate.errors import BrokerUnavailable, StreamDenied
+from tidegate.gateway.audience import encode_audiences
 from tidegate.gateway.cursor import CursorWriter, encode_cursor
 from tidegate.gateway.frames import (
     ControlFrame,
@@ -409,6 +410,12 @@ class BaseSubscription(Generic[_Host]):
             self._moved = True
             self._node.moved(self)
 
+    def announce(self, frame: ControlFrame) -> None:
+        """Queue an audience's new size, unless ``stream_open`` will have it."""
+        if (self._opened or self._quiet) and not self.raw:
+            self.backlog.force(Entry(None, frame, None))
+            self.wake()
+
     def start_pulling(self, follower: ChannelFollower) -> None:
         """Register a follower that has switched to pull mode."""
         if follower not in self._pulling:
@@ -505,13 +512,21 @@ class BaseSubscription(Generic[_Host]):
         for one in self._followers:
             channels[one.channel.name] = describe_start(one, one.start, recovered=one.recovered)
             one.start = None  # so that the location can be freed after the first event
-        return stream_open(
+        frame = stream_open(
             self._node.now_ms(),
             stream_id=self.stream_id,
             node=self._node.name,
             channels=channels,
             denied=self.denied,
         )
+        frame.sse = self._encode_audiences() + frame.sse
+        return frame
+
+    def _encode_audiences(self) -> bytes:
+        if self.raw:
+            return b""
+        large = [one.channel for one in self._followers if one.channel.audience]
+        return encode_audiences((one.name, one.audience) for one in large) if large else b""
 
     def _next_entry(self) -> Entry[ChannelFollower] | None:
         # Alternate so that replays and live channels cannot starve each other, but drain the
@@ -602,7 +617,7 @@ class BaseSubscription(Generic[_Host]):
             self._sharing += streams
             self._node.share(streams)
             for follower in self._followers:
-                follower.channel.sharing += streams
+                follower.channel.share(streams)
 
     # -- eviction and closing --------------------------------------------------------------
 

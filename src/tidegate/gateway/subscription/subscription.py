@@ -5,6 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from tidegate.gateway.audience import AudienceFrame
 from tidegate.gateway.cursor import encode_cursor
 from tidegate.gateway.frames import EventFrame, StreamOpening
 from tidegate.gateway.subscription.backlog import Entry
@@ -76,7 +77,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
                 self._node.counts.deliveries.events += 1
                 size += frame.size
                 taken.append(GatewayEvent.of_event(frame, cursor))
-            else:
+            elif not isinstance(frame, AudienceFrame):
                 taken.append(GatewayEvent.of_control(frame, cursor))
         return taken
 
@@ -169,7 +170,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
             # Cached, because thousands of streams start at the same cursor after a restart.
             self._opening = cursor, StreamOpening(self._node.name, channels)
         stream_id = self._node.new_stream_id()
-        frame = self._opening[1].sse(self.now_ms(), stream_id)
+        frame = self._encode_audiences() + self._opening[1].sse(self.now_ms(), stream_id)
         return stream_id, b"id: %b\n%b" % (cursor.encode("ascii"), frame), cursor
 
     @property

@@ -1,0 +1,73 @@
+"""Measures a process's polls, to slow them down and to estimate their audiences. No I/O."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tidegate.gateway.audience import round_audience
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+MIN_INTERVAL: Final = 2.0
+_MAX_INTERVAL: Final = 60.0
+_MAX_SHARE: Final = 0.2
+_MIN_WINDOW: Final = 4.0
+_MAX_SAMPLE: Final = 0.25
+"""One slow poll, such as the one that starts the relay, must not slow down every page."""
+
+_MAX_CHANNELS: Final = 10_000
+"""Per window. A channel with a large audience is almost certainly among the first."""
+
+
+class Pace(NamedTuple):
+    """The seconds until a client's next poll, and the sizes of its large audiences by channel."""
+
+    interval: float
+    audiences: dict[str, int]
+
+
+class PollMeter:
+    """Adjusts the interval after each window, in which every client has polled. Thread-safe."""
+
+    def __init__(self, now: float) -> None:
+        self._lock = threading.Lock()
+        self._interval = MIN_INTERVAL
+        self._window_start = now
+        self._busy = 0.0  # the window's seconds with a poll in progress, in any thread
+        self._last_end = now
+        self._polls: Counter[str] = Counter()  # the window's, by channel
+        self._clients: dict[str, float] = {}  # by channel, as of the previous window
+
+    def record(self, channels: Sequence[str], started: float, now: float) -> Pace:
+        """Count a poll that has just been served. Times are monotonic seconds."""
+        with self._lock:
+            if now - self._window_start >= self._window:
+                self._end_window(now)
+            if now > self._last_end:
+                self._busy += min(now - started, now - self._last_end, _MAX_SAMPLE)
+                self._last_end = now
+            audiences = {}
+            for name in channels:
+                if name in self._polls or len(self._polls) < _MAX_CHANNELS:
+                    self._polls[name] += 1
+                so_far = self._polls[name] * self._interval / self._window
+                if size := round_audience(round(max(so_far, self._clients.get(name, 0)))):
+                    audiences[name] = size
+            return Pace(self._interval, audiences)
+
+    @property
+    def _window(self) -> float:
+        return max(_MIN_WINDOW, self._interval)
+
+    def _end_window(self, now: float) -> None:
+        rounds = (now - self._window_start) / self._interval  # the polls of each client
+        self._clients = {name: polls / rounds for name, polls in self._polls.items()}
+        needed = self._busy / rounds / _MAX_SHARE
+        # Clients learn of a shorter interval only at their next poll, so it falls gradually.
+        lowest = max(MIN_INTERVAL, self._interval * 0.7**rounds)
+        self._interval = min(max(needed, lowest), _MAX_INTERVAL)
+        self._window_start, self._busy, self._polls = now, 0.0, Counter()
