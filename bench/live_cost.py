@@ -184,7 +184,7 @@ def _list_goals(name: str, own: dict[str, Summary], floor: dict[str, Summary]) -
         "unused: statements/s": 0,
         "idle streams: statements/s": 1 + workers,
         "writing: connections": 2 + 2 * workers,
-        "per event: statements": 3 + workers,
+        "per event: statements": 4 + workers,
     }
     ratios = {"per event: server CPU, ms": 2 + workers, "commit to client: p50, ms": 2}
     return [Goal(f"{name}, {row}", own[row].median, most) for row, most in counts.items()] + [

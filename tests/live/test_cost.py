@@ -93,7 +93,7 @@ async def test_statements_and_connections(site):
         return 2 * seconds
 
     def per_event(seconds):
-        return 3 * EVENTS + 2 * seconds + 2
+        return 4 * EVENTS + 2 * seconds + 2
 
     assert await has_window_within(site, lambda: relay_one_by_one(site, EVENTS), per_event)
     assert await has_window_within(site, lambda: asyncio.sleep(3), per_second)

@@ -30,6 +30,8 @@ def test_outbox_settings_apply(engine, models):
     [
         ({"complete_ttl": 60}, "'complete_ttl' is unknown. Did you mean completed_ttl?"),
         ({"completed_ttl": "soon"}, "completed_ttl"),
+        ({"max_connections": 2}, "at least 3"),
+        ({"max_connections": "4"}, "Use an integer"),
         ({"max_retries": 0}, "max_retries"),
         ({"runs": {"retension": 60}}, "retension"),
         ({"runs": {"timeout": -1}}, "timeout must be positive"),

@@ -16,12 +16,13 @@ import sqlalchemy as sa
 from tests.live.helpers import on_postgres, on_sqlite
 from tests.postgres_servers import query
 from tests.servers import eventually
-from tidegate import EventBus
+from tidegate import EventBus, Namespace
 from tidegate.errors import BrokerUnavailable
 from tidegate.events import RawEvent
 from tidegate.events.transports import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.gateway import Gateway, Grant
+from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.live.service import LiveService
 
 SESSIONS = """
@@ -294,3 +295,19 @@ async def test_new_stream_does_not_get_the_rows_of_the_sleep(start, database_url
     async with service.gateway.subscribe("user:1") as events, asyncio.timeout(60):
         await service.gateway.publish("user:1", "said", "new")
         assert await anext(one.data async for one in events if one.id) == "new"
+
+
+@on_postgres
+async def test_cleanup_resumes_after_sleep(start, database_url, engine):
+    service = await start(
+        broker=PostgresBroker(database_url, sweep_interval=0.3),
+        namespaces=[Namespace(name="user", history_size=1)],
+        completed_ttl=0.1,
+        cleanup_interval=0.7,
+    )
+    await until_asleep(service)
+    async with service.gateway.subscribe("user:1"):
+        for text in "ab":
+            write_by_sql(database_url, text)
+        tables = "outbox", "outbox_history", "broker_event"
+        await eventually(lambda: [count_rows(engine, one) for one in tables] == [0, 0, 1], 60)

@@ -1,0 +1,60 @@
+"""The Django app stays within its connections, and reports an unattended outbox."""
+
+import re
+from contextlib import ExitStack
+
+import psycopg
+import pytest
+
+from tests.django_live.project import TIMEOUT, Project, find_stream, log_in, post
+from tests.django_live.test_servers import connect
+from tests.postgres_servers import create_owned_database, query
+from tests.servers import read_until
+
+pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
+
+WRITE = """
+from django.db import connection
+from tidegate.django import publish
+publish("news", "said")
+publish("news", "said")
+connection.cursor().execute("UPDATE tidegate_outbox SET created_at = '2020-01-01 00:00:00'")
+"""
+
+
+def test_a_burst_of_streams_fits_a_small_database(postgres, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    project = Project(database := create_owned_database(postgres))
+    project.configure('TIDEGATE = {"OPTIONS": {"max_connections": 3}}')
+    project.set_up()
+    postgres.execute(f"ALTER ROLE {database.rpartition('/')[2]} CONNECTION LIMIT 20")
+    with project.serve("asgi") as url, log_in(url, "ada") as ada, ExitStack() as stack:
+        path = find_stream(ada)
+        streams = [stack.enter_context(connect(url, ada, path)) for _ in range(90)]
+        assert post(ada, "/lend", title="Emma", to="bob") == 204
+        for stream in streams:
+            read_until(stream, b"stream_open", TIMEOUT)
+        assert "too many connections" not in url.output
+
+
+@pytest.mark.parametrize(
+    "database", ["sqlite", "postgres", pytest.param("mariadb", marks=pytest.mark.backends)]
+)
+def test_the_warnings_command_empties_the_outbox(create_project, database):
+    project = create_project(database)
+    project.set_up()
+    assert "outbox" not in project.execute(WRITE)
+    (command,) = re.findall("`(.+)`", project.execute(WRITE))
+    assert project.run("-m", *command.split()) == ""
+    assert "outbox" not in project.execute(WRITE)
+
+
+def test_notify_off(create_project):
+    project = create_project("postgres")
+    project.configure('TIDEGATE = {"OPTIONS": {"notify": "off"}}')
+    project.set_up()
+    with psycopg.connect(url := project.env["DATABASE_URL"], autocommit=True) as listener:
+        listener.execute("LISTEN tidegate_outbox")
+        project.execute(WRITE)
+        query(url, "NOTIFY tidegate_outbox, 'end'")
+        assert [one.payload for one in listener.notifies(timeout=TIMEOUT, stop_after=1)] == ["end"]
