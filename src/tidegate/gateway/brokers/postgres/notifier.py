@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.postgres.pool import Pool
 
 
-_NOTIFY: Final = f"NOTIFY {CHANNEL}"
+_NOTIFY: Final = f"SELECT pg_notify('{CHANNEL}', '')"
 _FLUSH_TIMEOUT: Final = 0.5
 
 
