@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import threading
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
+from tidegate.config.live import read_outbox_config
 from tidegate.live.engines import build_engine_url
 from tidegate.live.outbox import Outbox
+from tidegate.live.polling import note_request_start
 from tidegate.live.runtime import Runtime
 from tidegate.live.service import LiveService
 
@@ -44,7 +47,7 @@ class Binding:
         self._options = options
         self._runtime: Runtime[LiveService] | None = None  # created by the first poll
         self._lock = threading.Lock()
-        self.outbox = Outbox(engine, self._url)
+        self.outbox = Outbox(engine, self._url, read_outbox_config(options))
         self.use_schema(schema)
 
     def use_schema(self, schema: str | None) -> None:
@@ -61,6 +64,7 @@ class Binding:
                 if self._runtime is not None:
                     self._assemble()  # after a fork, the old service has the parent's connections
                 self._runtime = Runtime(self.service)
+                _time_flask_requests()
             return self._runtime
 
     def close(self) -> None:
@@ -76,3 +80,10 @@ class Binding:
         for declaration in self._watches:
             check_declaration(declaration)
         warn_about_cascades(connection, self._watches)
+
+
+@cache
+def _time_flask_requests() -> None:
+    import flask  # noqa: PLC0415 - only Flask's routes poll
+
+    flask.request_started.connect(lambda _: note_request_start(flask.request.environ), weak=False)

@@ -18,8 +18,7 @@ from tidegate.backends.sql.drivers import parse_url
 from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.capture import misses
 from tidegate.capture.channels import encode_channel
-from tidegate.config import load_config
-from tidegate.config.events import OutboxTransportConfig
+from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
 from tidegate.errors import (
     BrokerUnavailable,
     BusNotStarted,
@@ -32,6 +31,7 @@ from tidegate.events.envelope import MAX_BODY_BYTES
 from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.gateway import Gateway, Grant
+from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.gateway.cursor import MAX_SLOTS
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.limits import StreamLimits
@@ -65,9 +65,10 @@ The last two are for CDNs that ignore ``Vary``, and for nginx once middleware ha
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 2.0
+_MIN_CONNECTIONS: Final = 3  # one listens, one relays, and one does the rest
+_USUAL_CONNECTIONS: Final = 4
 _IDLE_NAMESPACE: Final = "tidegate-idle"
 _IDLE_CHANNELS: Final = (f"{_IDLE_NAMESPACE}:0",)
-_OUTBOX_SETTINGS: Final = frozenset(OutboxTransportConfig.__struct_fields__) - {"enabled", "sink"}
 _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
 
 serve_client: Final[Callable[[Request], Response]] = build_client_routes()[0].endpoint
@@ -86,6 +87,8 @@ class LiveService:
         broker: by default the database itself on PostgreSQL, and otherwise ``memory:``.
         schema: the PostgreSQL schema of Tidegate's tables.
         max_age: seconds until a stream reconnects.
+        max_connections: per database server; at least 3. By default 4, one more for each further
+            target of ``routes``, and another if one of those runs handlers in this process.
         routes: bus routes. Events that match none go through the outbox to the gateway.
         transports: the additional transports that ``routes`` name.
         runs: the options of `runs`.
@@ -105,12 +108,14 @@ class LiveService:
         broker: str | Broker | None = None,
         schema: str | None = None,
         max_age: float = MAX_AGE,
+        max_connections: int | None = None,
         routes: Iterable[Route | Mapping[str, Any]] = (),
         transports: Iterable[Transport] = (),
         runs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
         self.outbox_settings = _take_outbox_settings(options)
+        self._max_connections = _check_max_connections(max_connections)
         defaults: dict[str, Any] = {
             "max_age": max_age,
             "retry_ms": 1000,
@@ -144,7 +149,15 @@ class LiveService:
         bus = EventBus(routes=self._routes, transports=[*own, *self._transports])
         # Keys must outlast the retries, and no option sets them for the default namespaces.
         self.gateway.namespaces.extend_default_keys(self._outbox.retry_window + 60)
+        limit = self._choose_connection_limit(bus)
+        self._outbox.limit_connections(limit)
+        if isinstance(broker := self.gateway.node.broker, PostgresBroker):
+            broker.limit_connections(limit)
         return bus
+
+    def _choose_connection_limit(self, bus: EventBus) -> int:
+        targets = {name for route in bus.inspector.routes for name in route.relayed} - {"live"}
+        return self._max_connections or _USUAL_CONNECTIONS + len(targets) + ("memory" in targets)
 
     @cached_property
     def _outbox(self) -> OutboxTransport:
@@ -187,6 +200,23 @@ class LiveService:
             if not self._started.done():
                 task.cancel()
             await asyncio.wait([task])
+
+    async def flush(self) -> None:
+        """Instead of `start`: relay the rows that are due, delete expired ones, and stop.
+
+        The caller sets the timeout. Raises as `start` does.
+        """
+        bus = self.bus
+        async with self.gateway, bus:
+            if self.gateway.node.standby is not None:
+                return  # a running server process has the outbox, and wakes every hour
+            async with self.gateway.subscribe(*_IDLE_CHANNELS):  # keeps this process awake
+                await self._flush_outboxes()
+                if isinstance(broker := self.gateway.node.broker, PostgresBroker):
+                    await broker.sweep()
+
+    async def _flush_outboxes(self) -> None:
+        await self._outbox.flush_backlog()
 
     @asynccontextmanager
     async def lifespan(self) -> AsyncIterator[None]:
@@ -348,18 +378,25 @@ class LiveService:
 
 def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     """Remove the outbox's settings from ``options``, and check them and the remaining names."""
-    known = {*_OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters, "runs"}
+    known = {*OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters, "runs", "max_connections"}
     for name in sorted(options.keys() - known):
         similar = difflib.get_close_matches(str(name).lower(), known, 1)
         advice = f"Did you mean {similar[0]}? " if similar else ""
         raise _UnknownOption(
             f"The option {name!r:.80} is unknown. {advice}Use an argument of Gateway, or one of "
-            f"the outbox's settings: {', '.join(sorted(_OUTBOX_SETTINGS))}."
+            f"the outbox's settings: {', '.join(sorted(OUTBOX_SETTINGS))}."
         )
-    settings = {name: options.pop(name) for name in _OUTBOX_SETTINGS & options.keys()}
-    if settings:
-        load_config(environ={}, overrides={"events": {"transports": {"outbox": settings}}})
-    return settings
+    read_outbox_config(options)
+    return {name: options.pop(name) for name in OUTBOX_SETTINGS & options.keys()}
+
+
+def _check_max_connections(limit: object) -> int | None:
+    if limit is None or (isinstance(limit, int) and limit >= _MIN_CONNECTIONS):
+        return limit
+    raise ConfigError(
+        f"max_connections is {limit!r:.80}. Use an integer of at least {_MIN_CONNECTIONS}: one "
+        "connection listens, one relays, and one serves streams."
+    )
 
 
 def _hash_login(request: Request, user: str | None) -> str:
