@@ -54,7 +54,7 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
 export function watchChanges(
   url: Address,
   options: ConnectionOptions,
-  loader: Pick<Loader, "invalidate" | "retry"> & Partial<Loader>,
+  loader: Loader,
 ): Omit<Follower, "refresh"> {
   /** Until the first load is requested, a stream that does not open must not hold it up. */
   let waiting = true;
@@ -72,7 +72,7 @@ export function watchChanges(
   function invalidate(audience = 0): void {
     waiting = false;
     clearTimeout(timer);
-    loader.setAudience?.(audience);
+    loader.setAudience(audience);
     loader.invalidate();
   }
 
