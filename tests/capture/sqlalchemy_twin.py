@@ -205,8 +205,7 @@ class SqlalchemyTwin(Twin):
             is_unknown = result.rowcount in unknown and not self.is_watched
             seen |= {"rowcount": ANY if is_unknown else result.rowcount}
             seen |= {"returns_rows": result.returns_rows}
-            # If a trigger skips the row, `lastrowid` is that of an earlier insert.
-            if has_key and (self.vendor == "postgresql" or result.rowcount):
+            if has_key:
                 seen["key"] = result.inserted_primary_key and tuple(result.inserted_primary_key)
                 seen["defaults"] = result.returned_defaults and result.returned_defaults._asdict()
                 seen["lastrowid"] = self.vendor != "postgresql" and result.lastrowid
@@ -376,6 +375,11 @@ class SqlalchemyTwin(Twin):
         if self.choose(True, False):
             return self.execute(statement, rows)
         return self.execute(self.returning(statement.values(rows)))
+
+    def write_upsert_key(self):
+        self.accept_miss("postgresql", "mysql")
+        row = self.values() | {"id": self.fresh(), "code": self.small()}
+        return self.execute(self.upsert(self.cards, "code", ["id", "lane"]).values(row))
 
     # Updates
 

@@ -179,3 +179,26 @@ def test_a_column_that_an_index_only_includes_blocks_no_child(engine, items):
         mover.execute(sa.update(items).filter_by(id=1).values(owner_id=2))
         child = sa.text("SELECT id FROM items WHERE id = 1 FOR KEY SHARE NOWAIT")
         assert other.scalar(child) == 1
+
+
+def test_the_last_generated_key_is_the_applications(engine, items):
+    query = {"sqlite": "last_insert_rowid()", "postgresql": "currval('items_id_seq')"}
+    last = sa.text(f"SELECT {query.get(engine.name, 'LAST_INSERT_ID()')}")
+    inbox = sa.text("SELECT * FROM tidegate_inbox ORDER BY 1")
+    with engine.begin() as connection:
+        for name in "abc":
+            connection.exec_driver_sql(
+                f"INSERT INTO tidegate_inbox VALUES ('{name}', 'g', 'completed', 'l', '2030-01-01')"
+            )
+        before = connection.execute(inbox).all()
+        for key in 3, 4:  # on SQLite, only the first is also a rowid in the inbox
+            connection.execute(sa.insert(items).values(owner_id=1))
+            connection.execute(sa.update(items).values(title="new"))
+            assert connection.scalar(last) == key
+        assert connection.execute(inbox).all() == before
+
+
+@on_postgres
+def test_a_sequence_can_be_executed(engine, items):
+    with engine.connect() as connection:
+        assert connection.scalar(sa.Sequence("items_id_seq")) == 3

@@ -92,7 +92,7 @@ class HidingCursor:
                 total += self._fetch()
         else:
             total = sum(self.execute(sql, one).rowcount for one in parameters)
-        self.rowcount = total
+        self.rowcount, self.lastrowid = total, None
 
     def fetchone(self) -> Row | None:
         """Return the next row."""

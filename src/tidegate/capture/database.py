@@ -34,6 +34,20 @@ _CHUNK_VALUES: Final = 10_000
 _CHUNK_TUPLES: Final = 200
 """SQLite limits the depth of an expression."""
 
+# A query for the last generated key, and the statements that set it. On SQLite only an insert
+# does. So our inbox stores the row with that rowid again, or briefly an expired placeholder.
+_LAST_INSERT_ID: Final = {
+    "mysql": ("SELECT LAST_INSERT_ID()", "DO LAST_INSERT_ID(%s)"),
+    "sqlite": (
+        "SELECT last_insert_rowid()",
+        """REPLACE INTO tidegate_inbox (rowid, event_id, group_name, status, lock_id, expires_at)
+        SELECT rowid, event_id, group_name, status, lock_id, expires_at
+        FROM tidegate_inbox WHERE rowid = %s
+        UNION ALL SELECT %s, '', '', 'completed', '', '1970-01-01' ORDER BY 2 DESC LIMIT 1""",
+        "DELETE FROM tidegate_inbox WHERE event_id = '' AND group_name = ''",
+    ),
+}
+
 _DATE_TYPES: Final = ("date", "timestamp with time zone", "timestamp without time zone")
 _OUT_OF_RANGE: Final = date(2, 2, 2)
 """Replaces a date that Python cannot represent, because decoding that would fail the write."""
@@ -119,11 +133,26 @@ class Database(ABC):
         """On SQLite, become the only writer. A transaction that has read cannot wait for that."""
         if self.vendor == "sqlite" and not self._has_write_lock:
             self._has_write_lock = True
-            try:
-                self.fetch_unlogged("DELETE FROM tidegate_outbox WHERE 0")
-            except self.errors as error:
-                if "no such table" not in str(error):  # inserting the events will report that
-                    raise
+            self._run_if_installed("DELETE FROM tidegate_outbox WHERE 0")
+
+    @contextmanager
+    def keep_last_insert_id(self) -> Iterator[None]:
+        """Restore the connection's last generated key, which inserting events overwrites."""
+        if self.vendor == "postgresql":  # where lastval() cannot be set
+            yield
+            return
+        read, *restoring = _LAST_INSERT_ID[self.vendor]
+        ((last,),) = self.fetch_unlogged(read)
+        yield
+        for sql in restoring:
+            self._run_if_installed(sql, [last] * sql.count("%s"))
+
+    def _run_if_installed(self, sql: str, parameters: Sequence[Any] = ()) -> None:
+        try:
+            self.fetch_unlogged(sql, parameters)
+        except self.errors as error:
+            if "no such table" not in str(error):  # inserting the events reports that
+                raise
 
     def quote(self, name: str) -> str:
         """Return an identifier as SQL."""

@@ -248,7 +248,10 @@ class Lookup:
             is_repeated = len(rows) > len(created) + len(before) and identity is not None
             if not is_repeated:
                 self._report(Cause.RACE if identity else Cause.UNKNOWN_KEYS)
-        return before, self._read_written([*existing]) + created
+        kept = self._read_written([*existing])
+        if len(kept) < len(existing) and write.conflict is Conflict.UPDATE:
+            self._report(Cause.UNKNOWN_KEYS)  # it has changed their keys
+        return before, kept + created
 
     def _read_generated(self, count: int, lastrowid: int | None) -> list[Row]:
         write, database, table = self._write, self._database, self._table

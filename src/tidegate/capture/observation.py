@@ -249,6 +249,11 @@ class Observation:
             return self._before, new if is_complete else self._lookup.read_again(self._before) + new
         before = {self._get_key(row): row for row in reversed(self._before)}
         old = [before[key] for key in map(self._get_key, new) if key in before]
+        if self._is_upsert and is_assigned(table.key, self.write.assigned):
+            present = set(map(self._get_key, new))
+            others = [row for key, row in before.items() if key not in present]
+            present.update(map(self._get_key, self._lookup.read_again(others)))
+            old += [row for row in others if self._get_key(row) not in present]  # under a new key
         if not self._is_upsert and len(old) < len(new):
             if self._moving:
                 database.report(table, Cause.RACE)

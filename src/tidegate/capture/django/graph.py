@@ -268,8 +268,12 @@ def _list_columns(fields: Sequence[Any]) -> tuple[Column, ...]:
 
 def _list_parent_links(model: Any, ancestor: Any) -> list[Any]:
     """Return the keys that lead to an ancestor. Django's path may name an abstract model's copy."""
-    steps = model._meta.get_path_to_parent(ancestor)
-    return [step.from_opts.get_field(step.join_field.name) for step in steps]
+    links = []
+    for base in model._meta.get_base_chain(ancestor):
+        if (link := model._meta.parents[base]) is not None:  # a proxy has none
+            links.append(model._meta.get_field(link.name))
+        model = base
+    return links
 
 
 def _list_relation_keys(model: Any, ignore: set[str]) -> Iterator[Any]:

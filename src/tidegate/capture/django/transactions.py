@@ -50,7 +50,8 @@ class Batch:
         token = in_orm.set(True)  # these events are not published by hand
         try:
             if events := [(one.event, one.frame) for one in self._take_events(deleted_from)]:
-                self.connection.tidegate_store(self.database, events)
+                with self.database.keep_last_insert_id():
+                    self.connection.tidegate_store(self.database, events)
         finally:
             in_orm.reset(token)
 

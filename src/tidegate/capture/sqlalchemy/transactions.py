@@ -35,6 +35,20 @@ class Numbered(NamedTuple):
     frame: Frame
 
 
+@dataclass(frozen=True)
+class _Insert:
+    """Inserts events. It equals others for the same outbox, so that their rows form one batch."""
+
+    outbox: Outbox
+
+    def __call__(self, connection: sa.Connection, frames: list[Frame]) -> None:
+        if not self.outbox.is_reached_by(connection):
+            self.outbox.warn_unreached()
+            return
+        with SqlalchemyDatabase(connection, {}, is_migrating=False).keep_last_insert_id():
+            self.outbox.write(connection, frames)
+
+
 @dataclass(slots=True)
 class _Transaction:
     # For `capture_published`, with the length of that list at each open savepoint.
@@ -68,7 +82,7 @@ def add_events(connection: sa.Connection, events: Sequence[Numbered], *, by_hand
     if is_migrating(connection):
         missing = {o for o in {one.outbox for one in events} if not _has_outbox(connection, o)}
         events = [one for one in events if one.outbox not in missing]
-    rows = [Delayed(one.number, one.outbox.write, one.frame) for one in events]
+    rows = [Delayed(one.number, _Insert(one.outbox), one.frame) for one in events]
     delay(connection, rows, by_hand=by_hand)
     if is_capturing():
         _open(connection).captured += events

@@ -90,6 +90,22 @@ class Draft(models.Model):
     labels = models.ManyToManyField(Label)
 
 
+class ShelfLink(models.Model):
+    original = models.OneToOneField("Shelf", models.CASCADE, parent_link=True)
+
+    class Meta:
+        abstract = True
+
+
+@broadcasts("shelves")
+class Shelf(models.Model):
+    pass
+
+
+class CornerShelf(ShelfLink, Shelf):
+    pass
+
+
 class CodeField(models.CharField):
     def pre_save(self, instance, add):
         instance.code = instance.code or uuid.uuid4().hex

@@ -324,6 +324,10 @@ class Relations(TestCase):
             bug.lane = 1
             bug.save()
 
+    def test_a_parent_link_from_an_abstract_model(self):
+        with publishes("shelves shelf.created"):
+            app.CornerShelf.objects.create()
+
     def test_a_save_precedes_its_receivers(self):
         def announce(**_):
             publish("a", "b")

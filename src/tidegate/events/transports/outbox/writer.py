@@ -144,7 +144,7 @@ class Writer:
         self._prepare(connection, rows)
         options = {"schema_translate_map": {self._table.schema: self._schema}}
         with self._translate_errors():
-            if self._database.dialect == "postgresql":
+            if self._database.dialect == "postgresql" and len(rows) > 1:
                 arrays = _build_arrays(rows)
                 connection.execute(self._insert_arrays, arrays, execution_options=options)
             elif self._database.dialect == "mysql":
