@@ -89,6 +89,13 @@ def test_polls_settle_at_a_fifth_of_a_worker(clients, cost, size):
     assert simulate(meter, 5, cost, 250)[0] == (2, {})
 
 
+@pytest.mark.parametrize(("clients", "cost"), [(10, 0.6), (10, 1.0), (5, 1.5)])
+def test_polls_of_a_slow_broker_leave_the_worker_free(clients, cost):
+    meter = PollMeter(0)
+    assert simulate(meter, clients, cost, 0)[1] < 0.3
+    assert simulate(meter, clients, 0.01, 300)[0] == (2, {})
+
+
 def test_one_slow_poll_changes_nothing():
     meter = PollMeter(0)
     meter.record(["news"], 0, 2)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import threading
-from collections import Counter
+from collections import Counter, deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate.gateway.audience import round_audience
@@ -16,8 +17,10 @@ MIN_INTERVAL: Final = 2.0
 _MAX_INTERVAL: Final = 60.0
 _MAX_SHARE: Final = 0.2
 _MIN_WINDOW: Final = 4.0
-_MAX_SAMPLE: Final = 0.25
-"""One slow poll, such as the one that starts the relay, must not slow down every page."""
+_SLOW_POLL: Final = 0.25
+_MAX_OUTLIERS: Final = 2
+"""This many slow polls per `_MAX_INTERVAL`, such as the one that starts the relay, count as
+`_SLOW_POLL` seconds. Further ones count in full, because a slow broker can occupy every worker."""
 
 _MAX_CHANNELS: Final = 10_000
 """Per window. A channel with a large audience is almost certainly among the first."""
@@ -39,6 +42,7 @@ class PollMeter:
         self._window_start = now
         self._busy = 0.0  # the window's seconds with a poll in progress, in any thread
         self._last_end = now
+        self._slow_ends = deque([-math.inf] * _MAX_OUTLIERS, _MAX_OUTLIERS)  # the oldest first
         self._polls: Counter[str] = Counter()  # the window's, by channel
         self._clients: dict[str, float] = {}  # by channel, as of the previous window
 
@@ -48,7 +52,7 @@ class PollMeter:
             if now - self._window_start >= self._window:
                 self._end_window(now)
             if now > self._last_end:
-                self._busy += min(now - started, now - self._last_end, _MAX_SAMPLE)
+                self._busy += self._cap_outlier(now - max(started, self._last_end), now)
                 self._last_end = now
             audiences = {}
             for name in channels:
@@ -62,6 +66,13 @@ class PollMeter:
     @property
     def _window(self) -> float:
         return max(_MIN_WINDOW, self._interval)
+
+    def _cap_outlier(self, seconds: float, now: float) -> float:
+        if seconds <= _SLOW_POLL:
+            return seconds
+        is_outlier = now - self._slow_ends[0] > _MAX_INTERVAL
+        self._slow_ends.append(now)
+        return _SLOW_POLL if is_outlier else seconds
 
     def _end_window(self, now: float) -> None:
         rounds = (now - self._window_start) / self._interval  # the polls of each client
