@@ -135,3 +135,10 @@ def test_missing_or_ambiguous_route(live, app):
 def test_add_templates_needs_an_environment(live, app):
     with pytest.raises(ConfigError, match=r"app\.jinja_env"):
         live.add_templates(app)
+
+
+def test_block_in_an_imported_macro_has_the_script_in_each_response(app):
+    macros = "{% macro m() %}{% live %}{% endlive %}{% endmacro %}"
+    app.jinja_env.loader = jinja2.DictLoader({"macros.html": macros})
+    source = '{% from "macros.html" import m %}{{ m() }}{{ m() }}'
+    assert [render(app, source).count("<script") for _ in range(2)] == [1, 1]

@@ -28,9 +28,6 @@ if TYPE_CHECKING:
 
 _FILTER: Final = "tidegate_live"
 
-_renders_with_script: Final[WeakSet[nodes.EvalContext]] = WeakSet()
-"""An included template is a render of its own, and repeats the script. Browsers run it once."""
-
 
 def add_tag(environment: jinja2.Environment) -> None:
     """Add the tag to an environment. Repeating this changes nothing."""
@@ -86,8 +83,12 @@ def _render(context: Context, content: str, tag: int, url: Any = None, every: An
     if every is not None and not isinstance(every, jinja2.Undefined):
         marker += format_every(every, ConfigError)
     html = render_block(framework.describe_request(request), marker, str(content))
-    if context.eval_ctx not in _renders_with_script:
-        _renders_with_script.add(context.eval_ctx)
+    # An included template is a render of its own, and repeats the script. Browsers run it once.
+    # The set belongs to the request, because Jinja caches the context of an imported macro.
+    state = request.scope if framework is routes else request.environ
+    renders = state.setdefault("tidegate.renders_with_script", WeakSet())
+    if context.eval_ctx not in renders:
+        renders.add(context.eval_ctx)
         nonce = context.get("csp_nonce")  # Flask-Talisman's is a function
         script = f"{str(url).partition('?')[0].rstrip('/')}/live.js"
         html += render_script(script, nonce() if callable(nonce) else nonce)
