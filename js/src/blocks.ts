@@ -2,7 +2,7 @@
 // <!--tidegate TAG CHANNEL SIGNATURE every=SECONDS--> ... <!--/tidegate-->
 // A Jinja block has the URL of a route for its CHANNEL, and the word "route" for its SIGNATURE.
 import type { Span } from "./morph.js";
-import { listSiblings } from "./tree.js";
+import { contains, listSiblings } from "./tree.js";
 
 export interface Block {
   /** Identifies the template tag. Blocks in a loop share it. */
@@ -40,7 +40,7 @@ export function findWholeBlocks(page: Document): Block[] {
   // The parser puts the end marker into a <tbody> that it implied, or an element left open.
   for (const { start, end } of blocks) {
     const parent = start.parentNode as Node;
-    while (end.parentNode !== parent && parent.contains(end)) end.parentElement?.after(end);
+    while (end.parentNode !== parent && contains(parent, end)) end.parentElement?.after(end);
   }
   return blocks
     .filter(({ start, end }) => start.parentNode === end.parentNode)

@@ -5,7 +5,7 @@ import { type Control, describeValues, forgetEdits, isEdited, listControls } fro
 import { type Draft, holdForm } from "./holding.js";
 import { isItem } from "./pairing.js";
 import { pairAround } from "./successors.js";
-import { listAncestors, serialize, TOKEN_FIELD, type Tree, walk } from "./tree.js";
+import { contains, listAncestors, serialize, TOKEN_FIELD, type Tree, walk } from "./tree.js";
 
 const STALE = "data-tidegate-stale";
 
@@ -67,7 +67,7 @@ export class Drafts {
       const next = pairAround(form, olds, news, ({ live }) => pinned.has(live));
       if (!next && walk(olds).some(({ live }) => live === form)) omitted.add(draft);
       else {
-        const found = form.contains(block.start)
+        const found = contains(form, block.start)
           ? source.start.parentElement
           : ((next?.source as Element) ?? this.#page.getElementById(form.getAttribute("id") ?? ""));
         draft.newest ??= found?.closest("form");
@@ -79,7 +79,7 @@ export class Drafts {
       }
     }
     for (const draft of this.#drafts) {
-      const held = holdForm(draft, olds, news, draft.form.contains(block.start));
+      const held = holdForm(draft, olds, news, contains(draft.form, block.start));
       if (omitted.has(draft) || `${held.map(serialize)}` !== `${news.map(serialize)}`) {
         this.#stale.add(draft);
         this.staleBlocks.add(block);

@@ -4,7 +4,7 @@ import type { Control } from "./edits.js";
 import { describeControls, getKey } from "./identity.js";
 import { getKind, isItem } from "./pairing.js";
 import { CONTROL, isSameRecord, listRecords } from "./successors.js";
-import { readText, type Tree } from "./tree.js";
+import { readText, type Tree, walk } from "./tree.js";
 
 const PHRASE = /^(#text|a|b|span|strong)$/;
 /** Attributes of a form, a fieldset or an ancestor that decide what is sent, and where. */
@@ -57,13 +57,24 @@ export function holdForm(
     return { ...next, name: old.name, attributes, children };
   }
 
+  /** Puts `next` back into those of its old ancestors that the server has removed. */
+  function keepWrappers(olds: Tree[], next: Tree): Tree {
+    const old = olds.find(({ children }) => walk(children).includes(next.previous as Tree));
+    if (!old || walk(newRoots).some(({ previous }) => previous === old)) return next;
+    return { ...old, previous: old, children: [keepWrappers(old.children, next)] };
+  }
+
   function holdChildren(olds: Tree[], news: Tree[]): Tree[] {
     const isCaption = findCaptions(olds, news, (tree) => parts.has(tree) && !hasForm(tree));
     // A form that the server still sends goes wherever the server puts it.
     const kept = olds.filter((old) => (hasForm(old) ? !isSent : parts.has(old) || isCaption(old)));
     const trees = news.flatMap((next) => {
       const old = next.previous as Tree;
-      if (hasForm(next)) return holdTree(next);
+      if (hasForm(next)) {
+        // In a new <fieldset disabled>, the form would submit nothing.
+        if (!old && next.attributes.has("disabled")) return holdChildren([], next.children);
+        return keepWrappers(olds, holdTree(next));
+      }
       if (!parts.has(next) && !parts.has(old)) return isCaption(next) ? [] : next;
       // Controls that are new, or come from another list, have to wait.
       return olds.includes(old) ? holdTree(next) : [];

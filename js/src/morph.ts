@@ -5,6 +5,7 @@ import { bind, isBound } from "./binding.js";
 import { compareClues, getClues, getKey, getTitle, hasNumber } from "./identity.js";
 import { isItem, pairElements, pairTexts } from "./pairing.js";
 import {
+  contains,
   getContent,
   groupBy,
   isElement,
@@ -349,7 +350,7 @@ function findSettled(trees: Tree[], positions: Map<Tree, number>): Set<Tree> {
     return position === undefined || tree.live !== tree.previous?.live ? [] : { tree, position };
   });
   // The focused element is among them, because a move can disturb its selection.
-  const focus = kept.findIndex(({ tree }) => tree.live?.contains(document.activeElement));
+  const focus = kept.findIndex(({ tree }) => contains(tree.live, document.activeElement));
   const pivot = kept[focus]?.position;
   if (pivot !== undefined)
     kept = kept.filter((one, index) => one.position < pivot === index < focus);
@@ -397,7 +398,7 @@ function move(
   const focused = document.activeElement as HTMLElement | null;
   if (parent.moveBefore && node.isConnected && parent.isConnected) parent.moveBefore(node, before);
   else parent.insertBefore(node, before);
-  if (focused !== document.activeElement && node.contains(focused)) {
+  if (focused !== document.activeElement && contains(node, focused)) {
     focused?.focus({ preventScroll: true });
   }
 }

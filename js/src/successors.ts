@@ -124,7 +124,7 @@ function pairForm(form: Element, oldRoots: Tree[], newRoots: Tree[]): Tree | und
   for (const describe of [getTarget, getLooks, (tree: Tree) => getKey(tree) || tree]) {
     const [next, rival] = candidates.filter((one) => describe(one) === describe(old));
     if (!next || rival) continue;
-    // From the outside in. If the server has added or removed a wrapper, the form moves.
+    // From the outside in. If the server has added a wrapper, the form moves into it.
     const nextPath = listPath(next, news);
     while (path.length > 1 && nextPath.length > 1) {
       relink(path.pop() as Tree, nextPath.pop() as Tree, news);

@@ -27,7 +27,10 @@ export function readTrees(nodes: Iterable<Node>, decode = (text: string) => text
     const attributes = new Map<string, string>();
     let name = node.nodeName;
     if (isElement(node)) {
-      for (const one of node.attributes) attributes.set(decode(one.name), decode(one.value));
+      // In a form, a field named "attributes" would hide the property.
+      for (const one of Reflect.get(Element.prototype, "attributes", node)) {
+        attributes.set(decode(one.name), decode(one.value));
+      }
       name = attributes.get(MASK_ATTRIBUTE) ?? decode(node.localName);
       if (name === "script" && attributes.has("data-tidegate")) continue;
       attributes.delete(MASK_ATTRIBUTE);
@@ -173,6 +176,11 @@ export function listSiblings(first: Node | null, end: Node | null): ChildNode[] 
 /** Returns a node and its ancestors, from the inside out. */
 export function listAncestors(node: Node | null): Node[] {
   return node ? [node, ...listAncestors(node.parentNode)] : [];
+}
+
+/** Like Node.contains, which a form's field of that name would hide. */
+export function contains(parent: Node | undefined, node: Node | null): boolean {
+  return !!parent && Node.prototype.contains.call(parent, node);
 }
 
 /** Groups items under each of their keys, in order. */

@@ -5,7 +5,7 @@ import { Drafts } from "./forms.js";
 import { compareClues, getClues, getKey } from "./identity.js";
 import { type Changes, morph } from "./morph.js";
 import { pairElements } from "./pairing.js";
-import { groupBy, listAncestors, readTrees, serialize, type Tree, walk } from "./tree.js";
+import { contains, groupBy, listAncestors, readTrees, serialize, type Tree, walk } from "./tree.js";
 
 /** The start markers of blocks from a POST or a partial that the last response did not have. */
 const absent = new WeakSet<Comment>();
@@ -91,7 +91,7 @@ function findSources(blocks: Block[], fetched: Block[]): Map<Block, Block> {
 function pairByRows(blocks: Block[], fetched: Block[]): [Block, Block | undefined][] {
   const [first, second] = blocks.length > 1 ? blocks : fetched;
   if (!first || !second || first.nested) return [];
-  const depth = listAncestors(first.start).findIndex((one) => one.contains(second.start)) - 1;
+  const depth = listAncestors(first.start).findIndex((one) => contains(one, second.start)) - 1;
   const readRows = (all: Block[]) => {
     const rows = all.map(({ start }) => listAncestors(start)[depth] ?? start);
     const isLoop = rows.every((row) => row.parentNode === rows[0]?.parentNode);

@@ -256,3 +256,51 @@ async def test_panel_keeps_its_elements(page, card, stays):
     await update(page, html)
     assert set(await page.evaluate("elements.map(one => one.isConnected)")) == {stays}
     assert "4" not in re.sub("<!--.*?>", "", await page.inner_html("body"))
+
+
+@pytest.mark.parametrize(
+    "html",
+    [
+        "{<div>|}FORM{</div>|}",
+        "<main>{<section><div>|}FORM{</div></section>|}</main>",
+        '{<div class="new">|}<div>FORM</div>{</div>|}',
+        "{|<div>}<section>FORM</section>{|</div>}",
+        "{|<fieldset disabled>}FORM{|</fieldset>}",
+        "{|<fieldset disabled>}<div>FORM</div>{|</fieldset>}",
+    ],
+)
+async def test_changed_wrapper_waits_for_an_edited_form(page, html):
+    html = html.replace("FORM", "<h1>{Ash|Elm}</h1><form>STAMP DRAFT</form>")
+    await show(page, html)
+    await page.fill("[name=note]", "x")
+    await page.evaluate("window.elements = [...document.querySelectorAll(':has(input)')]")
+    for _ in range(2):
+        await update(page, html)
+        assert await read_data(page) == ["stamp=1&note=x"]
+        assert await page.text_content("body") == "Elm "
+        assert await page.evaluate("elements.every(one => one.contains(document.activeElement))")
+    await page.fill("[name=note]", "")
+    await update(page, html)
+    shown = re.sub('<!--.*?>|=""', "", await page.inner_html("body"))
+    assert shown == choose(html, 2)
+
+
+@pytest.mark.parametrize("name", ["attributes", "contains"])
+@pytest.mark.parametrize("layout", ["<form>%s</form>", "<form>[[%s]]</form>"])
+async def test_field_may_hide_a_property_of_its_form(page, layout, name):
+    html = layout % f"<p>{{1|2}}</p>STAMP DRAFT<input name={name}>"
+    await show(page, html)
+    await page.evaluate("document.forms[0].note.value = 'x'")
+    await update(page, html)
+    assert await page.text_content("body") == "2 "
+    assert await read_data(page) == [f"stamp=1&note=x&{name}="]
+
+
+async def test_two_edited_forms_outlast_their_wrapper(page):
+    html = "{<div>|}<form id=a>STAMP DRAFT</form><form id=b>STAMP DRAFT</form>{</div>|}"
+    await show(page, html)
+    for name in "ab":
+        await page.fill(f"#{name} [name=note]", name)
+    for _ in range(2):
+        await update(page, html)
+        assert await read_data(page) == ["stamp=1&note=a", "stamp=1&note=b"]
