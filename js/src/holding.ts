@@ -61,6 +61,8 @@ export function holdForm(
   function keepWrappers(olds: Tree[], next: Tree): Tree {
     const old = olds.find(({ children }) => walk(children).includes(next.previous as Tree));
     if (!old || walk(newRoots).some(({ previous }) => previous === old)) return next;
+    // Forms that share a wrapper leave it together, because each is held on its own.
+    if (walk([old]).filter(({ name }) => name === "form").length > 1) return next;
     return { ...old, previous: old, children: [keepWrappers(old.children, next)] };
   }
 

@@ -52,11 +52,15 @@ def test_raw_sql_warns_once_unless_handled(live, engine, caplog):
 
 
 @on_postgres
-@pytest.mark.parametrize("kind", ["copy", "cte", "driver"])
+@pytest.mark.parametrize("kind", ["copy", "cte", "nested", "driver"])
 def test_other_opaque_writes_warn(live, engine, models, caplog, kind):
     with engine.begin() as connection:
         if kind == "copy":
             connection.execute(sa.table("items").delete())
+        elif kind == "nested":
+            inner = sa.insert(models.Item).values(id=9, owner_id=1, title="").cte()
+            outer = sa.insert(models.User).add_cte(inner).returning(models.User.id)
+            connection.execute(outer, [{"id": 3}, {"id": 4}])
         elif kind == "cte":
             connection.execute(sa.select(sa.delete(models.Item).returning(models.Item.id).cte()))
         else:
