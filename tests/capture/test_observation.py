@@ -202,3 +202,15 @@ def test_the_last_generated_key_is_the_applications(engine, items):
 def test_a_sequence_can_be_executed(engine, items):
     with engine.connect() as connection:
         assert connection.scalar(sa.Sequence("items_id_seq")) == 3
+
+
+@on_sqlite
+def test_misses_are_exported(engine, live, items):
+    def read():
+        labels = {"table": "items", "cause": "condition"}
+        registry = live.gateway.metrics().registry
+        return registry.get_sample_value("tidegate_capture_misses_total", labels) or 0
+
+    before = read()
+    run(engine, sa.update(items).where(sa.text("id = abs(1)")).values(owner_id=2))
+    assert read() == before + 1

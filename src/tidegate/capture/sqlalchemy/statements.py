@@ -142,7 +142,7 @@ def _find_targets(context: Any) -> list[tuple[Any, Table]]:
 
 
 def _after_execute(_connection: object, *execution: Any) -> None:
-    context = getattr(execution[-1], "context", None)  # a sequence returns a plain value
+    context: Any = getattr(execution[-1], "context", None)  # a sequence returns a plain value
     if getattr(context, "observations", None):
         _finish(context)
         if context.own_changes is not None:

@@ -51,4 +51,5 @@ class GatewayMetrics:
             "broker_reconnects": now.reconnects,
             **self._node.health.readings(),
             "drain_active": int(self._drain.draining),
+            "capture_misses": {},  # a node watches no model; `HostedGateway` adds its host's
         }
