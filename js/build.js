@@ -2,7 +2,7 @@
 import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 import { gzipSync } from "node:zlib";
-import { buildSync } from "esbuild";
+import { build } from "esbuild";
 import { minify } from "terser";
 
 const MAX_CLIENT_BYTES = 7500;
@@ -10,23 +10,30 @@ const MAX_BLOCKS_BYTES = 21000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
 const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.";
+const withoutFullClient = {
+  name: "features",
+  setup: ({ onLoad }) =>
+    onLoad({ filter: /features\.ts$/ }, () => ({ contents: "export const FULL_CLIENT = false" })),
+};
 
 for (const [source, target, notice] of [
   ["src/index.ts", "client/index.js", client],
   ["src/shared.ts", "client/shared.js", client],
   ["src/live.ts", "client/live.js", client],
+  ["src/patch.ts", "client/patch.js", client],
   ["node_modules/uplot/dist/uPlot.esm.js", "dashboard/vendor/uplot.js", uplot],
   ["node_modules/uplot/dist/uPlot.min.css", "dashboard/vendor/uplot.css", uplot],
 ]) {
-  const { outputFiles } = buildSync({
+  const isBlocks = source === "src/live.ts" || source === "src/patch.ts";
+  const { outputFiles } = await build({
     entryPoints: [source],
     bundle: true,
     minify: true,
     format: "esm",
     target: "es2022",
+    plugins: isBlocks ? [withoutFullClient] : [],
     write: false,
   });
-  const isBlocks = source === "src/live.ts";
   let code = outputFiles[0].text;
   // Terser takes about 5 % off the gzipped size of the largest script.
   if (isBlocks) code = `${(await minify(code, { module: true, compress: { passes: 2 } })).code}\n`;

@@ -1,6 +1,7 @@
 import { RESYNC } from "./chain.js";
 import { Decoder, type ServerSentEvent } from "./decoder.js";
 import { TidegateError, wrapError } from "./errors.js";
+import { FULL_CLIENT } from "./features.js";
 import { describeLogin } from "./login.js";
 import { choosePollDelay, claimSlot } from "./slots.js";
 import type { Address, ConnectionOptions, Options, Outcome, Status, StreamEvent } from "./types.js";
@@ -17,6 +18,14 @@ const MAX_RENEWAL_DELAY_MS = 3000;
 const CATCH_UP_MS = 3000;
 /** The pause between the polls of a stream that has no slot. */
 const REST_MS = 1000;
+/** A stream that delivers no whole frame in this time is taken to be buffered by a proxy. */
+const BUFFERED_MS = 10_000;
+/** How long to ask for polls before a stream is tried again: after that, or for want of a slot. */
+const BUFFERED_POLLS_MS = 300_000;
+const SLOTLESS_POLLS_MS = 30_000;
+const LINE_FEED = 10;
+/** A stream that carries the results of a query has this channel. */
+export const QUERY_CHANNEL = "tidegate-idle:query";
 /** A cookie can change with every response, so polls report a new login at most this often. */
 const LOGIN_CHANGE_MS = 60_000;
 /** Runs use the raw format, and are recognized by their ids: a record number and a cursor. */
@@ -55,6 +64,10 @@ export class Connection {
   #resting = false;
   /** Whether the server ends the latest request by itself, as under WSGI. */
   #polled = false;
+  /** Until then, requests ask the server to end the response after its replay. */
+  #pollUntil = 0;
+  /** Widened after a 406, which Django REST Framework sends for a type that it does not know. */
+  #accept = "text/event-stream";
   /** When a poll last reported a new login. */
   #loginChangedAt = -Infinity;
   /** Set while the page is frozen, as in the back/forward cache. */
@@ -163,6 +176,8 @@ export class Connection {
     this.#slot = new AbortController();
     const { signal } = this.#slot;
     if ((await claimSlot(this.#url, this.#options.keepOpen, signal)) || signal.aborted) return;
+    // Ending each stream at once would never leave a query the time to run.
+    if (this.#names.includes(QUERY_CHANNEL)) this.#pollUntil = Date.now() + SLOTLESS_POLLS_MS;
     this.#resting = true;
     this.#interrupt.abort();
   }
@@ -170,10 +185,18 @@ export class Connection {
   async *#read(signal: AbortSignal): AsyncGenerator<StreamEvent> {
     const request = new AbortController();
     let timer: ReturnType<typeof setTimeout> | undefined;
+    const asksForPoll = Date.now() < this.#pollUntil;
+    const bufferTimer = setTimeout(() => {
+      if (asksForPoll || !this.#options.avoidsBuffering) return;
+      console.warn(`Tidegate polls, because a proxy seems to buffer ${this.#url.pathname}.`);
+      this.#pollUntil = Date.now() + BUFFERED_POLLS_MS;
+      this.#interrupt.abort();
+    }, BUFFERED_MS);
     // Also called on abort, because a slow consumer delays the `finally` block.
     const release = () => {
       request.abort();
       clearTimeout(timer);
+      clearTimeout(bufferTimer);
       this.#caughtUp = false;
       this.#slot?.abort();
     };
@@ -194,7 +217,7 @@ export class Connection {
       const response = await watch(this.#request(request.signal));
       if (response.status === 204 || !response.body) return this.close();
       this.cursor ||= response.headers.get("Last-Event-ID") ?? "";
-      timer = setTimeout(finishCatchUp, CATCH_UP_MS);
+      if (!this.#options.avoidsBuffering) timer = setTimeout(finishCatchUp, CATCH_UP_MS);
       // Sessions send this header instead of a stream_open frame.
       if (response.headers.has("Tidegate-Epoch")) this.#opened();
       const reader = response.body.getReader();
@@ -210,13 +233,18 @@ export class Connection {
           if (this.#polled && !signal.aborted) this.#resting = true;
           return;
         }
+        // A proxy also passes on a full buffer, but that ends within a frame.
+        if (value.at(-1) === LINE_FEED) {
+          clearTimeout(bufferTimer);
+          timer ??= setTimeout(finishCatchUp, CATCH_UP_MS);
+        }
         const messages = decoder.feed(value);
         this.#retryMs = decoder.retry ?? this.#retryMs;
         for (const message of messages) {
           if (signal.aborted) return;
           const frame = parseFrame(message, this.#options);
           const { type, data } = frame;
-          if (type === "stream_open" && this.#cached) {
+          if (FULL_CLIENT && type === "stream_open" && this.#cached) {
             const denied = Object.values(data.denied ?? {}).includes("access_denied");
             if (denied && this.#discardToken()) return;
           }
@@ -224,12 +252,13 @@ export class Connection {
             if (data.errorKind === "token_expired" && this.#discardToken()) return;
             throw new TidegateError(data.errorKind, data.error, data.errorKind === "revoked");
           }
-          if (type === RESYNC && data.reason === "replay_budget_exceeded") {
+          if (FULL_CLIENT && type === RESYNC && data.reason === "replay_budget_exceeded") {
             // Nothing is lost: the next request continues the replay.
             this.#retryOnceMs = 0;
             return;
           }
-          if (frame.id === RUN_END) this.outcome = { status: type.slice("run_".length), ...data };
+          if (FULL_CLIENT && frame.id === RUN_END)
+            this.outcome = { status: type.slice("run_".length), ...data };
           const isControl = frame.id === undefined;
           const starts = isControl && type === "stream_open" ? data.channels : undefined;
           if (starts) {
@@ -258,15 +287,17 @@ export class Connection {
     // It is still sent if possible, because an application's own tokens can have any form.
     const suspect = getToken && ERROR_PAGE.test(token);
     this.#token = !token || suspect || (getToken && cacheToken === false) ? undefined : token;
-    if (/[^\t -\xff]/.test(token)) throw createTokenError(!getToken);
+    if (FULL_CLIENT && /[^\t -\xff]/.test(token)) throw createTokenError(!getToken);
     const headers = new Headers(this.#options.headers);
-    headers.set("Accept", "text/event-stream");
+    headers.set("Accept", this.#accept);
     if (token) headers.set("Authorization", `Bearer ${token}`);
     if (this.cursor) headers.set("Last-Event-ID", this.cursor);
     if (typeof this.#address === "function") this.#url = buildUrl(this.#address, this.#options);
     const query = this.#url.searchParams;
     query.delete("channel");
     for (const name of this.channels ?? []) query.append("channel", name);
+    query.delete("tidegate_poll");
+    if (Date.now() < this.#pollUntil) query.append("tidegate_poll", "1");
 
     const response = await send(this.#url, { headers, credentials, signal, cache: "no-store" });
     const { status } = response;
@@ -287,9 +318,19 @@ export class Connection {
     const body = await response.json().catch(() => null);
     signal.throwIfAborted();
     this.#retryOnceMs = parseRetryAfter(response.headers.get("Retry-After") ?? "");
+    if (FULL_CLIENT && status === 406 && !this.#accept.includes("*")) {
+      this.#accept += ", */*;q=0.1";
+      return this.#request(signal);
+    }
     let retry = temporary || status >= 500 || status === 408 || status === 429;
-    if (suspect && !retry) throw createTokenError(false);
-    if (status === 403 && this.#cached && body?.code !== "revoked" && this.#discardToken()) {
+    if (FULL_CLIENT && suspect && !retry) throw createTokenError(false);
+    if (
+      FULL_CLIENT &&
+      status === 403 &&
+      this.#cached &&
+      body?.code !== "revoked" &&
+      this.#discardToken()
+    ) {
       return this.#request(signal);
     }
     const unauthorized = status === 401 || (status === 403 && !token);

@@ -1,14 +1,24 @@
-import type { TidegateError } from "./errors.js";
+import { QUERY_CHANNEL } from "./connection.js";
+import { TidegateError } from "./errors.js";
 import { createLoader, type Loader, type LoadOptions } from "./loader.js";
 import { connect, type Stream } from "./stream.js";
-import type { Address, ConnectionOptions, Options } from "./types.js";
+import type { Address, ConnectionOptions, Options, StreamEvent } from "./types.js";
 
 /** How long the first load waits for a stream that neither opens nor fails. */
 const OPEN_WAIT_MS = 1000;
 /** A restarted server counts too few clients until they have all reconnected. */
 const RECONNECT_MS = 5000;
+const NEEDS_LOAD =
+  "follow() needs load, a function that returns the current data, or onData and a route with a query.";
 
-export interface FollowOptions<T> extends Omit<Options, "load">, LoadOptions<T> {}
+const DEFAULTS: ConnectionOptions = {
+  // The login may choose the channels, so the stream must not outlast it.
+  cacheToken: false,
+  avoidsBuffering: true,
+};
+
+/** Without `load`, the data is the result of the query that the route returns. */
+export interface FollowOptions<T> extends Omit<Options, "load">, Partial<LoadOptions<T>> {}
 
 export interface Follower extends Pick<Stream, "status" | "setChannels"> {
   /** Loads again without waiting for `minInterval`, but after the load in progress. */
@@ -20,9 +30,7 @@ export interface Follower extends Pick<Stream, "status" | "setChannels"> {
 /** Keeps data current: loads it when the stream opens, and after events and resyncs. */
 export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   const { load, onData, signal, ...streamOptions } = options;
-  if (typeof load !== "function") {
-    throw new TypeError("follow() needs load, a function that returns the current data.");
-  }
+  if (typeof (load ?? onData) !== "function") throw new TypeError(NEEDS_LOAD);
 
   function report(error: TidegateError): void {
     if (options.onError) options.onError(error);
@@ -35,8 +43,30 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     stream.close();
   }
 
-  const loader = createLoader(options, report);
-  const stream = watchChanges(url, { ...streamOptions, onError: report }, loader);
+  /** The query's newest result. The loader passes it to `onData`, one call at a time. */
+  let latest: { result: T } | undefined;
+  let lacksQuery = false;
+
+  function receiveResult(frame: StreamEvent): void {
+    const { type, data } = frame;
+    if (type === "query_result") {
+      latest = data;
+      loader.invalidate();
+    } else if (type === "query_failed") report(new TidegateError(data.code, data.error));
+    else if (type === "stream_open" && !data.channels[QUERY_CHANNEL] && !lacksQuery) {
+      lacksQuery = true;
+      report(new TidegateError("load_failed", NEEDS_LOAD));
+    }
+    options.onControl?.(frame);
+  }
+
+  const { minInterval = load ? undefined : 0, onEvent = () => {} } = options;
+  const read = load ?? (() => latest?.result as T);
+  const loader = createLoader({ ...options, load: read, minInterval }, report);
+  const common = { ...streamOptions, onError: report };
+  const stream = load
+    ? watchChanges(url, common, loader)
+    : connect(url, { ...DEFAULTS, ...common, onEvent, onControl: receiveResult });
   signal?.addEventListener("abort", close);
   if (signal?.aborted) close();
 
@@ -45,7 +75,9 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
       return stream.status;
     },
     setChannels: stream.setChannels,
-    refresh: loader.refresh,
+    refresh() {
+      if (load || latest) loader.refresh();
+    },
     close,
   };
 }
@@ -77,8 +109,7 @@ export function watchChanges(
   }
 
   const connectionOptions: ConnectionOptions = {
-    // The login may choose the channels, so the stream must not outlast it.
-    cacheToken: false,
+    ...DEFAULTS,
     ...options,
     onAudiences(sizes) {
       [earlier, audiences, openedAt] = [audiences, sizes, Date.now()];
@@ -88,6 +119,10 @@ export function watchChanges(
       // The whole audience resyncs after a restart, also on each client's private channels.
       invalidate(findAudience(event.id ? event.channel : undefined));
       return options.onEvent?.(event);
+    },
+    onControl(frame) {
+      if (frame.type === "query_result") invalidate(findAudience());
+      options.onControl?.(frame);
     },
     onStatus(status) {
       if (status === "open") loader.retry();

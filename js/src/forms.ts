@@ -8,6 +8,8 @@ import { pairAround } from "./successors.js";
 import { contains, listAncestors, serialize, TOKEN_FIELD, type Tree, walk } from "./tree.js";
 
 const STALE = "data-tidegate-stale";
+/** Scripts can reset a form without any event, so stale forms are checked this often. */
+export const RELEASE_CHECK_MS = 250;
 
 /** The edited forms during one refresh. */
 export class Drafts {
@@ -24,12 +26,12 @@ export class Drafts {
   #page: Document;
 
   /** `page` is the new response, and `baselines` are the trees of the previous one. */
-  constructor(page: Document, baselines: Tree[]) {
+  constructor(page: Document, baselines: Tree[], forms: Iterable<HTMLFormElement>) {
     this.#page = page;
     this.#totals = walk(baselines).filter(({ attributes }) =>
       attributes.get("name")?.endsWith("-TOTAL_FORMS"),
     );
-    for (const form of document.querySelectorAll("form")) {
+    for (const form of forms) {
       form.removeAttribute(STALE);
       if (this.#isEdited(form)) {
         const pinned = new Set([form, ...listControls(form)].flatMap(listAncestors));

@@ -2,6 +2,7 @@
 import { isFromPage, loadBaselines } from "./baseline.js";
 import { findBlocks } from "./blocks.js";
 import { watchEditors } from "./edits.js";
+import { RELEASE_CHECK_MS } from "./forms.js";
 import { type Fetched, startRefresher } from "./refresher.js";
 import { getAddress, watchSwaps } from "./swaps.js";
 import { listLiveBlocks, updateBlocks } from "./update.js";
@@ -10,9 +11,6 @@ declare const window: {
   tidegateStarted?: boolean;
   htmx?: { process?(element: Element): void; trigger?(element: Element, type: string): void };
 };
-
-/** Scripts can reset a form without any event, so stale forms are checked this often. */
-const RELEASE_CHECK_MS = 250;
 
 /** Unlike DOMParser, XHR suits Trusted Types. */
 function request(address: string, signal: AbortSignal): Promise<XMLHttpRequest> {

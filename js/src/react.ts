@@ -5,7 +5,7 @@ import { connect } from "./stream.js";
 import type { Options, Outcome, Status } from "./types.js";
 
 export interface Followed<T> {
-  /** The result of the latest load; undefined until the first one finishes. */
+  /** The result of the latest load or query; undefined until the first one finishes. */
   data: T | undefined;
   /** The latest error. A successful load clears it, unless it closed the stream. */
   error: TidegateError | undefined;
@@ -41,10 +41,10 @@ export function useFollow<T>(
     setState({ key });
     if (url === null) return;
     const current = () => latest.current.options;
-    const opened = follow(url, {
+    const opened = follow<T>(url, {
       ...options,
       getToken: options.getToken && (() => current().getToken?.() ?? ""),
-      load: (context) => current().load(context),
+      load: options.load && ((context) => current().load?.(context) as T | Promise<T>),
       onEvent: (event) => current().onEvent?.(event),
       onControl: (frame) => current().onControl?.(frame),
       onData(data) {

@@ -1,6 +1,7 @@
 import { Chain, RESYNC, SNAPSHOT } from "./chain.js";
 import { Connection } from "./connection.js";
 import { wrapError } from "./errors.js";
+import { FULL_CLIENT } from "./features.js";
 import type { Address, Options, Outcome, Snapshot, Status, StreamEvent } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
@@ -58,7 +59,7 @@ export function connect(url: Address, options: Options = {}): Stream {
           if (loaded && event.id && event.id <= loaded) continue;
           snapshotPositions.delete(event.channel);
           yield event;
-          if (event.type === RESYNC) yield* loadSnapshot(event);
+          if (FULL_CLIENT && event.type === RESYNC) yield* loadSnapshot(event);
           // Keep the cursor before a resync whose reload may not have finished.
           if (event.type === RESYNC && signal.aborted) return;
         }

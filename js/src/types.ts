@@ -40,7 +40,7 @@ export interface Options {
   channels?: string | readonly string[];
   token?: string;
   /** Called when there is no token, and when it is expired, rejected or denied a channel. */
-  getToken?: () => string | Promise<string>;
+  getToken?: () => string | null | undefined | Promise<string | null | undefined>;
   /** False also calls `getToken` for each reconnect. Default: true, but false in `follow`. */
   cacheToken?: boolean;
   lastEventId?: string;
@@ -77,6 +77,8 @@ export interface ConnectionOptions extends Options {
   onRestart?: (sameChannels: boolean) => void;
   /** Called before that, with each large audience's size by channel. The request updates the map. */
   onAudiences?: (sizes: Map<string, number>) => void;
+  /** Whether to ask for polls if a proxy holds the stream back. */
+  avoidsBuffering?: boolean;
   /** Replaces `fetch`. */
   send?: (url: URL, init: RequestInit) => Promise<Response>;
 }

@@ -27,6 +27,7 @@ export function updateBlocks(page: Document): Changes & { emptied: boolean; draf
   const drafts = new Drafts(
     page,
     blocks.flatMap((block) => findLastTrees(block) ?? []),
+    document.querySelectorAll("form"),
   );
   for (const block of blocks) {
     const { start } = block;

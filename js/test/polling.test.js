@@ -53,3 +53,31 @@ test("a new login loads at once, and a cookie that keeps changing once a minute"
   await wait(65_000);
   assert.equal(page.loads, 4);
 });
+
+test("behind a buffering proxy it polls, and later tries a stream again", async (t) => {
+  const { server, wait } = simulate(t);
+  const warn = t.mock.method(console, "warn", () => {});
+  server.buffered = true;
+  const events = [];
+  const onEvent = ({ id }) => events.push(id);
+  t.after(follow("http://127.0.0.1/live", { load() {}, onEvent }).close);
+  await wait(11_000);
+  server.publish();
+  await wait(3000);
+  assert.deepEqual([events, warn.mock.callCount()], [["1"], 1]);
+  server.buffered = false;
+  await wait(305_000);
+  server.publish();
+  await wait(10);
+  assert.deepEqual([events, server.polls], [["1", "2"], false]);
+});
+
+test("without load, a route that has no query is reported once", async (t) => {
+  const { server, wait } = simulate(t);
+  server.polls = true;
+  const errors = [];
+  const onError = ({ code }) => errors.push(code);
+  t.after(follow("http://127.0.0.1/live", { onData: assert.fail, onError }).close);
+  await wait(10_000);
+  assert.deepEqual(errors, ["load_failed"]);
+});

@@ -41,6 +41,8 @@ export function simulate(t) {
     status: 0,
     /** Whether each response holds what its cursor missed and ends, as under WSGI. */
     polls: false,
+    /** Once set, the request chooses `polls`. While true, a proxy holds streams back. */
+    buffered: undefined,
     /** The time and the signal of each request. */
     requests: [],
     /** The size of each large audience, which every response starts with. */
@@ -53,9 +55,11 @@ export function simulate(t) {
     },
     end: () => body.close(),
   };
-  t.mock.method(globalThis, "fetch", async (_, { headers, signal }) => {
+  t.mock.method(globalThis, "fetch", async (url, { headers, signal }) => {
     server.requests.push({ at: Date.now(), signal });
     if (server.status) return new Response(null, { status: server.status });
+    if (server.buffered !== undefined) server.polls = url.searchParams.has("tidegate_poll");
+    if (server.buffered && !server.polls) return new Promise(() => {});
     const stream = new ReadableStream({ start: (controller) => (body = controller) });
     const resumes = headers.has("Last-Event-ID");
     const start = { position: "", recovered: resumes && server.recovered };

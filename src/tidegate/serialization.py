@@ -9,9 +9,13 @@ from __future__ import annotations
 import codecs
 import re
 import sys
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 # UTF-32 comes first: its little-endian mark starts with that of UTF-16.
 _BOMS: Final = (
@@ -25,19 +29,21 @@ _SURROGATE_ESCAPE: Final = re.compile(
 )
 
 
-def dump_json(value: object) -> bytes:
+def dump_json(value: object, *, fallback: Callable[[Any], object] | None = None) -> bytes:
     """Encode `value` as compact UTF-8 JSON, with NaN and infinity as ``null``.
 
     Accepts everything msgspec does, plus IP addresses, pydantic models and numpy values.
+    `fallback` converts an object of any other type, or raises `TypeError`.
 
     Raises:
         TypeError: the value contains an unsupported type.
         RecursionError: the value is circular or nested too deeply.
     """
+    hook = _convert if fallback is None else partial(_convert, fallback=fallback)
     try:
-        return _encode(value)
+        return _encode(value) if fallback is None else msgspec.json.encode(value, enc_hook=hook)
     except UnicodeEncodeError:
-        return _encode(_replace_surrogates(to_builtins(value)))
+        return _encode(_replace_surrogates(msgspec.to_builtins(value, enc_hook=hook)))
 
 
 def to_builtins(value: object) -> Any:
@@ -60,7 +66,7 @@ def repair_json(document: bytes) -> bytes:
     return _SURROGATE_ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], utf8)
 
 
-def _convert(value: Any) -> object:
+def _convert(value: Any, fallback: Callable[[Any], object] | None = None) -> object:
     """Convert an object that msgspec does not support, without importing its library."""
     if isinstance(value, str):
         return str.__str__(value)
@@ -86,6 +92,8 @@ def _convert(value: Any) -> object:
             return numpy.where(numpy.isnat(value), None, numpy.datetime_as_string(value)).tolist()
         if kind in "biufOU":
             return (value.astype(float) if kind == "f" else value).tolist()
+    if fallback is not None:
+        return fallback(value)
     raise TypeError(f"objects of type {type(value).__name__} cannot be encoded as JSON")
 
 

@@ -12,6 +12,7 @@ from tidegate.errors import InvalidEvent
 from tidegate.events.declaration import RawEvent
 from tidegate.events.publisher import Options, Preparer, encode_frame
 from tidegate.events.transports.outbox.writer import build_row
+from tidegate.gateway.reauthorization import REAUTHORIZE
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
@@ -28,13 +29,13 @@ class LiveEvent(NamedTuple):
     data: Any = None
 
 
-def build_explicit_frame(event: LiveEvent) -> Frame:
+def build_explicit_frame(event: LiveEvent, *, reauthorize: bool = False) -> Frame:
     """Like `build_frame`, for an event that the application publishes by hand."""
     check_explicit_name(event.channel)
-    return build_frame(event)
+    return build_frame(event, reauthorize=reauthorize)
 
 
-def build_frame(event: LiveEvent) -> Frame:
+def build_frame(event: LiveEvent, *, reauthorize: bool = False) -> Frame:
     """Validate and encode an event. Its key is its channel, which keeps a channel in order.
 
     Raises:
@@ -45,7 +46,8 @@ def build_frame(event: LiveEvent) -> Frame:
         PayloadTooLarge: the data exceeds 1 MiB.
     """
     channel = encode_channel(event.channel)
-    envelope = _PREPARER.envelope(RawEvent(event.type, event.data), Options(key=channel))
+    options = Options(key=channel, headers={REAUTHORIZE: "true"} if reauthorize else None)
+    envelope = _PREPARER.envelope(RawEvent(event.type, event.data), options)
     assert envelope is not None  # noqa: S101 - only middleware drops events
     if (problem := event_type_problem(event.type)) is not None:
         raise InvalidEvent(*problem)

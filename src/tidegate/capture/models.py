@@ -46,6 +46,7 @@ class ModelEvents:
             checks a template's paths through relations, which contain a dot.
         name: replaces the prefix that ``model`` gives.
         ignore: attributes whose changes publish nothing.
+        reauthorize: each event ends the streams of its channel.
 
     Attributes:
         sent: the attributes in an event's data, starting with the keys.
@@ -67,7 +68,9 @@ class ModelEvents:
         columns: Collection[str],
         name: str | None = None,
         ignore: str | Iterable[str] = (),
+        reauthorize: bool = False,
     ) -> None:
+        self.reauthorize = reauthorize
         texts = channel if isinstance(channel, list | tuple) and channel else [channel]
         self.templates = [ChannelTemplate(text) for text in texts]
         self.name = name or _WORD_BOUNDARY.sub("_", model).lower()
@@ -101,7 +104,7 @@ class ModelEvents:
         from tidegate.capture.frames import build_frame  # noqa: PLC0415
 
         try:
-            return event, build_frame(event)
+            return event, build_frame(event, reauthorize=self.reauthorize)
         except Exception as error:  # noqa: BLE001 - a value may raise anything while it is encoded
             if not self._warned:
                 self._warned = True
@@ -112,7 +115,7 @@ class ModelEvents:
                     str(error).rstrip("."),
                 )
         event = event._replace(data={key: _make_encodable(event.data[key]) for key in self.keys})
-        return event, build_frame(event)
+        return event, build_frame(event, reauthorize=self.reauthorize)
 
 
 class _Change(NamedTuple):

@@ -10,9 +10,19 @@ with needs_extra("django"):
     import django as _django
 
 from tidegate.capture.suppression import suppress
+from tidegate.django.api import EventStreamRenderer, get_gateway, stream
 from tidegate.django.broadcasting import broadcasts
 from tidegate.django.publishing import publish
+from tidegate.queries.declaration import query
 
-__all__ = ["broadcasts", "publish", "suppress"]
+__all__ = [
+    "EventStreamRenderer",
+    "broadcasts",
+    "get_gateway",
+    "publish",
+    "query",
+    "stream",
+    "suppress",
+]
 
 del _django

@@ -31,6 +31,7 @@ def broadcasts(
     name: str | None = None,
     ignore: Iterable[str] = (),
     bulk: bool = True,
+    reauthorize: bool = False,
 ) -> Callable[[_Model], _Model]:
     """Decorate a model to publish ``NAME.created``, ``.updated`` and ``.deleted``.
 
@@ -46,6 +47,8 @@ def broadcasts(
         name: the prefix of the event types; by default the class name in ``snake_case``.
         ignore: fields and many-to-many relations whose changes publish nothing.
         bulk: if false, only ``save()`` and ``delete()`` publish.
+        reauthorize: end each stream that receives an event, so that its client reconnects and
+            gets the channels that it may read now.
 
     Raises:
         ConfigError: a template is malformed, a field is unknown, or the class is not a model.
@@ -53,7 +56,15 @@ def broadcasts(
     if isinstance(channel, type):
         raise ConfigError('@broadcasts needs a channel, as in @broadcasts("user:{owner_id}").')
     sent, ignored = ([one] if isinstance(one, str) else list(one) for one in (fields, ignore))
-    build = partial(Declaration, channel=channel, fields=sent, name=name, ignore=ignored, bulk=bulk)
+    build = partial(
+        Declaration,
+        channel=channel,
+        fields=sent,
+        name=name,
+        ignore=ignored,
+        bulk=bulk,
+        reauthorize=reauthorize,
+    )
 
     def decorate(model: _Model) -> _Model:
         if not isinstance(model, models.base.ModelBase):

@@ -27,7 +27,14 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.writer import Writer
 
 
-def publish(channel: str, type: str, data: Any = None, *, using: str | None = None) -> None:  # noqa: A002
+def publish(
+    channel: str,
+    type: str,  # noqa: A002 - the name of the field on the wire
+    data: Any = None,
+    *,
+    using: str | None = None,
+    reauthorize: bool = False,
+) -> None:
     """Publish an event if the current transaction commits, or now if there is none.
 
     In async code, call it through ``sync_to_async``.
@@ -37,6 +44,8 @@ def publish(channel: str, type: str, data: Any = None, *, using: str | None = No
         type: a name such as ``loan.renewed``.
         data: anything that msgspec encodes as JSON, up to 1 MiB.
         using: the database whose transaction to join; normally ``default``.
+        reauthorize: end each stream that receives the event, so that its client reconnects and
+            gets the channels that it may read now.
 
     Raises:
         InvalidChannelName: the channel is invalid.
@@ -50,7 +59,8 @@ def publish(channel: str, type: str, data: Any = None, *, using: str | None = No
     from tidegate.capture.frames import LiveEvent, build_explicit_frame  # noqa: PLC0415
 
     event = LiveEvent(channel, type, data)
-    write_frames(using or list_aliases()[0], [(event, build_explicit_frame(event))])
+    frame = build_explicit_frame(event, reauthorize=reauthorize)
+    write_frames(using or list_aliases()[0], [(event, frame)])
 
 
 def store_captured(database: DjangoDatabase, events: Sequence[tuple[LiveEvent, Frame]]) -> None:

@@ -3,35 +3,76 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
 
 from django.core.signals import request_started, setting_changed
+from django.db import connections
 
+from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.service import ProjectService
-from tidegate.live.polling import note_request_start
+from tidegate.live.operations import submit_in_test, submit_to_runtime
 from tidegate.live.runtime import Runtime
+from tidegate.live.streams import note_request_start
 
 if TYPE_CHECKING:
     import asyncio
+    from concurrent.futures import Future
+
+    from tidegate.gateway.hosted import Operation
 
 
-_lock: Final = threading.Lock()
-_current: Final[list[Runtime[ProjectService]]] = []
+@dataclass
+class _Process:
+    service: ProjectService | None = None
+    runtime: Runtime[ProjectService] | None = None  # of that service, once it is needed
 
 
-def get_runtime(loop: asyncio.AbstractEventLoop | None) -> Runtime[ProjectService]:
+_lock: Final = threading.RLock()
+_process: Final = _Process()
+
+
+def get_service() -> ProjectService:
+    """Return the process's service, without starting anything."""
+    with _lock:
+        if _process.service is None or (_process.runtime and not _process.runtime.usable):
+            _process.service, _process.runtime = ProjectService(), None
+            _process.service.gateway.start_elsewhere = _submit
+        return _process.service
+
+
+def get_runtime(
+    loop: asyncio.AbstractEventLoop | None, *, for_clients: bool = True
+) -> Runtime[ProjectService]:
     """Return the process's runtime. The first call creates it for `loop`, or in a thread."""
     with _lock:
-        if not _current or not _current[0].usable:
-            _current[:] = [Runtime(ProjectService(), loop)]
+        if _process.runtime is None and _is_test():
+            _process.service = None  # it may predate the test database
+        service = get_service()
+        if _process.runtime is None or (loop and service.spare_runtime is _process.runtime):
+            _process.runtime = Runtime(service, loop)
+            request_started.connect(note_request_start)
             if loop is None:
-                request_started.connect(note_request_start)
+                service.spare_runtime = _process.runtime
                 setting_changed.connect(_stop_after_live_server)
-        return _current[0]
+        if loop is None and for_clients:
+            service.spare_runtime = None
+        return _process.runtime
+
+
+def _submit(operation: Operation[Any]) -> Future[Any]:
+    if _is_test() and not get_service().gateway.is_running:
+        return submit_in_test(ProjectService(broker="memory:").gateway, operation)
+    return submit_to_runtime(lambda: get_runtime(None, for_clients=False), operation)
+
+
+def _is_test() -> bool:
+    connection = connections[list_aliases()[0]]
+    return is_test_database(connection) or read_name(connection) == IN_MEMORY
 
 
 def _stop_after_live_server(setting: str, *, enter: bool, **_: object) -> None:
     # LiveServerTestCase restores this setting. Open connections would block DROP DATABASE.
-    if setting == "ALLOWED_HOSTS" and not enter:
+    if setting == "ALLOWED_HOSTS" and not enter and _process.runtime is not None:
         setting_changed.disconnect(_stop_after_live_server)
-        _current[0].stop()
+        _process.runtime.stop()

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-from contextlib import closing
+from contextlib import asynccontextmanager, closing, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django import conf
 from django.db import connections
 
@@ -19,9 +20,12 @@ from tidegate.events.bus import EventBus
 from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.live.service import LiveService
+from tidegate.queries.evaluation import Scopes
 from tidegate.stream.signals import chain_of_loop
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
+
     from tidegate.runs import Runs
 
 _LOG: Final = logging.getLogger("tidegate.live")
@@ -34,14 +38,15 @@ class ProjectService(LiveService):
 
     migration_advice = "Run `manage.py migrate`."
 
-    def __init__(self) -> None:
+    def __init__(self, broker: str | None = None) -> None:
         given = read_settings()
         urls = {build_url(connections[alias]): alias for alias in list_aliases()}
         first = next(iter(urls))
         options: dict[str, Any] = {"runs": given.runs} | given.options
-        super().__init__(first, broker=given.broker, max_age=given.max_age, **options)
+        super().__init__(first, broker=broker or given.broker, max_age=given.max_age, **options)
         self._secondary = {url: alias for url, alias in urls.items() if url != first}
         self._supervisor: asyncio.Task[None] | None = None
+        self.results.scopes = Scopes(_close_connections, _use_own_thread)
 
     async def start(self) -> None:
         """Start in this event loop; see `LiveService.start`."""
@@ -110,6 +115,24 @@ class ProjectService(LiveService):
                         exc_info=not isinstance(error, TidegateError),
                     )
             await asyncio.sleep(_RETRY_SECONDS)
+
+
+@contextmanager
+def _close_connections() -> Iterator[None]:
+    try:
+        yield
+    finally:
+        connections.close_all()
+
+
+@asynccontextmanager
+async def _use_own_thread() -> AsyncIterator[None]:
+    """Without this, the ORM calls of all async queries would share one thread and connection."""
+    async with ThreadSensitiveContext():
+        try:
+            yield
+        finally:
+            await sync_to_async(connections.close_all)()
 
 
 def _log_hazards() -> None:

@@ -12,9 +12,9 @@ from django.db import connections
 from django.http import HttpResponse, StreamingHttpResponse
 
 from tidegate.django.runtime import get_runtime
-from tidegate.gateway import Grant
 from tidegate.integrations.django import DeferredResponse, can_defer
 from tidegate.live.polling import respond_to_poll
+from tidegate.live.streams import STARTED
 
 # isort: split
 # After the modules that name the extra to install if Starlette is missing.
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
     from starlette.types import Message, Scope
 
+    from tidegate.gateway import Grant
     from tidegate.live.runtime import Runtime
 
 
@@ -42,13 +43,16 @@ _tasks: Final[set[asyncio.Task[None]]] = set()
 
 
 def open_stream(
-    request: Any, channels: list[str], user: str | None, headers: dict[str, str]
+    request: Any, grant: Grant, headers: dict[str, str], authorized_at: float | None
 ) -> Any:
     """Return the response for authorized channels. Call it from a synchronous view."""
     is_asgi = hasattr(request, "scope")
     runtime = get_runtime(async_to_sync(_get_loop)() if is_asgi else None)
     scope = request.scope if can_defer(request) else _build_scope(request)
-    opening = runtime.service.stream(Request(scope), channels, user=user, headers=headers)
+    scope.pop(STARTED, None)
+    if authorized_at is not None:
+        scope[STARTED] = authorized_at
+    opening = runtime.service.stream(Request(scope), grant, headers=headers)
     stream = runtime.submit(opening).result(_TIMEOUT)
     if can_defer(request):
         return DeferredResponse(stream, request)
@@ -60,13 +64,13 @@ def open_stream(
     return StreamingHttpResponse(content, status=start.get("status", 500), headers=headers)
 
 
-def serve_poll(request: Any, channels: list[str], user: str | None, headers: dict[str, str]) -> Any:
+def serve_poll(request: Any, grant: Grant, headers: dict[str, str]) -> Any:
     """Return what the request's cursor has missed in authorized channels, as a whole response."""
     body, status, own = respond_to_poll(
         lambda: get_runtime(None),
         request.META,
-        Grant(user=user, subscribe=tuple(channels)),
-        login=user,  # another session's signatures are refused
+        grant,
+        login=grant.user,
         standby_advice=_STANDBY_ADVICE,
     )
     # Without a length, uWSGI's clients could not tell a killed worker from the end.

@@ -11,4 +11,5 @@ urlpatterns = [
     path("", serve_stream, name="stream"),
     path("live.js", serve_script, {"script": "live.js"}, name="script"),
     path("client.js", serve_script, {"script": "index.js"}, name="client"),
+    path("patch.js", serve_script, {"script": "patch.js"}, name="patch"),
 ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from importlib.resources import files
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from django.core.signing import BadSignature
 from django.db import connections, router
@@ -16,6 +16,9 @@ from tidegate.django.conf import read_settings
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.sessions import leave_session_alone
 from tidegate.django.signing import read_lifetime, verify_channels
+
+if TYPE_CHECKING:
+    from tidegate.gateway import Grant
 
 _View = TypeVar("_View")
 
@@ -47,18 +50,20 @@ def serve_script(request: Any, script: str, **_: object) -> Any:
 def serve_stream(request: Any, **_: object) -> Any:
     """Stream or poll the channels that a page has signed for this session."""
     if not _can_stream(request):
-        return leave_session_alone(request, _respond(request, *_authorize(request)))
+        return leave_session_alone(request, _respond_to_page(request, *_authorize(request)))
     if any(one.connection is not None for one in connections.all(initialized_only=True)):
-        return _respond(request, *_authorize(request))  # waiting would only hold it for longer
+        return _respond_to_page(
+            request, *_authorize(request)
+        )  # waiting would only hold it for longer
     # Each of these requests has its own thread, so a burst would open a connection per stream.
     if not _logins.acquire(timeout=_LOGIN_WAIT_SECONDS):
-        return _refuse(503, "rate_limited", "Too many streams are opening. Retry later.")
+        return refuse(503, "rate_limited", "Too many streams are opening. Retry later.")
     try:
         user, channels = _authorize(request)
         connections.close_all()
     finally:
         _logins.release()
-    return _respond(request, user, channels)
+    return _respond_to_page(request, user, channels)
 
 
 def _authorize(request: Any) -> tuple[object, list[str]]:
@@ -74,16 +79,26 @@ def _authorize(request: Any) -> tuple[object, list[str]]:
     return user, channels
 
 
-def _respond(request: Any, user: object, channels: list[str]) -> Any:
+def _respond_to_page(request: Any, user: object, channels: list[str]) -> Any:
     if not channels:
         problem = "The signature is missing, expired or for another session. Load the page again."
-        return _refuse(403, "access_denied", problem)
+        return refuse(403, "access_denied", problem)
     if len(channels) > _MAX_CHANNELS:
         problem = (
             f"The page has {len(channels)} channels, and the limit is {_MAX_CHANNELS}. "
             "Put one {% live %} block around the list instead of one around each row."
         )
-        return _refuse(400, "bad_request", problem)
+        return refuse(400, "bad_request", problem)
+    from tidegate.gateway import Grant  # noqa: PLC0415 - see `respond`
+
+    grant = Grant(user=None if user is None else str(user), subscribe=tuple(channels))
+    return respond(request, grant, _build_headers())
+
+
+def respond(
+    request: Any, grant: Grant, headers: dict[str, str], *, authorized_at: float | None = None
+) -> Any:
+    """Stream or poll authorized channels. See `AuthorizedSource` for ``authorized_at``."""
     connection = connections[list_aliases()[0]]
     # No relay can read memory, and one that the test client started would block DROP DATABASE.
     if read_name(connection) == IN_MEMORY or (
@@ -95,8 +110,9 @@ def _respond(request: Any, user: object, channels: list[str]) -> Any:
     # Imported here, so that management commands and workers that only write load no gateway.
     from tidegate.django.streaming import open_stream, serve_poll  # noqa: PLC0415
 
-    respond = open_stream if _can_stream(request) else serve_poll
-    return respond(request, channels, None if user is None else str(user), _build_headers())
+    if _can_stream(request):
+        return open_stream(request, grant, headers, authorized_at)
+    return leave_session_alone(request, serve_poll(request, grant, headers))
 
 
 def _build_headers() -> dict[str, str]:
@@ -115,6 +131,7 @@ def _can_stream(request: Any) -> bool:
     )
 
 
-def _refuse(status: int, code: str, error: str) -> Any:
+def refuse(status: int, code: str, error: str) -> Any:
+    """Return a JSON error."""
     headers = {"Cache-Control": "no-store"}
     return JsonResponse({"error": error, "code": code}, status=status, headers=headers)

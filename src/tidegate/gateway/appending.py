@@ -16,6 +16,7 @@ from tidegate.gateway.brokers.memory import MemoryBroker, keep_seconds
 from tidegate.gateway.gaps import GAP, encode_gap
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.publishing import Publishable, encode_request
+from tidegate.gateway.reauthorization import REAUTHORIZE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Sequence
@@ -44,13 +45,14 @@ Errors: TypeAlias = list[list[PublishError | None]]
 """For each item of each append, ``None`` if it was stored."""
 
 
-class RelayedEvent(msgspec.Struct, frozen=True, gc=False):
+class RelayedEvent(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """An event and its idempotency key. Without a type, it is a gap."""
 
     channel: str
     key: str
     type: str | None = None
     data: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"null"))
+    reauthorize: bool = False
 
 
 class RelayStatus(msgspec.Struct, frozen=True, rename="camel"):
@@ -177,7 +179,11 @@ class BrokerAppender:
         if item.type is None:
             return encode_gap(channel, item.key, self._namespaces, now_ms)
         event = Publishable(
-            channel=channel, type=item.type, data=item.data, idempotency_key=item.key
+            channel=channel,
+            type=item.type,
+            data=item.data,
+            idempotency_key=item.key,
+            meta={REAUTHORIZE: True} if item.reauthorize else None,
         )
         try:
             check(item)

@@ -194,6 +194,11 @@ def stream_open(
     return ControlFrame(STREAM_OPEN, data, now_ms, moves_cursor=True)
 
 
+def poll_open(data: dict[str, Any], now_ms: int) -> ControlFrame:
+    """Build a ``stream_open`` that tells clients that the response's end is no failure."""
+    return ControlFrame(STREAM_OPEN, data | {"poll": True}, now_ms, moves_cursor=True)
+
+
 class StreamOpening:
     """A pre-encoded `stream_open` template for streams that start at the same positions."""
 

@@ -1,23 +1,66 @@
-"""`HostedGateway`: a gateway that `Live` or the Django app starts and stops."""
+"""`HostedGateway`: a gateway that `Live` or the Django app starts and stops.
+
+Its connections belong to one event loop: the ASGI server's, or that of a thread. An operation that
+is called from anywhere else is forwarded to that loop.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+import os
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import Context
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
 
+from tidegate.backends.sql.missing_tables import TablesMissing
+from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.gateway import Gateway
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Sequence
+    from concurrent.futures import Future
 
+    from tidegate.gateway.brokers.base import PublishError, PublishRequest, PublishResult
+    from tidegate.gateway.cluster.coordinator import Coordinator
     from tidegate.metrics import Metrics, Readings
+
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_Method = Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]]
+
+Operation = Callable[["HostedGateway"], Coroutine[Any, Any, _T]]
+"""Receives the gateway that is running, which is another object after a fork or a restart."""
+
+_TIMEOUT: Final = 10.0
+_TIMED_OUT: Final = f"live updates did not respond within {_TIMEOUT:g} s; see the server's log"
+
+
+def _forwarded(method: _Method[_P, _T]) -> _Method[_P, _T]:
+    @wraps(method)
+    async def call(self: HostedGateway, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        return await self.run(lambda gateway: method(gateway, *args, **kwargs))
+
+    return call
+
+
+def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[Any, _P], _T]:
+    @wraps(method)
+    def call(self: SyncGateway, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        return self.gateway.run_blocking(lambda gateway: method(gateway, *args, **kwargs))
+
+    return call
 
 
 class HostedGateway(Gateway):
     """Its `Runs` start on first use and end before it stops, in any order of the lifespans.
 
     Attributes:
+        sync: the operations for synchronous code.
         start_host: starts the gateway unless it is running. Raises `TidegateError`.
+        start_elsewhere: runs an operation while the gateway is stopped. ``None`` once an ASGI
+            server's lifespan decides when it runs.
         host_readings: the host's own metrics.
         run_closers: closes each `Runs` that is in use. ``None`` while none may start.
     """
@@ -30,9 +73,45 @@ class HostedGateway(Gateway):
         **options: Any,
     ) -> None:
         super().__init__(*args, **options)
-        self.node.announces_audiences = True
+        self.node.is_hosted = True
+        self.sync = SyncGateway(self)
         self.start_host, self.host_readings = start_host, host_readings
+        self.start_elsewhere: Callable[[Operation[Any]], Future[Any]] | None = None
         self.run_closers: set[Callable[[], Awaitable[None]]] | None = None
+        # Where it was last entered.
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._pid = 0
+
+    async def __aenter__(self) -> Self:
+        if not self._entered:
+            self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
+        return await super().__aenter__()
+
+    presence = _forwarded(Gateway.presence)
+    disconnect = _forwarded(Gateway.disconnect)
+    revoke = _forwarded(Gateway.revoke)
+    unrevoke = _forwarded(Gateway.unrevoke)
+    channel = _forwarded(Gateway.channel)
+    history = _forwarded(Gateway.history)
+    remove_history = _forwarded(Gateway.remove_history)
+    put_snapshot = _forwarded(Gateway.put_snapshot)
+    get_snapshot = _forwarded(Gateway.get_snapshot)
+
+    def _store(
+        self, requests: Sequence[PublishRequest]
+    ) -> Awaitable[list[PublishResult | PublishError]]:
+        return self.run(lambda gateway: gateway.publish_encoded(requests))
+
+    @property
+    def cluster(self) -> Coordinator:
+        """Lists the ``nodes()``, ``streams()`` and ``channels()`` of the whole cluster."""
+        return super().cluster if self._is_home() else cast("Coordinator", _ForwardedCluster(self))
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it has started in this process, and has not stopped."""
+        is_alive = self._loop is not None and self._loop.is_running()
+        return self._running and is_alive and self._pid == os.getpid()
 
     def metrics(self, *others: Readings) -> Metrics:
         """Create a Prometheus collector that also has the host's metrics."""
@@ -42,3 +121,82 @@ class HostedGateway(Gateway):
         """Refuse new runs, and give those in progress their ``shutdown_timeout``."""
         closers, self.run_closers = self.run_closers or (), None
         await asyncio.gather(*(close() for close in closers))
+
+    async def run(self, operation: Operation[_T]) -> _T:
+        """Await an operation in any event loop."""
+        if self._is_home() or (future := self._submit(operation)) is None:
+            return await operation(self)
+        try:
+            return await asyncio.wait_for(asyncio.wrap_future(future), _TIMEOUT)
+        except TimeoutError:
+            raise BrokerUnavailable(_TIMED_OUT) from None
+        except TablesMissing:  # no process serves clients yet, and a revocation is stored on start
+            return await operation(self)
+
+    def run_blocking(self, operation: Operation[_T]) -> _T:
+        """Wait for an operation in a thread."""
+        if self._is_home():
+            raise RuntimeError(
+                "gateway.sync would block the event loop that has to serve it. In async code, "
+                "await the gateway's own method instead."
+            )
+        if (future := self._submit(operation)) is None:
+            raise BrokerUnavailable("live updates are not running; see the server's log")
+        try:
+            return future.result(_TIMEOUT)
+        except TimeoutError:
+            future.cancel()
+            raise BrokerUnavailable(_TIMED_OUT) from None
+
+    async def run_for_all(self, operation: Operation[_T]) -> _T:
+        """Await an operation in the gateway's loop, unless it would not reach the clients."""
+        if self.node.standby is not None:
+            raise BrokerUnavailable(f"another process serves the clients. {self.node.standby}")
+        return await operation(self)
+
+    def _is_home(self) -> bool:
+        try:
+            return asyncio.get_running_loop() is self._loop
+        except RuntimeError:
+            return False
+
+    def _submit(self, operation: Operation[_T]) -> Future[_T] | None:
+        if self._loop is not None and self.is_running:
+            work = self.run_for_all(operation)
+            return Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
+        return None if self.start_elsewhere is None else self.start_elsewhere(operation)
+
+
+class SyncGateway:
+    """The gateway's operations as blocking calls. Each raises `BrokerUnavailable` after 10 s."""
+
+    def __init__(self, gateway: HostedGateway) -> None:
+        self.gateway = gateway
+
+    publish = _blocking(Gateway.publish)
+    presence = _blocking(Gateway.presence)
+    disconnect = _blocking(Gateway.disconnect)
+    revoke = _blocking(Gateway.revoke)
+    unrevoke = _blocking(Gateway.unrevoke)
+    channel = _blocking(Gateway.channel)
+    history = _blocking(Gateway.history)
+    remove_history = _blocking(Gateway.remove_history)
+
+
+class _ForwardedCluster:
+    """The listings of `Coordinator`, for another event loop."""
+
+    def __init__(self, gateway: HostedGateway) -> None:
+        self._run = gateway.run
+
+    async def nodes(self) -> object:
+        return await self._run(lambda gateway: gateway.cluster.nodes())
+
+    async def streams(self, **page: Any) -> object:
+        return await self._run(lambda gateway: gateway.cluster.streams(**page))
+
+    async def channels(self) -> object:
+        return await self._run(lambda gateway: gateway.cluster.channels())
+
+    async def stats(self) -> object:
+        return await self._run(lambda gateway: gateway.cluster.stats())

@@ -11,15 +11,16 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from tidegate.channel.names import STREAM_OPEN
 from tidegate.errors import StreamDenied
 from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash, parse_cursor
-from tidegate.gateway.frames import ControlFrame, replay_complete
+from tidegate.gateway.frames import ControlFrame, poll_open, replay_complete
 from tidegate.gateway.node.local import UNKNOWN_EPOCH, LocalChannel
 from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
 from tidegate.gateway.subscription.subscription import Subscription
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from tidegate.gateway.brokers.base import Head, HistoryPage
     from tidegate.gateway.node.node import Node
     from tidegate.gateway.subscription.subscription import StreamRequest
@@ -35,11 +36,15 @@ class Polled(NamedTuple):
     Attributes:
         frames: SSE frames, starting with ``stream_open``.
         start: the cursor before the first event.
+        end: the cursor after the last one.
+        heads: those of the channels, and of any others that were asked for.
         complete: the frames reach the heads of all channels.
     """
 
     frames: bytes
     start: str
+    end: str
+    heads: dict[str, Head]
     complete: bool
 
 
@@ -68,15 +73,12 @@ class _Poll(Subscription):
     __slots__ = ()
 
     def _open(self) -> ControlFrame:
-        return _build_opening(super()._open().data, self.now_ms())
+        return poll_open(super()._open().data, self.now_ms())
 
 
-def _build_opening(data: dict[str, Any], now_ms: int) -> ControlFrame:
-    """Build a ``stream_open`` that tells clients that the response's end is no failure."""
-    return ControlFrame(STREAM_OPEN, data | {"poll": True}, now_ms, moves_cursor=True)
-
-
-async def poll_channels(node: Node, request: StreamRequest, *, deadline: float) -> Polled:
+async def poll_channels(
+    node: Node, request: StreamRequest, *, deadline: float, others: Sequence[str] = ()
+) -> Polled:
     """Read what a request's cursor has missed. A channel that it lacks starts at its head.
 
     Args:
@@ -84,6 +86,7 @@ async def poll_channels(node: Node, request: StreamRequest, *, deadline: float) 
         request: valid and distinct channels, the cursor as the client sent it, and any tags.
         deadline: in the event loop's time, for reading history. A poll that has made progress by
             then is incomplete. The caller must cancel one that still waits for the heads.
+        others: further channels whose heads to read in the same call.
 
     Raises:
         BrokerUnavailable: the broker is unreachable.
@@ -94,10 +97,10 @@ async def poll_channels(node: Node, request: StreamRequest, *, deadline: float) 
     allowed = [name for name in request.channels if name not in denied]
     if not allowed:
         raise StreamDenied(denied)
-    heads = await node.broker.heads(allowed)
-    heads = {name: heads[name] for name in allowed}
+    found = await node.broker.heads([*dict.fromkeys([*allowed, *others])])
+    heads = {name: found[name] for name in allowed}
     if not (denied or request.tags) and request.cursor == (cursor := _encode_heads(heads)):
-        return Polled(_encode_quiet_poll(node, heads, cursor), cursor, complete=True)
+        return Polled(_encode_quiet_poll(node, heads, cursor), cursor, cursor, found, complete=True)
     poll = _start_poll(node, request, heads, denied)
     ready = asyncio.Event()
     poll.on_ready = ready.set
@@ -114,11 +117,11 @@ async def poll_channels(node: Node, request: StreamRequest, *, deadline: float) 
             node.counts.written(batch, 1)
             frames += [frame for frame, _ in batch]
             room -= sum(len(frame) for frame, _ in batch)
-        return Polled(b"".join(frames), start, poll.idle)
+        return Polled(b"".join(frames), start, poll.cursor, found, poll.idle)
     except TimeoutError:
         if not frames or poll.cursor == start:
             raise
-        return Polled(b"".join(frames), start, complete=False)
+        return Polled(b"".join(frames), start, poll.cursor, found, complete=False)
     finally:
         poll.abort()
 
@@ -145,7 +148,7 @@ def _encode_quiet_poll(node: Node, heads: dict[str, Head], cursor: str) -> bytes
     }
     data = {"streamId": node.new_stream_id(), "node": node.name, "channels": starts, "denied": {}}
     ends = [replay_complete(now, channel=name, replayed=0, last="").sse for name in heads]
-    return b"".join([b"id: %b\n" % cursor.encode(), _build_opening(data, now).sse, *ends])
+    return b"".join([b"id: %b\n" % cursor.encode(), poll_open(data, now).sse, *ends])
 
 
 def _start_poll(

@@ -31,6 +31,7 @@ from tidegate.gateway.publishing import (
     publish_all,
     published,
 )
+from tidegate.gateway.reauthorization import REAUTHORIZE
 from tidegate.gateway.registry import StreamRegistry
 from tidegate.gateway.streams import StreamSubscription
 from tidegate.gateway.subscription.subscription import StreamRequest
@@ -39,7 +40,7 @@ from tidegate.stream.engine import engine_of_loop
 from tidegate.workers import warn_if_several_workers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
     from uuid import UUID
 
     from tidegate.gateway.access.access import Access
@@ -238,11 +239,13 @@ class GatewayService:
         version: int | None = None,
         tags: Mapping[str, str] | None = None,
         meta: dict[str, Any] | None = None,
+        reauthorize: bool = False,
     ) -> Published:
         """Publish an event and wait until the broker has stored it.
 
         A channel's events are stored in call order. A cancelled call may still publish. See
-        `Publishable` for the arguments.
+        `Publishable` for the arguments. With ``reauthorize``, the channel's streams end after the
+        event, so that their clients are authorized again.
 
         Raises:
             InvalidChannelName: ``channel`` is invalid.
@@ -257,9 +260,9 @@ class GatewayService:
             idempotency_key=idempotency_key,
             version=version,
             tags=tags,
-            meta=meta,
+            meta={**(meta or {}), REAUTHORIZE: True} if reauthorize else meta,
         )
-        (result,) = await self.publish_encoded(self.encode(event))
+        (result,) = await self._store(self.encode(event))
         return published(result)
 
     async def publish_many(
@@ -271,13 +274,19 @@ class GatewayService:
             One result per event: `BrokerUnavailable` if storing it was not confirmed.
         """
         requests = [request for event in events for request in self.encode(event)]
-        results = await self.publish_encoded(requests)
+        results = await self._store(requests)
         return [
             BrokerUnavailable(result.error)
             if isinstance(result, PublishError)
             else published(result)
             for result in results
         ]
+
+    def _store(
+        self, requests: Sequence[PublishRequest]
+    ) -> Awaitable[list[PublishResult | PublishError]]:
+        """For `HostedGateway` to override. Doing so to a public method would slow the relay."""
+        return self.publish_encoded(requests)
 
     def encode(
         self, event: Publishable, channels: Sequence[str] | None = None

@@ -61,10 +61,15 @@ class StreamSubscription(GatewaySubscription):
 
     def as_raw(self) -> StreamSubscription:
         """Return an equivalent source whose streams use the raw format."""
-        if self._request.raw:
-            return self
+        return self if self._request.raw else self._replace(raw=True)
+
+    def as_poll(self) -> StreamSubscription:
+        """Return an equivalent source whose streams end after their replay."""
+        return self._replace(replay_only=True)
+
+    def _replace(self, **changes: bool) -> StreamSubscription:
         source = copy(self)
-        source._request = msgspec.structs.replace(self._request, raw=True)  # noqa: SLF001
+        source._request = msgspec.structs.replace(self._request, **changes)  # noqa: SLF001
         return source
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
@@ -107,7 +112,7 @@ class StreamSubscription(GatewaySubscription):
             return None
         request = self._build_request(cursor, max_queued)
         live = request.cursor is None and request.tail is None and not request.from_beginning
-        live = live and not request.denied
+        live = live and not request.denied and not request.replay_only
         if live and (opened := self._join_group(channels, request)) is not None:
             return opened
         stream = self._node.subscribe(request)
@@ -119,6 +124,7 @@ class StreamSubscription(GatewaySubscription):
         return self._finish_opening(stream, headers)
 
     def _finish_opening(self, stream: Subscription, headers: Mapping[str, str]) -> Opened:
+        stream.has_client = True
         if stream.denied and (slot := self.place) is not None:
             slot.channels = tuple(name for name in slot.channels if name not in stream.denied)
         return Opened(feed=stream, stream_id=stream.stream_id, headers=headers)

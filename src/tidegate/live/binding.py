@@ -9,16 +9,20 @@ from typing import TYPE_CHECKING, Any
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import read_outbox_config
-from tidegate.live.engines import build_engine_url
+from tidegate.live.engines import MEMORY, build_engine_url, describe_engine
+from tidegate.live.operations import submit_in_test, submit_to_runtime
 from tidegate.live.outbox import Outbox
-from tidegate.live.polling import note_request_start
 from tidegate.live.runtime import Runtime
 from tidegate.live.service import LiveService
+from tidegate.live.streams import note_request_start
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     import sqlalchemy as sa
 
     from tidegate.capture.sqlalchemy.graph import Declaration
+    from tidegate.gateway.hosted import Operation
 
 
 class Binding:
@@ -45,7 +49,7 @@ class Binding:
         self._url = url or build_engine_url(engine)
         self._watches = watches
         self._options = options
-        self._runtime: Runtime[LiveService] | None = None  # created by the first poll
+        self._runtime: Runtime[LiveService] | None = None  # from the first poll or operation
         self._lock = threading.Lock()
         self.outbox = Outbox(engine, self._url, read_outbox_config(options))
         self.use_schema(schema)
@@ -57,13 +61,15 @@ class Binding:
         self.outbox.use_schema(renamed.get(schema, schema) if is_postgres else None)
         self._assemble()
 
-    def get_runtime(self) -> Runtime[LiveService]:
+    def get_runtime(self, *, for_clients: bool = True) -> Runtime[LiveService]:
         """Return this process's thread for the service, and start it if necessary."""
         with self._lock:
             if self._runtime is None or not self._runtime.usable:
                 if self._runtime is not None:
                     self._assemble()  # after a fork, the old service has the parent's connections
-                self._runtime = Runtime(self.service)
+                self.service.spare_runtime = self._runtime = Runtime(self.service)
+            if for_clients:
+                self.service.spare_runtime = None
                 _time_flask_requests()
             return self._runtime
 
@@ -75,6 +81,12 @@ class Binding:
     def _assemble(self) -> None:
         self.service = LiveService(self._url, schema=self.outbox.schema, **self._options)
         self.service.check_database = self._check_database
+        self.service.gateway.start_elsewhere = self._submit
+
+    def _submit(self, operation: Operation[Any]) -> Future[Any]:
+        if describe_engine(self._engine).database == MEMORY:
+            return submit_in_test(self.service.gateway, operation)
+        return submit_to_runtime(lambda: self.get_runtime(for_clients=False), operation)
 
     def _check_database(self, connection: sa.Connection) -> None:
         for declaration in self._watches:

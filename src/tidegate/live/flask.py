@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,11 +18,14 @@ from tidegate.live.blocks import REFRESH_HEADER, PageRequest
 from tidegate.live.flask_sessions import leave_session_alone
 from tidegate.live.grants import to_grant
 from tidegate.live.polling import build_denial, respond_to_poll
+from tidegate.queries.evaluation import Scopes, close_sessions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, MutableMapping
+    from collections.abc import Callable, Iterator, MutableMapping
 
     from tidegate.live.binding import Binding
+    from tidegate.live.runtime import Runtime
+    from tidegate.live.service import LiveService
 
 
 _STANDBY_ADVICE: Final = (
@@ -98,6 +102,11 @@ def add_routes(
 ) -> None:
     """Serve polls of the channels that ``choose`` returns at ``path``."""
 
+    def get_runtime() -> Runtime[LiveService]:
+        runtime = get_binding().get_runtime()
+        runtime.service.results.scopes = Scopes(partial(_enter_app, flask.current_app.app_context))
+        return runtime
+
     def poll(**parameters: Any) -> Any:
         chosen = flask.current_app.ensure_sync(choose)(**parameters)
         if chosen is None:
@@ -106,7 +115,7 @@ def add_routes(
             return chosen
         grant = to_grant(chosen)
         return respond_to_poll(
-            get_binding().get_runtime,
+            get_runtime,
             flask.request.environ,
             grant,
             login=_describe_login() if grant.user is None else grant.user,
@@ -118,6 +127,7 @@ def add_routes(
     app.add_url_rule(path, name, poll)
     app.add_url_rule(f"{path.rstrip('/')}/client.js", f"{name}_client", _serve_client)
     app.add_url_rule(f"{path.rstrip('/')}/live.js", f"{name}_blocks", _serve_blocks)
+    app.add_url_rule(f"{path.rstrip('/')}/patch.js", f"{name}_patch_script", _serve_patch)
 
 
 def list_route_urls(request: flask.Request) -> set[str]:
@@ -149,6 +159,13 @@ def keep_flashed_messages(template_globals: MutableMapping[str, Any]) -> None:
         template_globals["get_flashed_messages"] = get_flashed_messages
 
 
+@contextmanager
+def _enter_app(create_context: Callable[[], AbstractContextManager[object]]) -> Iterator[None]:
+    """Give a query what a command has: ``db.session``, templates, and an empty ``g``."""
+    with close_sessions(), create_context():
+        yield
+
+
 def _is_response(result: object) -> bool:
     """Recognize what a login decorator returns in place of the function's result."""
     has_status = isinstance(result, tuple) and len(result) > 1 and isinstance(result[1], int)
@@ -171,6 +188,10 @@ def _serve_client(**_: object) -> Response:
 
 def _serve_blocks(**_: object) -> Response:
     return _serve_script("live.js")
+
+
+def _serve_patch(**_: object) -> Response:
+    return _serve_script("patch.js")
 
 
 def _serve_script(name: str) -> Response:

@@ -2,16 +2,45 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from tidegate.capture.channels import encode_channel
 from tidegate.gateway.access.grant import EVERYTHING, Grant
+from tidegate.gateway.cursor import MAX_SLOTS
+from tidegate.gateway.publishing import checked_tags
+from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.queries.declaration import BoundQuery
+from tidegate.stream.opening import OpeningDenied
+
+IDLE_NAMESPACE: Final = "tidegate-idle"
+IDLE_CHANNEL: Final = f"{IDLE_NAMESPACE}:0"
+"""Has no events. A stream needs at least one channel."""
+_QUERY_CHANNEL: Final = f"{IDLE_NAMESPACE}:query"
+"""Has none either. It tells the client that the stream carries a query's results."""
+
+_LOG: Final = logging.getLogger("tidegate.live")
+
+
+class Selection(NamedTuple):
+    """What a client follows.
+
+    Attributes:
+        request: the channels whose events it receives, by the gateway's names.
+        query: the query whose results it receives.
+        listed: the channels of both, for presence and listings.
+    """
+
+    request: StreamRequest
+    query: BoundQuery | None
+    listed: tuple[str, ...]
 
 
 def to_grant(chosen: object) -> Grant:
-    """Convert a name, names or a `Grant` to a grant whose ``subscribe`` lists plain names.
+    """Convert a name, names or a `Grant` to a grant whose ``subscribe`` lists names and queries.
 
     This consumes an iterable, which may query the database.
 
@@ -20,19 +49,53 @@ def to_grant(chosen: object) -> Grant:
         ValueError: a grant has a wildcard, or ``{sub}`` and no user or one with a colon.
     """
     if isinstance(chosen, Grant):
-        names = tuple(_fill_user(name, chosen.user) for name in chosen.subscribe)
+        names = tuple(_fill_user(name, chosen.user) for name in _to_tuple(chosen.subscribe))
         return msgspec.structs.replace(chosen, subscribe=names)
-    if not isinstance(chosen, Iterable):
+    if not isinstance(chosen, Iterable | BoundQuery):
         raise TypeError(
             f"The function of live.channels returned {chosen!r:.80}. Return a list of channel "
             "names, Grant(user=..., subscribe=[...]), or None to deny access."
         )
-    return Grant(subscribe=(chosen,) if isinstance(chosen, str) else tuple(chosen))
+    return Grant(subscribe=_to_tuple(chosen))
+
+
+def select_channels(grant: Grant) -> Selection:
+    """Return what a result of `to_grant` lets its client follow.
+
+    Raises:
+        InvalidChannelName: a name is invalid.
+        OpeningDenied: there are more than a cursor can hold.
+        ValueError: there are several queries, or one is not bound.
+    """
+    given: tuple[Any, ...] = grant.subscribe
+    queries = {one for one in given if isinstance(one, BoundQuery)}
+    if len(queries) > 1 or any(map(callable, given)):
+        raise ValueError(
+            "A stream can have one query, as in [list_lots.bind(auction_id)]. Return several "
+            "lists from one function, or add a route for each."
+        )
+    query = queries.pop() if queries else None
+    names = {encode_channel(one): None for one in given if not isinstance(one, BoundQuery)}
+    sent = (*names, _QUERY_CHANNEL) if query else (*names,)
+    if len(sent) > MAX_SLOTS:
+        problem = (
+            f"The stream has {len(sent)} channels, and the limit is {MAX_SLOTS}. Publish to "
+            "fewer, wider channels, such as one per user or team."
+        )
+        _LOG.warning("%s", problem)
+        raise OpeningDenied(400, "bad_request", problem)
+    tags = checked_tags(grant.tags) if grant.tags else None
+    listed = (*names | dict.fromkeys(query.channels),) if query else sent
+    return Selection(StreamRequest(channels=sent or (IDLE_CHANNEL,), tags=tags), query, listed)
+
+
+def _to_tuple(names: Iterable[Any] | BoundQuery) -> tuple[Any, ...]:
+    return (names,) if isinstance(names, str | BoundQuery) else tuple(names)
 
 
 def _fill_user(name: Any, user: str | None) -> Any:
     if not isinstance(name, str):
-        return name  # `encode_channel` reports it
+        return name  # a query, or something that `encode_channel` reports
     if name == EVERYTHING or "*" in name.split(":"):
         raise ValueError(
             f"The function of live.channels granted the pattern {name!r:.80}, which cannot be "

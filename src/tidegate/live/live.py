@@ -25,6 +25,7 @@ from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.binding import Binding
 from tidegate.live.routes import add_routes, find_router
 from tidegate.live.schema import add_tables, create_with_any_metadata
+from tidegate.queries.declaration import query
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -37,8 +38,8 @@ if TYPE_CHECKING:
     from starlette.routing import Router
 
     from tidegate.events import EventBus
-    from tidegate.gateway import Gateway
     from tidegate.gateway.brokers.base import Broker
+    from tidegate.gateway.hosted import HostedGateway
     from tidegate.live.outbox import Outbox
     from tidegate.live.service import LiveService
     from tidegate.runs import Runs
@@ -106,8 +107,8 @@ class Live:
             self._add_tables(metadata)
 
     @property
-    def gateway(self) -> Gateway:
-        """The gateway. It runs from the end of the application's startup until its shutdown."""
+    def gateway(self) -> HostedGateway:
+        """The gateway. Its operations work in any event loop, and under ``.sync`` without one."""
         return self._get_service().gateway
 
     @property
@@ -129,6 +130,7 @@ class Live:
         name: str | None = None,
         ignore: Iterable[str] = (),
         bulk: bool = True,
+        reauthorize: bool = False,
     ) -> None:
         """Publish ``NAME.created``, ``.updated`` and ``.deleted`` when SQLAlchemy writes a row.
 
@@ -145,6 +147,8 @@ class Live:
             name: the prefix of the event types; by default the class name in snake case.
             ignore: columns whose changes publish nothing.
             bulk: if false, only the rows that a flush writes publish.
+            reauthorize: end each stream that receives an event, so that its client reconnects and
+                gets the channels that it may read now.
 
         Raises:
             ConfigError: the class is not mapped, a template is malformed, or a column or a
@@ -167,6 +171,7 @@ class Live:
             columns=mapper.columns.keys(),
             name=name,
             ignore=ignore,
+            reauthorize=reauthorize,
         )
         related = [one for field in events.channel_fields for one in follow_path(mapper, field)[0]]
         if not self._has_tables:
@@ -178,6 +183,8 @@ class Live:
             watch.outboxes.append(self._outbox)
             self._watches.append(watch)
             warn_about_collisions(self._watches)
+
+    query = staticmethod(query)
 
     def suppress(self) -> AbstractContextManager[None]:
         """Return a context in which changes to watched models publish nothing, as for an import.
@@ -197,11 +204,13 @@ class Live:
         channel: str,
         type: str,  # noqa: A002 - the name of the field on the wire
         data: Any = None,
+        *,
+        reauthorize: bool = False,
     ) -> None:
         """Add an event to a session's transaction. Like ``session.add``, it is never awaited.
 
         The event is validated and encoded now, and inserted after the changes that precede it, at
-        the latest by the commit.
+        the latest by the commit. See `watch` for ``reauthorize``.
 
         Raises:
             TxRequired: ``session`` has an unsupported type.
@@ -218,7 +227,7 @@ class Live:
                 f"live.publish needs a Session, AsyncSession or Connection first, not {tx!r:.60}. "
                 "With an AsyncConnection, use await connection.run_sync(live.publish, ...).",
             )
-        sessions.publish_event(tx, self._outbox, event)
+        sessions.publish_event(tx, self._outbox, event, reauthorize=reauthorize)
 
     def channels(
         self, app: Starlette | Router | Flask | Blueprint, path: str = "/live"
@@ -268,7 +277,7 @@ class Live:
         add_tag(environment)
 
     def close(self) -> None:
-        """Under Flask, stop the thread that the current application's first poll has started.
+        """Stop the thread that a poll or a gateway operation has started outside an ASGI server.
 
         A process does this when it exits. Tests need it before they drop the database.
         """

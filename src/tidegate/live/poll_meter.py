@@ -38,7 +38,7 @@ class PollMeter:
 
     def __init__(self, now: float) -> None:
         self._lock = threading.Lock()
-        self._interval = MIN_INTERVAL
+        self.interval = MIN_INTERVAL
         self._window_start = now
         self._busy = 0.0  # the window's seconds with a poll in progress, in any thread
         self._last_end = now
@@ -58,14 +58,14 @@ class PollMeter:
             for name in channels:
                 if name in self._polls or len(self._polls) < _MAX_CHANNELS:
                     self._polls[name] += 1
-                so_far = self._polls[name] * self._interval / self._window
+                so_far = self._polls[name] * self.interval / self._window
                 if size := round_audience(round(max(so_far, self._clients.get(name, 0)))):
                     audiences[name] = size
-            return Pace(self._interval, audiences)
+            return Pace(self.interval, audiences)
 
     @property
     def _window(self) -> float:
-        return max(_MIN_WINDOW, self._interval)
+        return max(_MIN_WINDOW, self.interval)
 
     def _cap_outlier(self, seconds: float, now: float) -> float:
         if seconds <= _SLOW_POLL:
@@ -75,10 +75,10 @@ class PollMeter:
         return _SLOW_POLL if is_outlier else seconds
 
     def _end_window(self, now: float) -> None:
-        rounds = (now - self._window_start) / self._interval  # the polls of each client
+        rounds = (now - self._window_start) / self.interval  # the polls of each client
         self._clients = {name: polls / rounds for name, polls in self._polls.items()}
         needed = self._busy / rounds / _MAX_SHARE
         # Clients learn of a shorter interval only at their next poll, so it falls gradually.
-        lowest = max(MIN_INTERVAL, self._interval * 0.7**rounds)
-        self._interval = min(max(needed, lowest), _MAX_INTERVAL)
+        lowest = max(MIN_INTERVAL, self.interval * 0.7**rounds)
+        self.interval = min(max(needed, lowest), _MAX_INTERVAL)
         self._window_start, self._busy, self._polls = now, 0.0, Counter()

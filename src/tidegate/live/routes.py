@@ -22,9 +22,10 @@ from tidegate.gateway import Grant
 from tidegate.live.blocks import PageRequest
 from tidegate.live.grants import to_grant
 from tidegate.live.service import serve_client
+from tidegate.live.streams import note_request_start
 from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.responses import deny, refuse
-from tidegate.web import build_blocks_route
+from tidegate.web import build_blocks_route, build_patch_route
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
@@ -73,6 +74,7 @@ def add_routes(
     scripts = [
         (f"{path.rstrip('/')}/client.js", serve_client, serve_client.__name__),
         (f"{path.rstrip('/')}/live.js", serve_blocks, blocks_name),
+        (f"{path.rstrip('/')}/patch.js", build_patch_route().endpoint, "tidegate_patch"),
     ]
     if hasattr(router, "add_api_route"):
         _add_fastapi_route(router, path, choose, respond)
@@ -81,6 +83,7 @@ def add_routes(
     else:
 
         async def stream(request: Request) -> Response:
+            note_request_start(request.scope)
             chosen = await run_in_threadpool(choose, request)
             chosen = await chosen if inspect.isawaitable(chosen) else chosen
             return await respond(request, await _read_choice(chosen))
@@ -194,6 +197,7 @@ def _add_fastapi_script(
 async def _limit_logins(
     handle: Callable[[Request], Awaitable[Response]], request: Request
 ) -> Response:
+    note_request_start(request.scope)
     if (logins := _logins.get(None)) is None:
         _logins.set(logins := asyncio.Semaphore(_MAX_LOGINS))
     try:

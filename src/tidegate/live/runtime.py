@@ -7,11 +7,10 @@ import atexit
 import contextvars
 import os
 import threading
-import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from tidegate.live.breaker import PollBreaker
-from tidegate.live.poll_meter import PollMeter
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -33,7 +32,6 @@ class Runtime(Generic[_Service]):
         self.service = service
         self.loop = loop or asyncio.new_event_loop()
         self.breaker = PollBreaker(self.submit)
-        self.meter = PollMeter(time.monotonic())
         self._pid = os.getpid()
         self._thread: threading.Thread | None = None
         if loop is None:
@@ -57,7 +55,8 @@ class Runtime(Generic[_Service]):
         if self._thread is not None and self.usable:
             atexit.unregister(self.stop)
             self.breaker.close()
-            self.loop.call_soon_threadsafe(self._stopping.set)
+            with suppress(RuntimeError):  # another caller has stopped it meanwhile
+                self.loop.call_soon_threadsafe(self._stopping.set)
             self._thread.join(_STOP_SECONDS)
 
     def _run(self) -> None:

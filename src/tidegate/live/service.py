@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextvars
 import difflib
-import hashlib
 import inspect
 import logging
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from tidegate.backends.sql.database import DIALECTS
 from tidegate.backends.sql.drivers import parse_url
 from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.capture import misses
-from tidegate.capture.channels import encode_channel
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
 from tidegate.errors import (
-    BrokerUnavailable,
     BusNotStarted,
     ConfigError,
     MissingExtra,
@@ -32,15 +30,15 @@ from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.brokers.postgres import PostgresBroker
-from tidegate.gateway.cursor import MAX_SLOTS
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.limits import StreamLimits
+from tidegate.live.grants import IDLE_CHANNEL, IDLE_NAMESPACE
 from tidegate.live.outbox import MIGRATION_ADVICE
-from tidegate.live.shares import ShareSlot, StreamShares
+from tidegate.live.responder import Responder
+from tidegate.live.shares import StreamShares
 from tidegate.namespace import Namespace
-from tidegate.stream import EventStream, refuse
-from tidegate.stream.opening import OpeningDenied, OpeningRefused
-from tidegate.stream.responses import deny
+from tidegate.queries.evaluation import Scopes, close_async_sessions, close_sessions
+from tidegate.queries.results import QueryLimits, Results
 from tidegate.web import build_client_routes
 
 if TYPE_CHECKING:
@@ -53,22 +51,17 @@ if TYPE_CHECKING:
     from tidegate.events.router import Route
     from tidegate.events.transports.base import Transport
     from tidegate.gateway.brokers.base import Broker
+    from tidegate.live.runtime import Runtime
     from tidegate.runs import Runs
 
 
 MAX_AGE: Final = 300.0
 """The default seconds until a stream reconnects, and so is authorized again."""
 
-NO_CACHE_HEADERS: Final = {"Vary": "*", "CDN-Cache-Control": "no-store", "X-Accel-Expires": "0"}
-"""These keep a user's events out of shared caches, even if middleware replaces ``Cache-Control``.
-The last two are for CDNs that ignore ``Vary``, and for nginx once middleware has extended it."""
-
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 2.0
 _MIN_CONNECTIONS: Final = 3  # one listens, one relays, and one does the rest
 _USUAL_CONNECTIONS: Final = 4
-_IDLE_NAMESPACE: Final = "tidegate-idle"
-_IDLE_CHANNELS: Final = (f"{_IDLE_NAMESPACE}:0",)
 _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
 
 serve_client: Final[Callable[[Request], Response]] = build_client_routes()[0].endpoint
@@ -92,6 +85,7 @@ class LiveService:
         routes: bus routes. Events that match none go through the outbox to the gateway.
         transports: the additional transports that ``routes`` name.
         runs: the options of `runs`.
+        queries: the limits of live queries; see `QueryLimits`.
         options: the outbox's settings, such as ``completed_ttl``, and arguments of `Gateway`.
             Without ``authorize`` or ``access``, the gateway's own routes deny every request.
 
@@ -112,6 +106,7 @@ class LiveService:
         routes: Iterable[Route | Mapping[str, Any]] = (),
         transports: Iterable[Transport] = (),
         runs: Mapping[str, Any] | None = None,
+        queries: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
         self.outbox_settings = _take_outbox_settings(options)
@@ -130,8 +125,12 @@ class LiveService:
         self.gateway = HostedGateway(
             broker, start_host=self.start, host_readings=misses.read_metrics, **options
         )
-        self.gateway.namespaces.reserve(_IDLE_NAMESPACE, Namespace())
-        self._shares = StreamShares()
+        self.gateway.namespaces.reserve(IDLE_NAMESPACE, Namespace())
+        scopes = Scopes(close_sessions, close_async_sessions)
+        self.results = Results(self.gateway.node, _read_query_limits(queries or {}), scopes)
+        self.responder = Responder(self.gateway, self.results, StreamShares())
+        self.spare_runtime: Runtime[Any] | None = None
+        """A thread that runs the service only for gateway operations. An ASGI server takes over."""
         self._url, self._schema = url, schema
         self._routes, self._transports = [*routes, _ROUTE], [*transports]
         self._task: asyncio.Task[None] | None = None
@@ -177,6 +176,7 @@ class LiveService:
             TidegateError: the database or the broker is unusable. The call can be repeated.
         """
         loop = asyncio.get_running_loop()
+        await self._leave_spare_thread()
         if (task := self._find_task()) is None:
             self._started: asyncio.Future[None] = loop.create_future()
             self._stopping = asyncio.Event()
@@ -210,7 +210,7 @@ class LiveService:
         async with self.gateway, bus:
             if self.gateway.node.standby is not None:
                 return  # a running server process has the outbox, and wakes every hour
-            async with self.gateway.subscribe(*_IDLE_CHANNELS):  # keeps this process awake
+            async with self.gateway.subscribe(IDLE_CHANNEL):  # keeps this process awake
                 await self._flush_outboxes()
                 if isinstance(broker := self.gateway.node.broker, PostgresBroker):
                     await broker.sweep()
@@ -225,6 +225,8 @@ class LiveService:
         Raises:
             MissingExtra: a driver is not installed.
         """
+        self.gateway.start_elsewhere = None
+        await self._leave_spare_thread()
         task = self._find_task()
         if self._in_lifespan or (task and task.get_loop() is not asyncio.get_running_loop()):
             yield
@@ -268,63 +270,13 @@ class LiveService:
         grant = (
             channels if isinstance(channels, Grant) else Grant(user=user, subscribe=(*channels,))
         )
-        try:
-            names = self.encode_channels(grant.subscribe)
-        except OpeningDenied as denied:
-            return deny(request.scope, denied.status, denied.code, denied.error)
-        try:
-            await self.start()
-        except TidegateError:
-            problem = "live updates could not start; see the server's log"
-            return refuse(request.scope, "broker_unavailable", problem)
-        try:
-            await self.gateway.node.wake()  # reloads the revocations
-        except BrokerUnavailable:
-            return refuse(request.scope, "broker_unavailable", "the broker is unavailable")
-        if (standby := self.gateway.node.standby) is not None:
-            return refuse(request.scope, "broker_unavailable", standby)
-        place = self.gateway.place_of(request, grant, () if names == _IDLE_CHANNELS else names)
-        holder = hash(frozenset(names)) if grant.user is None else grant.user
-        try:
-            self._shares.check(holder)
-        except OpeningRefused as refused:
-            return self._refuse_and_close(request, refused)
-        source = self.gateway.subscribe(*names, tags=grant.tags)
-        source.place = place
-        headers = {
-            **NO_CACHE_HEADERS,
-            "Content-Encoding": "identity",  # compression middleware would hold events back
-            "Tidegate-Login": _hash_login(request, grant.user),
-            **(options.get("headers") or {}),
-        }
-        defaults = self.gateway.stream_options.to_arguments() | {"expires": grant.expires}
-        options = defaults | options | {"headers": headers}
-        return EventStream(source, request, place=ShareSlot(self._shares, holder, place), **options)
+        return await self.responder.respond(request, grant, options)
 
-    def encode_channels(self, channels: Iterable[str]) -> tuple[str, ...]:
-        """Return the gateway's names for a stream's channels. For none, return one without events.
-
-        Raises:
-            InvalidChannelName: a name is invalid.
-            OpeningDenied: there are more than a cursor can hold.
-        """
-        names = tuple(dict.fromkeys(map(encode_channel, channels)))
-        if len(names) > MAX_SLOTS:
-            problem = (
-                f"The stream has {len(names)} channels, and the limit is {MAX_SLOTS}. Publish to "
-                "fewer, wider channels, such as one per user or team."
-            )
-            _LOG.warning("%s", problem)
-            raise OpeningDenied(400, "bad_request", problem)
-        return names or _IDLE_CHANNELS
-
-    def _refuse_and_close(self, request: Request, refused: OpeningRefused) -> Response:
-        """Refuse a stream and free its socket, which would otherwise use up the remaining ones."""
-        form = self.gateway.stream_options.refusal
-        response = refuse(request.scope, refused.kind, refused.error, form=form)
-        if request.scope.get("http_version") == "1.1":  # HTTP/2 and WSGI forbid the header
-            response.headers["Connection"] = "close"
-        return response
+    async def _leave_spare_thread(self) -> None:
+        spare = self.spare_runtime
+        if spare is not None and spare.loop is not asyncio.get_running_loop():
+            await asyncio.to_thread(spare.stop)
+            self.spare_runtime = None
 
     def _create_runs(self, options: Mapping[str, Any]) -> Runs:
         from tidegate.runs import Runs  # noqa: PLC0415 - most applications have none
@@ -344,12 +296,14 @@ class LiveService:
             self._problem = ""
             await self._check()
             self.gateway.run_closers = set()
+            self.results.start()
             self._started.set_result(None)
             try:
                 await self._stopping.wait()
             finally:
                 # While the relay still runs, because saving an answer may publish events.
                 await self.gateway.close_runs()
+                await self.results.stop()
 
     async def _check(self) -> None:
         if self.check_database is not None:
@@ -378,7 +332,8 @@ class LiveService:
 
 def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     """Remove the outbox's settings from ``options``, and check them and the remaining names."""
-    known = {*OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters, "runs", "max_connections"}
+    known = {*OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters}
+    known |= {"runs", "queries", "max_connections"}
     for name in sorted(options.keys() - known):
         similar = difflib.get_close_matches(str(name).lower(), known, 1)
         advice = f"Did you mean {similar[0]}? " if similar else ""
@@ -399,15 +354,14 @@ def _check_max_connections(limit: object) -> int | None:
     )
 
 
-def _hash_login(request: Request, user: str | None) -> str:
-    """Hash the credentials that scripts cannot read, so that `follow` notices a new login."""
-    login = request.headers.getlist("cookie") if user is None else [user]
-    scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
-    if scheme.lower() == "basic":
-        with suppress(ValueError):
-            # Without the password, which could be guessed from the hash.
-            login.append(repr(base64.b64decode(credentials).partition(b":")[0]))
-    return hashlib.sha256(repr(login).encode()).hexdigest()[:16]
+def _read_query_limits(options: object) -> QueryLimits:
+    try:
+        return msgspec.convert(options, QueryLimits)
+    except msgspec.ValidationError as error:
+        names = ", ".join(QueryLimits.__struct_fields__)
+        raise ConfigError(
+            f"The option queries is invalid: {error}. Use a dict with any of {names}."
+        ) from None
 
 
 def _choose_broker(url: str, schema: str | None) -> str:

@@ -485,6 +485,11 @@ def raw_cursor_of(request: Request) -> str | None:
     return given_cursor(header, read_query_cursor(query_of(request).multi_items()))
 
 
+def asks_for_poll(request: Request) -> bool:
+    """Return whether the client wants the response to end after its replay."""
+    return b"tidegate_poll=1" in request.scope["query_string"]
+
+
 def query_of(request: Request) -> QueryParams:
     """Return ``request.query_params``, cached across requests for short query strings."""
     raw: bytes = request.scope["query_string"]
@@ -544,6 +549,8 @@ def _opener(
             raise ValueError("for a gateway subscription, pass from_beginning to subscribe()")
         # Other wire sources encode their own frames.
         wire: Any = source.as_raw() if raw and hasattr(source, "as_raw") else source
+        if asks_for_poll(request) and hasattr(wire, "as_poll"):
+            wire = wire.as_poll()
         # A source built from this request has already parsed the cursor.
         known = getattr(source, "knows_cursor", False)
         return WireOpener(wire, None if known else raw_cursor_of(request), max_queued)

@@ -12,7 +12,13 @@ from starlette.routing import Route
 if TYPE_CHECKING:
     from starlette.requests import Request
 
-__all__ = ["PUBLIC_PATHS", "build_blocks_route", "build_client_routes", "build_page_routes"]
+__all__ = [
+    "PUBLIC_PATHS",
+    "build_blocks_route",
+    "build_client_routes",
+    "build_page_routes",
+    "build_patch_route",
+]
 
 _ROOT: Final = Path(__file__).parent
 _CLIENT: Final = {"/v1/client.js": "client/index.js", "/v1/client-shared.js": "client/shared.js"}
@@ -43,6 +49,13 @@ def build_client_routes() -> list[Route]:
 def build_blocks_route() -> Route:
     """Return the route of the script that refreshes ``{% live %}`` blocks."""
     return _build_route("/live.js", _ROOT / "client/live.js", {})
+
+
+def build_patch_route() -> Route:
+    """Return the route of the module that exports ``patch``."""
+    return _build_route(
+        "/patch.js", _ROOT / "client/patch.js", {"access-control-allow-origin": "*"}
+    )
 
 
 def build_page_routes() -> list[Route]:

@@ -58,6 +58,7 @@ class Declaration:
         name: str | None,
         ignore: Sequence[str],
         bulk: bool,
+        reauthorize: bool = False,
     ) -> None:
         self.model, self.concrete, self.bulk = model, model._meta.concrete_model, bulk
         meta = self.concrete._meta
@@ -74,6 +75,7 @@ class Declaration:
             columns=dict.fromkeys([*columns, "pk"]),
             name=name,
             ignore=[one for one in ignore if one not in relations],
+            reauthorize=reauthorize,
         )
         # An ignored column that chooses the channel, under any of its names, would hide a move.
         for path in *self.events.keys, *self.events.channel_fields:

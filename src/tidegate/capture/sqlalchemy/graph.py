@@ -256,7 +256,8 @@ def _lacks_classes(registry: Any) -> bool:
 def _describe(declaration: Declaration) -> object:
     events = declaration.events
     texts = [template.text for template in events.templates]
-    return declaration.mapper, declaration.bulk, texts, events.name, events.sent, events.ignored
+    options = declaration.bulk, events.name, events.sent, events.ignored, events.reauthorize
+    return declaration.mapper, texts, options
 
 
 def _list_roots(declaration: Declaration) -> Iterator[Mapper[Any]]:

@@ -196,9 +196,11 @@ def publish_after_error(changes: Changes) -> None:
             publish_changes(changes)
 
 
-def publish_event(tx: Session | sa.Connection, outbox: Outbox, event: LiveEvent) -> None:
+def publish_event(
+    tx: Session | sa.Connection, outbox: Outbox, event: LiveEvent, *, reauthorize: bool
+) -> None:
     """Publish an event in a transaction. Raises as `build_explicit_frame` does."""
-    frame = build_explicit_frame(event)
+    frame = build_explicit_frame(event, reauthorize=reauthorize)
     if isinstance(tx, sa.Connection):
         number = delayed.take_number(delayed.list_sessions(tx))
         add_events(tx, [Numbered(number, outbox, event, frame)], by_hand=True)

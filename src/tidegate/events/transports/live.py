@@ -43,6 +43,7 @@ from tidegate.gateway.gaps import GAP
 from tidegate.gateway.names import checked_name, is_channel_name, namespace_of
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.publishing import Publishable, publish_all
+from tidegate.gateway.reauthorization import REAUTHORIZE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -376,7 +377,8 @@ def _convert_entry(entry: Entry) -> RelayedEvent:
     if entry.frame is None:
         return RelayedEvent(entry.channel, entry.gap_id)
     key, data = _key_and_data(entry.frame)
-    return RelayedEvent(entry.channel, key, entry.frame.envelope.type, data)
+    envelope = entry.frame.envelope
+    return RelayedEvent(entry.channel, key, envelope.type, data, REAUTHORIZE in envelope.headers)
 
 
 def _convert_error(error: PublishError) -> Exception:
@@ -395,8 +397,11 @@ def _convert_error(error: PublishError) -> Exception:
 
 def _items(frame: Frame) -> list[dict[str, Any]]:
     key, data = _key_and_data(frame)
+    event: dict[str, Any] = {"type": frame.envelope.type, "data": data, "idempotency_key": key}
+    if REAUTHORIZE in frame.envelope.headers:
+        event["meta"] = {REAUTHORIZE: True}
     return [
-        {"channel": channel, "type": frame.envelope.type, "data": data, "idempotency_key": key}
+        {"channel": channel, **event}
         for channel in frame.channels or ("",)  # the gateway rejects the empty name
     ]
 

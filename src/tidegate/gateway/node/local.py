@@ -48,6 +48,7 @@ from tidegate.gateway.cursor import HASH_LENGTH, epoch_hash, name_hash
 from tidegate.gateway.frames import ChannelLocation, EventFrame, build_frames, build_location
 from tidegate.gateway.gaps import GAP
 from tidegate.gateway.node.page_cache import PageCache
+from tidegate.gateway.reauthorization import reauthorizes
 from tidegate.gateway.subscription.follower import PendingRead
 
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ class ChannelHost(Protocol):
 
     broker: Broker
     counts: NodeCounts
-    announces_audiences: bool
+    is_hosted: bool
     interrupted_at: float
     """The monotonic time at which the broker last disconnected or reconnected."""
 
@@ -118,6 +119,8 @@ class LocalChannel:
         audience: the size that its streams were last sent; see `round_audience`.
         chain: the ring buffer of recent events. Its head is this node's position.
         sharing: additional streams that share a follower through a socket group.
+        unchanged_access_since: the monotonic time since which this node has seen every event, and
+            none that asks for reauthorization.
         verified: the monotonic time at which the head last matched the broker's.
         vacated_at: the monotonic time at which the last stream left.
     """
@@ -146,6 +149,7 @@ class LocalChannel:
         "options",
         "phase",
         "sharing",
+        "unchanged_access_since",
         "vacated_at",
         "verified",
     )
@@ -161,7 +165,7 @@ class LocalChannel:
         self.phase = Phase.SUBSCRIBING
         self.sharing = 0
         self.audience = 0
-        self.verified = 0.0
+        self.verified = self.unchanged_access_since = 0.0
         self.vacated_at = 0.0
         self._host = host
         self._monotonic = monotonic
@@ -282,7 +286,7 @@ class LocalChannel:
 
     def _check_audience(self) -> None:
         announced = self.audience
-        if self._host.announces_audiences and round_audience(self.streams, announced) != announced:
+        if self._host.is_hosted and round_audience(self.streams, announced) != announced:
             # Not now, because the caller may be moving a stream to or from a group.
             with suppress(RuntimeError):  # a stream can be closed after its event loop
                 asyncio.get_running_loop().call_soon(self._announce_audience)
@@ -313,7 +317,7 @@ class LocalChannel:
     def ready(self, head: Head) -> None:
         """Record the head of a confirmed broker subscription and start the waiting followers."""
         self.phase = Phase.READY
-        self.verified = self._monotonic()
+        self.verified = self.unchanged_access_since = self._monotonic()
         self.chain.reset(head)
         self._pages = None
         if self._unlinked:
@@ -401,16 +405,37 @@ class LocalChannel:
         if link is Link.APPENDED:
             self.verified = self._monotonic()
             if frame.publication.type == GAP:
+                self._reauthorize_at_gap("event_lost", frame.prev, frame.location, None)
                 # Pull mode turns the mark into a resync, which no filter or slow policy drops.
                 self._switch_all_to_pull(self.locate(frame.prev))
             # Copy, because an eviction removes its follower during the loop.
             for follower in tuple(self._followers):
                 if follower.live:
                     follower.subscription.offer(follower, frame)
+            if reauthorizes(frame.publication):
+                self._reauthorize()
             if not before:
                 history_budget.track(self)
             history_budget.charge(_COPIES * (self.chain.bytes - before))
         return link
+
+    def _reauthorize(self) -> None:
+        """End the clients' streams. One that is behind receives the event when it resumes."""
+        self.unchanged_access_since = self._monotonic()
+        for follower in tuple(self._followers):
+            follower.subscription.reauthorize()
+
+    def _reauthorize_at_gap(
+        self, reason: ResyncReason, last: str, head: ChannelLocation, earliest: str | None
+    ) -> None:
+        """End the clients' streams after a resync, since any lost event may have asked for it."""
+        if not self._host.is_hosted:
+            return
+        if self.options.snapshot is None:  # otherwise both come with the next request
+            for follower in tuple(self._followers):
+                if follower.live and follower.subscription.has_client:
+                    follower.resync_live(reason, last, head, earliest)
+        self._reauthorize()
 
     def _offer_unlinked(self) -> None:
         """Retry out-of-order events, and read history if some still do not link."""
@@ -438,6 +463,7 @@ class LocalChannel:
         earliest = new_events[0].position if new_events else None
         live = sum(follower.live for follower in self.followers)
         _log.info("channel %s: resync of %d streams: %s", self.name, live, reason)
+        self._reauthorize_at_gap(reason, last, location, earliest)
         for follower in tuple(self._followers):
             if follower.live:
                 follower.resync_live(reason, last, location, earliest)

@@ -25,7 +25,11 @@ from tidegate.gateway.node.losses import LossMonitor
 from tidegate.gateway.node.snapshots import fetch_snapshot
 from tidegate.gateway.subscription.counts import NodeCounts
 from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
-from tidegate.gateway.subscription.subscription import StreamRequest, Subscription
+from tidegate.gateway.subscription.subscription import (
+    ReplaySubscription,
+    StreamRequest,
+    Subscription,
+)
 from tidegate.health import Health, Problems, RecentError, describe_problem
 from tidegate.tasks import is_periodic, on_the_second, wait_for_event
 
@@ -86,7 +90,8 @@ class Node:
         rng: Callable[[], float] = random.random,
     ) -> None:
         self.broker = broker
-        self.announces_audiences = False  # set for `Live` and the Django app; see audience.py
+        # Set for `Live` and the Django app, whose streams learn their audience and end at a gap.
+        self.is_hosted = False
         self.namespaces = namespaces
         self.name = secrets.token_hex(4) if name is None else name
         self._named_in_pid = os.getpid() if name is None else None
@@ -315,7 +320,8 @@ class Node:
         """
         if self._stopped:
             raise RuntimeError("this node has been stopped")
-        stream = Subscription(self, request, self.new_stream_id())
+        kind = ReplaySubscription if request.replay_only else Subscription
+        stream = kind(self, request, self.new_stream_id())
         # Internal channels, such as those of runs, receive nothing from the outbox.
         if self.standby is not None and any(map(is_channel_name, request.channels)):
             stream.fail_join(BrokerUnavailable(STANDING_BY))

@@ -13,7 +13,7 @@ joined
 open
     The writer takes frames until none is left, calls `arm`, and waits for ``on_ready``.
 closed
-    `fail` or an eviction has queued a last frame, or `abort` has discarded the backlog. The
+    By `end`, by `fail` or an eviction with a last frame, or by `abort` without its backlog. The
     followers have left their channels. It has ``ended`` once the backlog is empty.
 
 Invariants:
@@ -128,6 +128,7 @@ class BaseSubscription(Generic[_Host]):
         on_ready: called when frames are available after `arm`, and on close. It must be cheap and
             must not raise or re-enter the subscription.
         evicted: the stream was too slow, as its last frame reports.
+        has_client: it serves an HTTP client, which reconnects when the stream ends.
     """
 
     __slots__ = (
@@ -158,6 +159,7 @@ class BaseSubscription(Generic[_Host]):
         "carried",
         "denied",
         "evicted",
+        "has_client",
         "on_ready",
         "raw",
         "stream_id",
@@ -180,6 +182,7 @@ class BaseSubscription(Generic[_Host]):
         self.carried: Sequence[CursorSlot] = ()
         self.on_ready: Callable[[], None] | None = None
         self.evicted = False
+        self.has_client = quiet  # only the stream of a client is continued
         # In cursor order. Set by `begin`, emptied by `_leave`.
         self._followers: Sequence[ChannelFollower] = ()
         # How many further streams receive its frames through a group. See `add_subscribers`.
@@ -683,6 +686,15 @@ class BaseSubscription(Generic[_Host]):
 
     def _close(self, last: ControlFrame) -> None:
         self.backlog.force(Entry(None, last, None))
+        self.end()
+
+    def reauthorize(self) -> None:
+        """End a client's stream; see `tidegate.gateway.reauthorization`."""
+        if self.has_client and self._has_joined:
+            self.end()
+
+    def end(self) -> None:
+        """Close after the queued frames. The client reconnects as it does at ``max_age``."""
         self._leave()
         self.backlog.close()
         self.wake()

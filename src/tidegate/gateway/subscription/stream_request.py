@@ -20,6 +20,7 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
         max_queued_bytes: the backlog limit in bytes.
         denied: error codes of the requested channels that were denied.
         raw: send events without their envelopes.
+        replay_only: end the stream once it has caught up.
     """
 
     channels: tuple[str, ...]
@@ -31,3 +32,4 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
     max_queued_bytes: int = 2 * 1024 * 1024
     denied: Mapping[str, str] | None = None
     raw: bool = False
+    replay_only: bool = False

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tidegate.gateway.audience import AudienceFrame
 from tidegate.gateway.cursor import encode_cursor
-from tidegate.gateway.frames import EventFrame, StreamOpening
+from tidegate.gateway.frames import ControlFrame, EventFrame, StreamOpening, poll_open
 from tidegate.gateway.subscription.backlog import Entry
 from tidegate.gateway.subscription.delivery import (
     BaseSubscription,
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.subscription.follower import ChannelFollower, FollowerSource
 
 __all__ = [
+    "ReplaySubscription",
     "StreamRequest",
     "Subscription",
     "SubscriptionHost",
@@ -238,6 +239,25 @@ class Subscription(BaseSubscription[SubscriptionHost]):
         if other.backlog.closed:
             self.evicted = other.evicted
             self.backlog.close()
+
+
+class ReplaySubscription(Subscription):
+    """Ends once it has caught up, so that a buffering proxy passes the response on."""
+
+    __slots__ = ()
+
+    def take_frames(
+        self, max_frames: int | None = 64, max_bytes: int = 65536
+    ) -> list[tuple[bytes, Entry[ChannelFollower]]]:
+        """See `Subscription.take_frames`."""
+        taken = super().take_frames(max_frames, max_bytes)
+        if self._opened and not self._pulling and not self.backlog.closed:
+            self.flush_cursor()
+            self.end()
+        return taken
+
+    def _open(self) -> ControlFrame:
+        return poll_open(super()._open().data, self.now_ms())
 
 
 def build_share_key(

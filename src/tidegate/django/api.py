@@ -1,0 +1,100 @@
+"""`stream`: live updates from any view, behind that view's own authentication."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+from django.template.response import SimpleTemplateResponse
+from msgspec.structs import replace
+
+from tidegate.django.users import identify_user
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from tidegate.gateway import Grant
+    from tidegate.gateway.hosted import HostedGateway
+
+
+def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
+    """Return the response that pushes the channels' events, or polls them under WSGI.
+
+    It works in sync and async views, and is never awaited.
+
+    Args:
+        request: Django's or Django REST Framework's. Its ``user`` identifies the stream for limits
+            and revocation, unless a `Grant` names another.
+        channels: names, a `Grant`, or ``None`` to deny access. One name may be a bound query.
+    """
+    # Imported here, because every management command imports the views that import this module.
+    from tidegate.django.views import refuse, respond  # noqa: PLC0415
+    from tidegate.live.grants import to_grant  # noqa: PLC0415
+    from tidegate.live.streams import STARTED  # noqa: PLC0415
+
+    if channels is None:
+        return refuse(403, "access_denied", "no permission to read live updates")
+    plain = getattr(request, "_request", request)
+    started = getattr(plain, "scope", plain.META).get(STARTED, time.monotonic())
+
+    def open_now() -> Any:
+        grant = to_grant(channels)
+        if grant.user is None:
+            grant = replace(grant, user=identify_user(request))
+        return respond(plain, grant, {}, authorized_at=started)
+
+    return open_now() if _may_block() else _ResponseAfterView(open_now)
+
+
+def get_gateway() -> HostedGateway:
+    """Return the project's gateway, without starting it.
+
+    Its operations, such as ``revoke``, work in any event loop, and under ``.sync`` without one.
+    """
+    from tidegate.django.runtime import get_service  # noqa: PLC0415 - see `stream`
+
+    return get_service().gateway
+
+
+class EventStreamRenderer:
+    """Lets a Django REST Framework view accept ``text/event-stream``. It renders only errors."""
+
+    media_type = "text/event-stream"
+    format = "sse"
+    charset = None
+
+    def render(self, data: object, _: object = None, context: Any = None) -> bytes:
+        """Encode an error, such as a failed authentication, as JSON."""
+        if context:
+            context["response"]["Content-Type"] = "application/json"
+        return json.dumps(data, default=str).encode()
+
+
+class _ResponseAfterView(SimpleTemplateResponse):  # type: ignore[misc]
+    """Django renders it in a thread after the view's transaction, and sends what that returns."""
+
+    rendered_content = b""
+
+    def __init__(self, create: Callable[[], Any]) -> None:
+        super().__init__("", {}, content_type="text/event-stream")
+        self._create = create
+        self.add_post_render_callback(self._replace)
+
+    def _replace(self, _: object) -> Any:
+        response = self._create()
+        for name, value in self.headers.items():  # from the view and its decorators
+            response.setdefault(name, value)
+        response.cookies.update(self.cookies)
+        return response
+
+
+def _may_block() -> bool:
+    """Waiting would stall an event loop, or hold a transaction's locks."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return not any(one.in_atomic_block for one in connections.all(initialized_only=True))
+    return False

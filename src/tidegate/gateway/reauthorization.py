@@ -1,0 +1,41 @@
+"""Events that end the streams of their channel, so that each client is authorized again.
+
+The mark travels in a header of the outbox row, and then in the stored event's metadata. A node ends
+the streams when such an event reaches it, not when a client reads it. So a slow client gains no
+time, and a replay ends nothing, which rules out a reconnect loop.
+
+That leaves the events that are stored after a request was authorized and before it has subscribed.
+`tidegate.live.streams` looks for those.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from tidegate.gateway.brokers.base import Publication
+
+
+REAUTHORIZE: Final = "tidegate-reauthorize"
+"""The name of the header, and the key in ``_meta``."""
+
+_ENCODED: Final = f'"{REAUTHORIZE}":true'.encode()
+
+
+class _Payload(msgspec.Struct):
+    meta: dict[str, Any] = msgspec.field(default={}, name="_meta")
+
+
+def read_meta(publication: Publication) -> dict[str, Any]:
+    """Decode a stored event's metadata."""
+    try:
+        return msgspec.json.decode(publication.payload, type=_Payload).meta
+    except (ValueError, RecursionError):  # written by another program
+        return {}
+
+
+def reauthorizes(publication: Publication) -> bool:
+    """Return whether an event has the mark. The same text in its data does not count."""
+    return _ENCODED in publication.payload and read_meta(publication).get(REAUTHORIZE) is True

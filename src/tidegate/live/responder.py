@@ -1,0 +1,192 @@
+"""Admits an authorized request, and answers it with a stream or a poll."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
+from tidegate.gateway.audience import encode_audiences
+from tidegate.gateway.polling import Polled, poll_channels
+from tidegate.gateway.streams import denial
+from tidegate.live.grants import Selection, select_channels
+from tidegate.live.poll_meter import PollMeter
+from tidegate.live.shares import ShareSlot, StreamShares
+from tidegate.live.streams import STARTED, AuthorizedSource
+from tidegate.queries.polling import encode_result, split_cursor
+from tidegate.stream import EventStream, refuse
+from tidegate.stream.event_stream import asks_for_poll, raw_cursor_of
+from tidegate.stream.frames import retry_bytes
+from tidegate.stream.opening import OpeningDenied, OpeningRefused
+from tidegate.stream.responses import REVOKED, deny
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+
+    from tidegate.gateway import Grant
+    from tidegate.gateway.hosted import HostedGateway
+    from tidegate.queries.results import Results
+
+
+_NO_CACHE: Final = {"Vary": "*", "CDN-Cache-Control": "no-store", "X-Accel-Expires": "0"}
+"""These keep a user's events out of shared caches, even if middleware replaces ``Cache-Control``.
+The last two are for CDNs that ignore ``Vary``, and for nginx once middleware has extended it."""
+
+NO_STORE: Final = {"cache-control": "private, no-store, no-transform", **_NO_CACHE}
+POLL_HEADERS: Final = {"content-type": "text/event-stream", **NO_STORE}
+
+POLL_TIMEOUT: Final = 2.0
+TIMED_OUT: Final = f"live updates did not respond within {POLL_TIMEOUT:g} s"
+_READ_SECONDS: Final = 1.75
+"""A slow replay then returns what it has, before the request stops waiting."""
+
+
+class Responder:
+    """Serves a gateway's clients. Its coroutines run in the gateway's event loop."""
+
+    def __init__(self, gateway: HostedGateway, results: Results, shares: StreamShares) -> None:
+        self._gateway, self._results = gateway, results
+        self._shares = shares
+        self.meter = PollMeter(time.monotonic())
+
+    async def respond(self, request: Request, grant: Grant, options: dict[str, Any]) -> Response:
+        """Answer a request to a server that can stream; see `LiveService.stream`."""
+        gateway, form = self._gateway, self._gateway.stream_options.refusal
+        headers = {"Tidegate-Login": _hash_login(request, grant.user)}
+        headers |= options.get("headers") or {}
+        try:
+            selection = select_channels(grant)
+        except OpeningDenied as denied:
+            return deny(request.scope, denied.status, denied.code, denied.error)
+        place = gateway.place_of(request, grant, selection.listed)
+        holder = hash(frozenset(selection.listed)) if grant.user is None else grant.user
+        slot = ShareSlot(self._shares, holder, place)
+        try:
+            if asks_for_poll(request):
+                return await self._respond_with_poll(request, grant, selection, slot, headers)
+            await self._admit(grant)
+            self._shares.check(holder)
+        except OpeningDenied as denied:
+            return deny(request.scope, denied.status, denied.code, denied.error, form=form)
+        except OpeningRefused as refused:
+            response = refuse(request.scope, refused.kind, refused.error, form=form)
+            # A nearly full server needs the socket back. HTTP/2 and WSGI forbid the header.
+            if refused.kind == "stream_limit" and request.scope.get("http_version") == "1.1":
+                response.headers["Connection"] = "close"
+            return response
+        except (TimeoutError, TidegateError) as error:
+            return refuse(request.scope, "broker_unavailable", describe_failure(error), form=form)
+        source = AuthorizedSource(
+            gateway,
+            selection.request,
+            query=selection.query,
+            results=self._results,
+            authorized_at=request.scope.get(STARTED),
+        )
+        source.place = place
+        # Compression middleware would hold events back.
+        headers = {**_NO_CACHE, "Content-Encoding": "identity", **headers}
+        defaults = gateway.stream_options.to_arguments() | {"expires": grant.expires}
+        options = defaults | options | {"headers": headers}
+        return EventStream(source, request, place=slot, **options)
+
+    async def poll(self, grant: Grant, selection: Selection, cursor: str | None) -> Polled:
+        """Read what a cursor has missed. The caller applies `POLL_TIMEOUT`.
+
+        Raises:
+            OpeningDenied: the credentials are revoked, or no channel's namespace is configured.
+            OpeningRefused: another process receives the events.
+            TidegateError: the service or the broker is unavailable. Likewise `TimeoutError`.
+        """
+        loop, node, query = asyncio.get_running_loop(), self._gateway.node, selection.query
+        deadline = loop.time() + _READ_SECONDS
+        await self._admit(grant)
+        cursor, held = split_cursor(cursor)
+        request, now_ms = replace(selection.request, cursor=cursor), node.now_ms()
+        watched = () if query is None else query.channels
+        if unknown := node.namespaces.unknown(watched):
+            raise denial(StreamDenied(dict.fromkeys(unknown, "unknown_namespace")))
+        try:
+            polled = await poll_channels(node, request, deadline=deadline, others=watched)
+        except StreamDenied as denied:
+            raise denial(denied) from None
+        if query is None:
+            return polled
+        shared = self._results.find_for_poll(query)
+        heads = {name: polled.heads[name] for name in watched}
+        is_current = await shared.catch_up(heads, deadline - loop.time())
+        last = encode_result(shared, polled.end, held, now_ms, is_current=is_current)
+        return polled._replace(frames=polled.frames + last)
+
+    def finish_poll(
+        self, polled: Polled, selection: Selection, started: float
+    ) -> tuple[bytes, dict[str, str]]:
+        """Count a poll, and return its body with the current pace, and its headers. Thread-safe."""
+        pace = self.meter.record(selection.request.channels, started, time.monotonic())
+        retry = retry_bytes(round(1000 * pace.interval) if polled.complete else 0)
+        body = retry + encode_audiences(pace.audiences.items()) + polled.frames
+        return body, {**POLL_HEADERS, "last-event-id": polled.start}
+
+    async def _admit(self, grant: Grant) -> None:
+        gateway = self._gateway
+        await gateway.start_host()  # if this request is cancelled, it continues for a later one
+        await gateway.node.wake()  # reloads the revocations
+        if (standby := gateway.node.standby) is not None:
+            raise OpeningRefused("broker_unavailable", standby)
+        if gateway.revocations.is_revoked(grant):
+            raise OpeningDenied(403, REVOKED, "your credentials have been revoked")
+
+    async def _respond_with_poll(
+        self,
+        request: Request,
+        grant: Grant,
+        selection: Selection,
+        slot: ShareSlot,
+        headers: dict[str, str],
+    ) -> Response:
+        """Serve a client behind a buffering proxy, under the limits of a stream."""
+        started = request.scope.get(STARTED, time.monotonic())
+        check_expiry(grant)
+        if self._gateway.drain.draining:
+            raise OpeningRefused("draining", "the server is shutting down; retry later")
+        slot.take()
+        try:
+            async with asyncio.timeout(POLL_TIMEOUT):
+                polled = await self.poll(grant, selection, raw_cursor_of(request))
+        finally:
+            slot.ended()
+        body, own = self.finish_poll(polled, selection, started)
+        return Response(body, headers=own | headers)
+
+
+def check_expiry(grant: Grant) -> None:
+    """Raise `OpeningDenied` for a poll with expired credentials. A stream ends by itself."""
+    if grant.expires is not None and grant.expires <= time.time():
+        raise OpeningDenied(401, "token_expired", "your credentials have expired")
+
+
+def describe_failure(error: Exception) -> str:
+    """Return what a client may learn about a `TimeoutError` or `TidegateError`."""
+    if isinstance(error, BrokerUnavailable):
+        return "the broker is unavailable; see the server's log"
+    if isinstance(error, TidegateError):
+        return "live updates could not start; see the server's log"
+    return TIMED_OUT
+
+
+def _hash_login(request: Request, user: str | None) -> str:
+    """Hash the credentials that scripts cannot read, so that `follow` notices a new login."""
+    login = request.headers.getlist("cookie") if user is None else [user]
+    scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
+    if scheme.lower() == "basic":
+        with suppress(ValueError):
+            # Without the password, which could be guessed from the hash.
+            login.append(repr(base64.b64decode(credentials).partition(b":")[0]))
+    return hashlib.sha256(repr(login).encode()).hexdigest()[:16]

@@ -1,0 +1,132 @@
+"""Subscribes a request that the application has authorized."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from tidegate.errors import BrokerUnavailable, StreamDenied
+from tidegate.gateway.gaps import GAP
+from tidegate.gateway.reauthorization import read_meta, reauthorizes
+from tidegate.gateway.streams import StreamSubscription, denial
+from tidegate.queries.feed import QueryFeed
+from tidegate.queries.polling import split_cursor
+from tidegate.stream.opening import OpeningRefused
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, MutableMapping
+
+    from tidegate.gateway import Gateway
+    from tidegate.gateway.subscription.follower import FollowerSource
+    from tidegate.gateway.subscription.subscription import StreamRequest, Subscription
+    from tidegate.queries.declaration import BoundQuery
+    from tidegate.queries.results import Results
+    from tidegate.stream.opening import Opened
+
+
+STARTED: Final = "tidegate.started"
+"""In a request's ASGI scope or WSGI environment: a monotonic time before its authorization."""
+
+_OPEN_SECONDS: Final = 8.0
+_MAX_CHECKED_CHANNELS: Final = 8
+_MAX_CHECKED_EVENTS: Final = 256
+_MAX_CLOCK_SKEW_MS: Final = 1000
+"""An event further in the future is ignored, because it would end every attempt until then."""
+
+_VALUES: Final = re.compile(r"[^:.]*\d[^:.]*|[^:.]*$")
+
+
+def note_request_start(
+    environ: MutableMapping[str, Any] | None = None,
+    scope: MutableMapping[str, Any] | None = None,
+    **_: object,
+) -> None:
+    """Set `STARTED`. This also receives Django's ``request_started``."""
+    if (request := environ or scope) is not None:
+        request[STARTED] = time.monotonic()
+
+
+class AuthorizedSource(StreamSubscription):
+    """A stream of channels, and optionally of a query's results.
+
+    Args:
+        gateway: a running gateway.
+        request: the channels whose events the client receives.
+        query: the query to follow in ``results``.
+        results: the process's query results.
+        authorized_at: see `STARTED`. ``None`` if no event can change the authorization's outcome.
+    """
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        request: StreamRequest,
+        *,
+        query: BoundQuery | None,
+        results: Results,
+        authorized_at: float | None,
+    ) -> None:
+        super().__init__(gateway.node, request, drain=gateway.drain)
+        self._query, self._results = query, results
+        self._authorized_at = authorized_at
+
+    async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
+        """Subscribe, and end the stream at once if its authorization is already outdated."""
+        cursor, _ = split_cursor(cursor)
+        opened = await super().open_wire(cursor, max_queued=max_queued)
+        stream = cast("Subscription", opened.feed)
+        try:
+            async with asyncio.timeout(_OPEN_SECONDS):
+                await stream.joined()
+                channels = stream.channels
+                if self._query is not None:
+                    opened.feed = feed = QueryFeed(stream, self._results.find(self._query))
+                    channels += await feed.join()
+                if await self._is_outdated(channels, cursor or ""):
+                    stream.end()
+        except BaseException as error:
+            opened.abort()
+            if isinstance(error, StreamDenied):
+                raise denial(error) from None
+            if isinstance(error, TimeoutError | BrokerUnavailable):
+                raise OpeningRefused("broker_unavailable", "the broker is unavailable") from error
+            raise
+        return opened
+
+    async def _is_outdated(self, channels: Iterable[FollowerSource], cursor: str) -> bool:
+        if (authorized_at := self._authorized_at) is None:
+            return False
+        # A client that knows a channel's head has sent its request after that event.
+        doubtful = [
+            one.name
+            for one in channels
+            if one.unchanged_access_since >= authorized_at
+            and one.chain.head
+            and one.head_location().text.decode() not in cursor
+        ]
+        # Each costs a read. A user's own channel comes before a hundred that are named alike.
+        alike = Counter(_VALUES.sub("", name) for name in doubtful)
+        doubtful.sort(key=lambda name: alike[_VALUES.sub("", name)])
+        since_ms = self._node.now_ms() - 1000 * (time.monotonic() - authorized_at)
+        for name in doubtful[:_MAX_CHECKED_CHANNELS]:
+            if await self._has_mark(name, since_ms):
+                return True
+        return False
+
+    async def _has_mark(self, channel: str, since_ms: float) -> bool:
+        """Return whether a reauthorizing event or a gap has been stored since a Unix time."""
+        for limit in 1, _MAX_CHECKED_EVENTS:  # the newest event is usually old enough
+            page = await self._node.broker.history(channel, limit=limit, newest_first=True)
+            latest_ms = self._node.now_ms() + _MAX_CLOCK_SKEW_MS
+            for event in page.publications:
+                stored_ms = read_meta(event).get("serverTimestamp")
+                if not isinstance(stored_ms, int) or stored_ms < since_ms:
+                    return False
+                if stored_ms <= latest_ms and (event.type == GAP or reauthorizes(event)):
+                    return True
+            if page.complete:
+                break
+        return False

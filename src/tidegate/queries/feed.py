@@ -1,0 +1,148 @@
+"""Adds a query's newest result to the frames of a stream."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+from tidegate.errors import StreamDenied
+from tidegate.queries.results import Outcome
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Sequence
+
+    from tidegate.channel.frames import EvictionReason
+    from tidegate.gateway.subscription.follower import FollowerSource
+    from tidegate.gateway.subscription.subscription import Subscription
+    from tidegate.queries.results import SharedResult
+
+
+class QueryFeed:
+    """A `WireFeed`, which documents the methods. It owns ``stream``.
+
+    Results are never queued. The feed remembers which one it has sent, so a slow client skips to
+    the newest, and up-to-date viewers share a feed like any other streams.
+    """
+
+    __slots__ = ("_needed", "_sent", "_shared", "stream")
+
+    def __init__(self, stream: Subscription, shared: SharedResult) -> None:
+        self.stream = stream
+        self._shared = shared
+        self._sent = ""  # the digest of the client's outcome
+        # The changes that were known when it joined. It receives no result that predates them.
+        self._needed = math.inf
+        shared.viewers[self] = None
+
+    async def join(self) -> tuple[FollowerSource, ...]:
+        """Wait for the query's channels, and return them. Raises as `Subscription.joined` does."""
+        shared = self._shared
+        watcher = shared.watch()
+        await watcher.joined()
+        if watcher.denied:
+            raise StreamDenied(dict(watcher.denied))
+        for channel in watcher.channels:
+            limit, others = channel.options.max_subscribers, channel.streams - 1
+            if limit and others + sum(one.stream.weight for one in shared.viewers) > limit:
+                raise StreamDenied({channel.name: "subscriber_limit"})
+        shared.read_changes()
+        self._needed = shared.changes
+        return watcher.channels
+
+    def notify(self) -> None:
+        if self._find_unsent() is not None:
+            self.stream.wake()
+
+    def _find_unsent(self) -> Outcome | None:
+        outcome = self._shared.outcome
+        if outcome is None or outcome.digest == self._sent or self.stream.backlog.closed:
+            return None
+        return outcome if outcome.failed or self._shared.seen >= self._needed else None
+
+    def frames(self) -> list[tuple[bytes, object]]:
+        batch = self.stream.frames()
+        if (outcome := self._find_unsent()) is not None:
+            self._sent = outcome.digest
+            batch.append((outcome.sse, outcome))
+        return batch
+
+    def chunk(self) -> bytes:
+        self.written(batch := self.frames(), 1)
+        return b"".join([frame for frame, _ in batch])
+
+    def written(self, batch: Sequence[tuple[bytes, Any]], streams: int, ago: float = 0.0) -> None:
+        self.stream.written([one for one in batch if type(one[1]) is not Outcome], streams, ago)
+
+    def put_back(self, unsent: Sequence[object]) -> None:
+        self.stream.put_back(entries := _drop_outcomes(unsent))
+        if len(entries) < len(unsent):
+            self._sent = ""
+
+    def fork(self, unsent: Sequence[object]) -> QueryFeed:
+        entries = _drop_outcomes(unsent)
+        twin = QueryFeed(self.stream.fork(entries), self._shared)
+        twin._needed, twin._sent = self._needed, self._sent if len(entries) == len(unsent) else ""
+        return twin
+
+    def arm(self) -> bool:
+        return self._find_unsent() is None and self.stream.arm()
+
+    @property
+    def idle(self) -> bool:
+        shared = self._shared
+        has_outcome = shared.outcome is not None and shared.outcome.digest == self._sent
+        return has_outcome and self.stream.idle
+
+    def share_key(self) -> Hashable | None:
+        return (self._shared, self.stream.share_key()) if self.idle else None
+
+    def abort(self) -> None:
+        self.stream.abort()
+        self._shared.remove(self)
+
+    # -- the rest concerns only the stream's events ----------------------------------------
+
+    @property
+    def on_ready(self) -> Callable[[], None] | None:
+        return self.stream.on_ready
+
+    @on_ready.setter
+    def on_ready(self, callback: Callable[[], None] | None) -> None:
+        self.stream.on_ready = callback
+
+    @property
+    def done(self) -> bool:
+        return self.stream.ended
+
+    @property
+    def evicted(self) -> bool:
+        return self.stream.evicted
+
+    @property
+    def waiting_bytes(self) -> int:
+        return self.stream.waiting_bytes
+
+    def rest(self) -> bytes:
+        return self.stream.rest()
+
+    def disarm(self) -> None:
+        self.stream.disarm()
+
+    def evict(self, reason: EvictionReason) -> None:
+        self.stream.evict(reason)
+
+    def eviction_frames(self) -> list[bytes]:
+        return self.stream.eviction_frames()
+
+    def lead(self) -> None:
+        self.stream.lead()
+
+    def add_subscribers(self, streams: int) -> None:
+        self.stream.add_subscribers(streams)
+
+    def statistics(self) -> object:
+        return self.stream.statistics()
+
+
+def _drop_outcomes(tokens: Sequence[object]) -> list[object]:
+    return [token for token in tokens if type(token) is not Outcome]

@@ -1,0 +1,249 @@
+"""Live queries in one process."""
+
+import asyncio
+import contextvars
+import datetime as dt
+import json
+import threading
+from contextlib import ExitStack, contextmanager
+from decimal import Decimal
+from types import SimpleNamespace
+
+import httpx
+import pytest
+import sqlalchemy as sa
+from fastapi import FastAPI
+from sqlalchemy.orm import scoped_session, sessionmaker
+
+from tests.live.helpers import on_sqlite, read_stream
+from tests.servers import open_stream, read_until, serve_app, wait_until
+from tidegate import Live, Namespace
+from tidegate.errors import ConfigError
+from tidegate.gateway import Grant
+from tidegate.live.grants import select_channels, to_grant
+from tidegate.stream import DetachProtocol
+
+TIMEOUT = 60
+caller = contextvars.ContextVar("caller", default=None)
+on_each_writer = pytest.mark.parametrize("http", ["h11", DetachProtocol])
+
+
+@contextmanager
+def serve(engine, function=None, http="auto", **options):
+    app, metadata = FastAPI(), sa.MetaData()
+    live = Live(engine, metadata=metadata, broker="memory:", **options)
+    metadata.create_all(engine)
+    site = SimpleNamespace(value=0, calls=[], sync=live.gateway.sync, gateway=live.gateway)
+
+    def read(key):
+        value = site.value
+        site.calls.append(key)
+        return value() if callable(value) else value
+
+    def change(value, key=1):
+        site.value = value
+        site.sync.publish(f"list:{key}", "changed", "private")
+
+    query, site.change = live.query("list:{key}")(function or read), change
+
+    @live.channels(app, "/{key}")
+    async def choose(key: int):
+        caller.set("ada")
+        return Grant(user="ada", subscribe=["user:ada", query.bind(key)])
+
+    with serve_app(app, http=http) as site.url:
+        yield site
+
+
+def receive(frames):
+    frame = next(frames)
+    return frame["data"]["result"] if frame["type"] == "query_result" else frame["type"]
+
+
+def poll(url, cursor=""):
+    response = httpx.get(f"{url}?tidegate_poll=1", headers={"last-event-id": cursor}, timeout=60)
+    lines = response.text.splitlines()
+    frames = [json.loads(line[6:]) for line in lines if line.startswith("data: ")]
+    results = [one["data"]["result"] for one in frames if one["type"] == "query_result"]
+    return results, [cursor, *(line[4:] for line in lines if line.startswith("id: "))][-1]
+
+
+@on_sqlite
+@on_each_writer
+def test_viewers_share_each_evaluation(engine, http):
+    with serve(engine, http=http) as site:
+        with ExitStack() as stack:
+            viewers = [stack.enter_context(read_stream(f"{site.url}/1")) for _ in range(4)]
+            assert [*map(receive, viewers)] == [0] * 4
+            site.change(0)
+            wait_until(lambda: len(site.calls) == 2, TIMEOUT)
+            site.change(1)
+            assert [*map(receive, viewers)] == [1] * 4
+            site.sync.publish("user:ada", "said")
+            assert [*map(receive, viewers)] == ["said"] * 4
+        wait_until(lambda: not site.gateway.node.statistics().streams, TIMEOUT)
+        site.change(2)
+        site.value = 3
+        with read_stream(f"{site.url}/1") as frames:
+            assert (receive(frames), len(site.calls)) == (3, 4)
+
+
+@on_sqlite
+def test_a_change_during_an_evaluation_causes_another(engine):
+    release = threading.Event()
+    with serve(engine) as site:
+        site.value = lambda: release.wait(TIMEOUT) and "old"
+        with read_stream(f"{site.url}/1") as early:
+            wait_until(lambda: site.calls, TIMEOUT)
+            site.change("skipped")
+            site.change("new")
+            with read_stream(f"{site.url}/1") as late:
+                release.set()
+                assert [receive(early), receive(early), receive(late)] == ["old", "new", "new"]
+        assert len(site.calls) == 2
+
+
+@on_sqlite
+@on_each_writer
+def test_a_slow_client_skips_to_the_newest(engine, http):
+    with (
+        serve(engine, http=http) as site,
+        read_stream(f"{site.url}/1") as fast,
+        open_stream(site.url.address, "/1") as slow,
+    ):
+        read_until(slow, b'"result":0')
+        assert receive(fast) == 0
+        for value in [*(letter * 900_000 for letter in "abcdefghij"), "newest"]:
+            site.change(value)
+            assert receive(fast) == value
+        assert read_until(slow, b"newest").count(b"event: query_result") < 11
+
+
+@on_sqlite
+@pytest.mark.parametrize("is_async", [False, True])
+def test_nothing_of_a_caller_stays(engine, is_async):
+    session, local = scoped_session(sessionmaker(engine)), threading.local()
+
+    def read(key):
+        seen = [caller.get(), None if is_async else vars(local).get("tenant")]
+        caller.set(key)
+        local.tenant = key
+        return seen, session.execute(sa.text("SELECT 1")).all()
+
+    async def read_async(key):
+        return read(key)
+
+    with serve(engine, read_async if is_async else read) as site:
+        for key in 1, 2:
+            with read_stream(f"{site.url}/{key}") as frames:
+                assert receive(frames) == [[None, None], [[1]]]
+                assert engine.pool.checkedout() == 0
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("value", "logged"),
+    [
+        (lambda: {}["secret"], "secret"),
+        (lambda: next(iter([])), "StopIteration"),
+        (object(), "cannot contain"),
+        ("x" * 2000, "raise max_bytes"),
+        ("x" * 900, "raise max_total_bytes"),
+    ],
+    ids=["raises", "stops", "not_json", "large", "full"],
+)
+def test_a_failure_is_logged_and_retried(engine, caplog, value, logged):
+    limits = {"max_bytes": 1000, "max_total_bytes": 800}
+    with serve(engine, queries=limits) as site, read_stream(f"{site.url}/1") as frames:
+        assert receive(frames) == 0
+        site.change(value)
+        failure = next(frames)
+        assert (failure["data"]["code"], logged in str(failure)) == ("load_failed", False)
+        site.value = 0
+        assert (receive(frames), logged in caplog.text) == (0, True)
+
+
+@on_sqlite
+def test_a_thread_that_timed_out_keeps_its_slot(engine):
+    release = threading.Event()
+
+    def read(key):
+        return release.wait(TIMEOUT) if key == 1 else release.is_set()
+
+    with serve(engine, read, queries={"timeout": 0.2, "concurrency": 1}) as site:
+        with read_stream(f"{site.url}/1") as frames:
+            assert receive(frames) == "query_failed"
+        with read_stream(f"{site.url}/2") as frames:
+            assert poll(f"{site.url}/2")[0] == []
+            release.set()
+            assert next(one for one in frames if "result" in one["data"])["data"]["result"] is True
+
+
+@on_sqlite
+def test_an_async_function_is_cancelled_at_the_timeout(engine):
+    delays = [TIMEOUT]
+
+    async def read(key):
+        await asyncio.sleep(delays.pop() if delays else 0)
+
+    with (
+        serve(engine, read, queries={"timeout": 0.2}) as site,
+        read_stream(f"{site.url}/1") as frames,
+    ):
+        assert [receive(frames), receive(frames)] == ["query_failed", None]
+
+
+@on_sqlite
+def test_access_rules_apply(engine):
+    with serve(engine, namespaces=[Namespace(name="list", max_subscribers=1)]) as site:
+        for end in (
+            lambda: site.sync.publish("list:1", "closed", reauthorize=True),
+            lambda: site.sync.publish("user:ada", "left", reauthorize=True),
+            lambda: site.sync.revoke(user="ada"),
+        ):
+            with read_stream(f"{site.url}/1") as frames:
+                assert receive(frames) == 0
+                assert httpx.get(f"{site.url}/1").json()["code"] == "subscriber_limit"
+                end()
+                assert {one["type"] for one in frames} <= {"left", "stream_error"}
+            wait_until(lambda: not site.gateway.node.statistics().streams, TIMEOUT)
+        assert httpx.get(f"{site.url}/1?tidegate_poll=1").status_code == 403
+
+
+@on_sqlite
+def test_polls_share_a_result_and_carry_it_once(engine):
+    with serve(engine) as site:
+        url = f"{site.url}/1"
+        wait_until(lambda: poll(url)[0] == [0], TIMEOUT)
+        results, cursor = poll(url)
+        assert (results, poll(url, cursor)[0], site.calls) == ([0], [], [1])
+        site.change(1)
+        wait_until(lambda: poll(url, cursor)[0] == [1], TIMEOUT)
+        assert site.calls == [1, 1]
+        with read_stream(url, headers={"last-event-id": cursor}) as frames:
+            assert [receive(frames) for _ in range(3)] == ["replay_complete"] * 2 + [1]
+
+
+def test_arguments_are_compared_by_type_and_value(models):
+    @Live.query("list:{key}")
+    def read(key, option=None):
+        return key
+
+    noon = dt.datetime(2026, 1, 1, 12, tzinfo=dt.UTC)
+    elsewhere = noon.astimezone(dt.timezone(dt.timedelta(hours=1)))
+    values = [1, True, 1.0, "1", Decimal(1), Decimal("1.0"), (1,), (True,), noon, elsewhere]
+    assert len({read.bind(1, value) for value in values * 2}) == len(values)
+    assert (read(3), read.bind(1)) == (3, read.bind(option=None, key=1))
+    for value in models.User(id=1), [1], ({},):
+        with pytest.raises(TypeError, match="primary key"):
+            read.bind(1, value)
+    for arguments, advice in ((None,), "never be updated"), ((1, "x" * 9000), "Pass a key"):
+        with pytest.raises(ValueError, match=advice):
+            read.bind(*arguments)
+    for chosen in [read], [read.bind(1), read.bind(2)]:
+        with pytest.raises(ValueError, match="one query"):
+            select_channels(to_grant(chosen))
+    with pytest.raises(ConfigError, match="not a parameter"):
+        Live.query("list:{other}")(read)
+    with pytest.raises(ConfigError, match="max_bytes"):
+        Live(sa.create_engine("sqlite://"), queries={"size": 1})

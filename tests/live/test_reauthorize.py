@@ -1,0 +1,115 @@
+"""Events that end streams, and gateway operations from other threads and loops."""
+
+import asyncio
+import threading
+from contextlib import ExitStack
+
+import httpx
+import pytest
+import sqlalchemy as sa
+from fastapi import FastAPI
+from sqlalchemy.orm import Session
+
+from tests.live.helpers import next_event, on_sqlite, read_stream
+from tests.servers import serve_app, wait_until
+from tidegate import Live
+from tidegate.gateway import Gateway, Grant
+from tidegate.gateway.gaps import encode_gap
+from tidegate.stream import DetachProtocol
+
+CHANNELS = [*(f"team:{n}" for n in range(20)), "user:1"]
+
+
+def serve(live, choose=lambda: Grant(user=1, subscribe=CHANNELS), **options):
+    live.channels(app := FastAPI())(choose)
+    return serve_app(app, **options)
+
+
+def announce(live, engine):
+    before = live.gateway.sync.channel("user:1")
+    with Session(engine) as session, session.begin():
+        live.publish(session, "user:1", "left", reauthorize=True)
+    wait_until(lambda: live.gateway.sync.channel("user:1").position != before.position, 60)
+
+
+@on_sqlite
+@pytest.mark.parametrize("http", ["h11", DetachProtocol])
+def test_the_event_ends_its_streams_once(live, engine, http):
+    with serve(live, http=http) as url, ExitStack() as stack:
+        start = httpx.get(f"{url}/live?tidegate_poll=1", timeout=60).headers["last-event-id"]
+        viewers = [stack.enter_context(read_stream(f"{url}/live")) for _ in range(3)]
+        live.gateway.sync.publish("user:1", "said", {"_meta": {"tidegate-reauthorize": True}})
+        announce(live, engine)
+        assert [[one["type"] for one in frames] for frames in viewers] == [["said", "left"]] * 3
+        for cursor in "", start, "invalid":  # neither a replay nor a resync ends it again
+            with read_stream(f"{url}/live", headers={"last-event-id": cursor}) as frames:
+                live.gateway.sync.publish("user:1", "later", cursor)
+                assert any(one["data"] == cursor for one in frames)
+
+
+@on_sqlite
+@pytest.mark.parametrize("is_followed", [False, True])
+def test_an_event_during_the_authorization_counts(live, engine, is_followed):
+    def choose(leaves: bool = False):
+        if leaves:
+            announce(live, engine)
+            for channel in CHANNELS:
+                live.gateway.sync.publish(channel, "said")
+        return CHANNELS
+
+    with serve(live, choose) as url, ExitStack() as stack:
+        if is_followed:
+            stack.enter_context(read_stream(f"{url}/live"))
+        response = httpx.get(f"{url}/live?leaves=1", timeout=10)
+        assert (response.status_code, "data:" in response.text) == (200, False)
+
+
+@on_sqlite
+def test_a_gap_ends_its_streams(live):
+    gateway = live.gateway
+    gap = encode_gap("user:1", "", gateway.namespaces, 0)
+    with serve(live) as url:
+        for lose in (
+            lambda: gateway.publish_encoded([gap]),
+            lambda: gateway.remove_history("user:1"),
+        ):
+            with read_stream(f"{url}/live") as frames:
+                url.call(lose)
+                assert [one["type"] for one in frames] == ["state_resync_required"]
+
+
+@on_sqlite
+def test_the_server_takes_over_from_an_operations_thread(live, engine, models):
+    with engine.begin() as connection:  # holds SQLite's write lock
+        connection.execute(sa.delete(models.User))
+        assert live.gateway.sync.revoke(user=1) == 0
+    with serve(live) as url:
+        assert "tidegate" not in [one.name for one in threading.enumerate()]
+        assert httpx.get(f"{url}/live", timeout=60).status_code == 403
+        assert asyncio.run(live.gateway.unrevoke(user=1))
+        with read_stream(f"{url}/live") as frames:
+            asyncio.run(live.gateway.publish("team:1", "said"))
+            assert next_event(frames) == ("team:1", "said", None)
+            assert len(asyncio.run(live.gateway.cluster.streams()).streams) == 1
+            with pytest.raises(RuntimeError, match="await"):
+                url.call(lambda: live.gateway.sync.disconnect(user=1))
+            assert live.gateway.sync.disconnect(user=1) == 1
+
+
+def test_operations_work_in_tests_on_a_memory_database():
+    gateway = Live(sa.create_engine("sqlite://")).gateway
+    assert gateway.sync.publish("news", "said").channel == "news"
+    assert asyncio.run(gateway.disconnect(user=1)) == 0
+    assert not gateway.is_running
+
+
+@pytest.mark.parametrize("http", ["h11", DetachProtocol])
+def test_a_gateway_stream_can_end_after_its_replay(http):
+    gateway = Gateway(allow_unauthenticated=True)
+    with serve_app(gateway, http=http) as url:
+        address = f"{url}/v1/stream?channel=a&tidegate_poll=1"
+        first = httpx.get(address, timeout=10)
+        assert '"poll":true' in first.text
+        url.call(lambda: gateway.publish("a", "said"))
+        cursor = {"last-event-id": first.headers["last-event-id"]}
+        assert httpx.get(address, headers=cursor, timeout=10).text.count("event: said") == 1

@@ -1,0 +1,126 @@
+"""Queries, membership and gateway operations under gunicorn, through the shipped client."""
+
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import httpx
+import psycopg
+import pytest
+
+from tests.live.auction_site import serve_auctions
+from tests.live.helpers import on_postgres, read_stream
+from tests.servers import wait_until
+
+pytestmark = [pytest.mark.slow, on_postgres, pytest.mark.timeout(240)]
+TIMEOUT = 90
+
+
+@contextmanager
+def follow(urls):
+    command = [Path(sys.executable).with_name("node"), Path(__file__).with_name("viewers.mjs")]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([*command, *urls], **pipes) as node:
+
+        def read(replace=""):
+            print(replace, file=node.stdin, flush=True)
+            return json.loads(node.stdout.readline())
+
+        yield read
+
+
+def do(site, action, number=0):
+    response = httpx.get(f"{site.url}/do/{action}/{number}", timeout=TIMEOUT, verify=False)
+    return response.raise_for_status().json()["result"]
+
+
+def bid_through_faults(site, reconnect):
+    """Three writers bid while viewers reconnect and two workers are killed."""
+
+    def write(rng):
+        for _ in range(40):
+            with suppress(httpx.TransportError):
+                do(site, "bid", rng.randrange(6))
+            time.sleep(rng.uniform(0, 0.2))
+
+    with ThreadPoolExecutor() as pool:
+        writers = [pool.submit(write, random.Random(random.random())) for _ in range(3)]
+        for step in range(12):
+            time.sleep(random.uniform(0.2, 0.5))
+            reconnect()
+            if step in (3, 9):
+                os.kill(do(site, "pid"), signal.SIGKILL)
+        for writer in writers:
+            writer.result()
+
+
+def read_lots(database_url, auction):
+    with psycopg.connect(database_url, row_factory=psycopg.rows.dict_row) as connection:
+        query = "SELECT id, price FROM lots WHERE auction = %s ORDER BY id"
+        return connection.execute(query, [auction]).fetchall()
+
+
+@pytest.mark.parametrize("framework", ["fastapi", "flask", "django", "django-wsgi"])
+def test_every_viewer_ends_equal_to_the_database(framework, database_url):
+    with (
+        serve_auctions(framework, database_url) as site,
+        follow(f"{site.url}/lots/{n % 2}" for n in range(12)) as read,
+    ):
+        wait_until(lambda: all(one["results"] for one in read()), TIMEOUT)
+        bid_through_faults(site, lambda: read(random.randrange(8)))
+        expected = [[read_lots(database_url, auction)] for auction in (0, 1)] * 6
+        assert sum(lot["price"] for lot in expected[0][0]) > 10
+        wait_until(lambda: [one["results"][-1:] for one in read()] == expected, TIMEOUT)
+        for n, one in enumerate(read()):
+            assert {lot["id"] % 2 for result in one["results"] for lot in result} == {n % 2}
+            assert "lot.updated" not in one["events"]
+
+
+@pytest.mark.parametrize("framework", ["fastapi", "flask", "django"])
+def test_a_script_changes_membership_and_revokes(framework, database_url):
+    with (
+        serve_auctions(framework, database_url) as site,
+        follow([f"{site.url}/teams/1"] * 6) as read,
+    ):
+
+        def wait_for_all(key, value):
+            wait_until(lambda: all((one[key] or [])[-1:] == [value] for one in read()), TIMEOUT)
+
+        wait_for_all("channels", "user:1")
+        do(site, "join", 1)
+        wait_for_all("channels", "team:1")
+        do(site, "say", 1)
+        wait_for_all("events", "said")
+        with read_stream(f"{site.url}/teams/1") as frames:
+            site.run("leave", 1)
+            assert {one["type"] for one in frames} <= {"member.deleted"}  # the server ends it
+        wait_for_all("channels", "user:1")
+        assert "tidegate_capture_misses" in do(site, "metrics")
+        site.run("revoke", 1)
+        for _ in range(6):
+            assert httpx.get(f"{site.url}/teams/1", timeout=TIMEOUT).json()["code"] == "revoked"
+
+
+@pytest.mark.parametrize("framework", ["django", "django-wsgi"])
+def test_api_views_stream_behind_tokens(framework, database_url):
+    with serve_auctions(framework, database_url) as site:
+        paths = "rest", "rest-atomic", "ninja/events", "rest-default"
+        urls, accept = [f"{site.url}/{path}" for path in paths], {"Accept": "text/event-stream"}
+        for url in urls[:3]:
+            refusal = httpx.get(url, headers=accept, timeout=TIMEOUT)
+            assert (refusal.status_code, "json" in refusal.headers["content-type"]) == (401, True)
+        with follow(urls) as read:
+            wait_until(lambda: all(one["channels"] for one in read()), TIMEOUT)
+            do(site, "say", 1)
+            wait_until(lambda: all(one["events"] == ["said"] for one in read()), TIMEOUT)
+        do(site, "revoke", 7)
+        for url in urls[:3]:
+            headers = accept | {"Authorization": "Token secret"}
+            assert httpx.get(url, headers=headers, timeout=TIMEOUT).status_code == 204
