@@ -1,10 +1,12 @@
 """What many viewers of one changing list do to an unrelated page.
 
 With ``follow``, they load the list again. With ``connect``, the floor, they only receive events.
+With a live query, the server loads it once and sends it to all of them.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
@@ -12,18 +14,24 @@ import sys
 import time
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Any
 
+import httpx
 import sqlalchemy as sa
-from fastapi import FastAPI
+from fastapi import Body, FastAPI, Request
 from flask import Flask
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from bench.harness import Benchmark, Goal, Options, Report, Table, read_cpu_seconds
+from bench.streams.programs import build
 from tests.databases import postgres_server
 from tests.redis_servers import HOST, free_port
 from tests.servers import serve_command
-from tidegate import Live
+from tidegate import Channel, EventStream, Live
+from tidegate.stream.descriptors import raise_limit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 _SERVERS = {
     "streams": "uvicorn --factory bench.audience:create_asgi --no-access-log --port {port}",
@@ -68,7 +76,43 @@ def _add_routes(app: Any) -> Any:
     app.get("/lots")(list_lots)
     app.post("/change")(change)
     app.get("/about")(about)
+    if isinstance(app, FastAPI):
+        _add_shared_routes(app, live, engine, list_lots)
     return app
+
+
+def _add_shared_routes(
+    app: FastAPI, live: Live, engine: sa.Engine, load: Callable[[], Any]
+) -> None:
+    """Add the live query, and its floor: a loop that pushes the list, without any guarantee."""
+    results, tasks, loads = Channel("results", max_subscribers=20_000), [], []
+
+    @live.query("lots")
+    def count_and_load() -> Any:
+        loads.append(None)
+        return load()
+
+    async def push() -> None:
+        async with live.gateway.subscribe("lots") as events:
+            async for _ in events:
+                results.publish("result", await asyncio.to_thread(count_and_load))
+
+    @app.get("/loop")
+    async def follow_loop(request: Request) -> EventStream:
+        if not tasks:
+            tasks.append(asyncio.create_task(push()))
+        return EventStream(results, request)
+
+    @live.channels(app, "/query")
+    async def follow_query() -> list[str]:
+        return [count_and_load.bind()]
+
+    @app.post("/pub")
+    def rename_last(title: Annotated[bytes, Body()]) -> None:
+        with Session(engine) as session, session.begin():
+            session.get_one(_Lot, 49).title = title.decode()
+
+    app.get("/loads")(lambda: len(loads))
 
 
 def create_asgi() -> Any:
@@ -115,6 +159,48 @@ def _run(server: str, viewers: int, settle: int, options: Options) -> Report:
     return Report([table], goals, failures=failures)
 
 
+def _measure_shared(url: str, path: str, viewers: int, changes: int, http: str) -> list[float]:
+    """Return the loads and the CPU per change, two delays, and the results that viewers missed."""
+    port, cores = free_port(), sorted(os.sched_getaffinity(0))
+    server = f"taskset -c {cores[0]}", f"{_SERVERS['streams'].format(port=port)} --http {http}"
+    command = *server[0].split(), sys.executable, "-m", *server[1].split()
+    with serve_command(*command, port=port, alive="/about", env={"DATABASE_URL": url}) as served:
+        options = (
+            f"--port {port} --path {path} -n {viewers} --pid {served.process.pid} --payload 500 "
+            f"--pub-header Content-Type:text/plain --run rate=1,events={changes} --drain 3"
+        )
+        client = "taskset", "-c", str(cores[-1]), build(with_go=False).load, *options.split()
+        lines = subprocess.run(client, capture_output=True, timeout=300, check=False).stdout
+        loads = httpx.get(f"{served}/loads").json() - 1  # the first precedes the changes
+    (run,) = (one for one in map(json.loads, lines.splitlines()) if one["phase"] == "run")
+    cpu, missed = 1000 * run["server_cpu_s"] / changes, viewers * changes - run["delivered"]
+    return [loads / changes, cpu, run["lat_ms"]["p50"], run["lat_ms"]["max"], missed]
+
+
+def _run_shared(options: Options) -> Report:
+    raise_limit()
+    few, many, changes = options.size(1000, 3), options.size(10_000, 5), options.size(12, 1)
+    cases = {
+        f"hand-written loop, {few}": ("/loop", few, changes, "auto"),
+        f"live query, {few}": ("/query", few, changes, "auto"),
+        f"live query, {many}": ("/query", many, changes, "auto"),
+        f"detached, {many}": ("/query", many, changes, "tidegate.stream:DetachProtocol"),
+    }
+    with postgres_server() as postgres:
+        figures = [_measure_shared(postgres.create_database(), *case) for case in cases.values()]
+    columns = ["viewers", "loads/change", "CPU ms/change", "p50, ms", "slowest, ms", "missed"]
+    rows = [[name, *one] for name, one in zip(cases, figures, strict=True)]
+    loop, query, crowd, _ = figures
+    goals = [
+        Goal("loads per change", max(one[0] for one in figures[1:]), 1),
+        Goal("CPU, times the loop's", query[1] / loop[1], 1.5),
+        Goal(f"milliseconds until {many} viewers are current", crowd[3], 1000),
+        Goal("results that viewers skipped", sum(one[4] for one in figures), 0),
+    ]
+    return Report([Table("One list of 3 kB", columns, rows)], goals)
+
+
+QUERY = Benchmark("audience_query", "10,000 viewers of a live query", _run_shared)
 STREAMS = Benchmark(
     "audience_streams", "1,000 streaming viewers", partial(_run, "streams", 1000, 2)
 )

@@ -23,7 +23,15 @@ MODULES = """
     audience scenarios.catch_up
     scenarios.churn scenarios.drain scenarios.proxies scenarios.slow_clients scenarios.dashboard
 """
-DEFAULT = ("live_cost", "publish", "publish_brokers", "asgi", "runs", "live_flush")
+DEFAULT = (
+    "live_cost",
+    "publish",
+    "publish_brokers",
+    "asgi",
+    "runs",
+    "live_flush",
+    "audience_query",
+)
 LATEST = Path(__file__).resolve().parent / "results" / "latest.json"
 
 

@@ -10,7 +10,7 @@ from typing import Annotated
 
 from fastapi import Body, Depends, FastAPI, HTTPException, Request
 from fastapi.responses import FileResponse
-from sqlalchemy import select
+from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
@@ -49,7 +49,7 @@ Customer = Annotated[str, Depends(require_customer)]
 engine = create_async_engine(DATABASE_URL)
 sessions = async_sessionmaker(engine, expire_on_commit=False)
 live = Live(engine)
-live.watch(Order, channel="customer:{customer}")
+live.watch(Order, channel=["customer:{customer}", "orders"])
 
 
 @asynccontextmanager
@@ -66,6 +66,17 @@ app = FastAPI(lifespan=lifespan)
 @live.channels(app, "/live")
 def choose_channels(customer: Customer) -> list[str]:
     return [f"customer:{customer}"]
+
+
+@live.query("orders")
+async def count_orders() -> int | None:
+    async with sessions() as session:
+        return await session.scalar(select(func.count(Order.id)))
+
+
+@live.channels(app, "/total")
+def follow_total() -> list[str]:
+    return [count_orders.bind()]
 
 
 @app.get("/")

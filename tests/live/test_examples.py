@@ -178,5 +178,6 @@ async def test_fastapi_orders(page, database_url, tmp_path):  # noqa: F811
                 await page.get_by_role("button").click()
             assert (await response.value).status == status
         await expect(page.locator("li")).to_have_text(["rope", "<b>chart</b>"], timeout=TIMEOUT_MS)
+        await expect(page.locator("#total")).to_have_text("2", timeout=TIMEOUT_MS)
         await page.context.clear_cookies()
         assert (await page.request.get(f"{url}/live")).status == 401
