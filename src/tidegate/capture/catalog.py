@@ -23,21 +23,33 @@ _ROLE_CHANGE: Final = re.compile(
     r"""(?ix) \b SET \s+ (?:LOCAL\s+|SESSION\s+)* (?:"?ROLE|AUTHORIZATION)\b
     | \b set_config \s* \( \s* (?: [^'\s] | '(?:role|session_authorization)' )"""  # or a parameter
 )
+_PATH_CHANGE: Final = re.compile(
+    r"""(?ix) \b (?:RE)?SET \s+ (?:LOCAL\s+|SESSION\s+)? (?: "?search_path\b | SCHEMA\s+' )
+    | \b set_config \s* \( \s* (?: [^'\s] | 'search_path' ) | ^ \s* USE \b"""
+)
 
 # The bits of pg_trigger.tgtype.
 _ROW: Final = 1
 _BEFORE: Final = 2
 _VERBS: Final = {"insert": 4, "delete": 8, "update": 16}
 
+COLUMN_NAMES: Final = """ARRAY(SELECT attname FROM pg_attribute
+  WHERE attrelid = {}.oid AND attnum > 0 AND NOT attisdropped ORDER BY 1)"""
+"""For an alias of ``pg_class``. It tells a tenant's copy of a table from an unrelated namesake."""
+
 # It names no object that the user may lack a permission for, so it cannot abort the transaction.
-_POSTGRESQL: Final = """
+_POSTGRESQL: Final = f"""
 SELECT CAST(json_build_object(
-  'kind', relkind, 'rules', relhasrules, 'children', relhassubclass,
+  'schema', nspname, 'kind', relkind, 'rules', relhasrules, 'children', relhassubclass,
   'row_security', row_security_active(c.oid), 'readable', has_table_privilege(c.oid, 'SELECT'),
   'version', CAST(current_setting('server_version_num') AS integer),
   'columns', (SELECT json_object_agg(attname, format_type(atttypid, -1)) FROM pg_attribute
     WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
       AND has_column_privilege(c.oid, attnum, 'SELECT')),
+  'namesakes', ARRAY(
+    SELECT {COLUMN_NAMES.format("other")} = {COLUMN_NAMES.format("c")} FROM pg_class other
+    WHERE other.relname = c.relname AND other.oid <> c.oid AND other.relpersistence <> 't'
+    LIMIT 10),
   'triggers', (SELECT json_agg(DISTINCT tgtype) FROM pg_trigger
     WHERE NOT tgisinternal AND tgenabled <> 'D'
       AND (tgrelid = c.oid
@@ -74,6 +86,7 @@ class _Connection(Protocol):
     def role(self) -> Row: ...
     def fetch_unlogged(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]: ...
     def find_schema(self, table: Table) -> str | None: ...
+    def search_schema(self, table: Table) -> str | None: ...
     def quote(self, name: str) -> str: ...
     def take_write_lock(self) -> None: ...
 
@@ -83,6 +96,9 @@ class Facts:
     """What the catalog says about one table, for the current database user.
 
     Attributes:
+        schema: the one that has the table. On MySQL, that is a database.
+        has_namesakes: whether another PostgreSQL schema has a table of the same name.
+        has_copies: whether such a table also has the same columns.
         readable: the type of each column that exists and may be read. Outside PostgreSQL, names
             are in lower case and types are empty.
         is_plain: false for a view, a virtual or foreign table, or a table with rules.
@@ -95,6 +111,9 @@ class Facts:
         has_old: whether ``RETURNING`` can read ``OLD``, as from PostgreSQL 18.
     """
 
+    schema: str | None = None
+    has_namesakes: bool = False
+    has_copies: bool = False
     readable: Mapping[str, str] = field(default_factory=dict)
     is_plain: bool = True
     can_return: bool = False
@@ -129,14 +148,26 @@ class Catalog:
         # Set for good once the application has used SET ROLE. Its effect may end with any
         # transaction or savepoint, so from then on each write asks for the current role.
         self.switches_roles = False
+        # Set for good once a name without a schema may mean different tables. From then on each
+        # write asks which one it means.
+        self._switches_paths = False
+        # By a table's declared schema and name, where this process first wrote it.
+        self.first_schemas: dict[tuple[str | None, str], str | None] = {}
 
-    def get_facts(self, database: _Connection, table: Table) -> Facts:
-        """Return a table's facts, from the cache if they are recent."""
+    def get_facts(self, database: _Connection, table: Table, *, fresh: bool = False) -> Facts:
+        """Return a table's facts. Unless they must be ``fresh``, recent ones are reused."""
         schema, now = database.find_schema(table), time.monotonic()
+        is_searched = schema is None and database.vendor != "sqlite"
+        if is_searched and (self._switches_paths or table.is_per_schema):
+            schema = database.search_schema(table)
+            if schema is None:
+                return _MISSING
         key = database.role if self.switches_roles else None, schema, table.name
         expiry, facts = self._entries.get(key, (now, None))
-        if facts is None or expiry <= now or database.is_migrating:
+        if facts is None or expiry <= now or fresh or database.is_migrating:
             facts = read_facts(database, schema, table.name)
+            if is_searched and facts.has_namesakes:  # `notice_sql` cannot see a driver's cursor
+                self._switches_paths = True
             if len(self._entries) >= _MAX_ENTRIES:
                 self.clear()
             # A migration in another process may add a missing column at any moment.
@@ -152,8 +183,15 @@ class Catalog:
         """Inspect a statement that the ORM did not generate for a write."""
         if _ROLE_CHANGE.search(sql):
             self.switches_roles = True
+        if may_change_search_path(sql):
+            self._switches_paths = True
         if _SCHEMA_CHANGE.search(sql):
             self.clear()
+
+
+def may_change_search_path(sql: str) -> bool:
+    """Return whether later statements may find their tables in another schema."""
+    return _PATH_CHANGE.search(sql) is not None
 
 
 def read_facts(database: _Connection, schema: str | None, name: str) -> Facts:
@@ -174,6 +212,9 @@ def _read_postgresql(database: _Connection, schema: str | None, name: str) -> Fa
         return frozenset(verb for one in types for verb, bit in _VERBS.items() if one & bit)
 
     return Facts(
+        schema=found["schema"],
+        has_namesakes=bool(found["namesakes"]),
+        has_copies=any(found["namesakes"]),
         readable=found["columns"] or {},
         is_plain=is_plain,
         can_return=is_plain,
@@ -198,6 +239,7 @@ def _read_mysql(database: _Connection, schema: str | None, name: str) -> Facts:
         return _MISSING  # these errors leave the transaction intact
     verbs = database.fetch_unlogged(_MYSQL_TRIGGERS, [schema, name])
     return Facts(
+        schema=schema or database.fetch_unlogged("SELECT DATABASE()")[0][0],
         readable={_decode(row[0]).lower(): "" for row in columns if "select" in _decode(row[7])},
         triggers=frozenset(_decode(row[0]).lower() for row in verbs),
     )
@@ -224,6 +266,7 @@ def _read_sqlite(database: _Connection, schema: str | None, name: str) -> Facts:
             can_return = tuple(map(int, version.split("."))) >= _SQLITE_RETURNING
     triggers = frozenset(verbs)  # at any time, one may skip the row or write it
     return Facts(
+        schema=schema or "main",
         readable={"rowid": ""} | {row[1].lower(): "" for row in columns},
         is_plain=is_plain,
         can_return=can_return,

@@ -9,6 +9,7 @@ from tidegate.capture import models
 from tidegate.capture.database import is_out_of_range
 from tidegate.capture.graph import Role
 from tidegate.capture.misses import Cause
+from tidegate.capture.tenants import locate_rows, warn_about_shared_channels
 from tidegate.capture.versions import NEW, OLD, Versions
 
 if TYPE_CHECKING:
@@ -165,13 +166,17 @@ class Changes:
     def _build_events(
         self, watch: Watch, affected: list[_Affected], skips: Callable[[Watch, Key], bool] | None
     ) -> Iterator[Event]:
+        if not affected:
+            return iter(())
+        warn_about_shared_channels(self.database, watch)
+        location = locate_rows(self.database, watch)
         changes = models.ChangeSet(watch.events, summarize=self.summarizes)
         affected, surplus = self._set_surplus_aside(watch, affected)
         for version in OLD, NEW:
             self._load_paths(watch, [row for one in affected if (row := one[version])], version)  # type: ignore[misc]
         for index, (old_row, new_row, is_written) in enumerate(affected):
-            old = old_row and self._read_values(watch, old_row, OLD)
-            new = new_row and self._read_values(watch, new_row, NEW)
+            old = old_row and self._read_values(watch, old_row, OLD, location)
+            new = new_row and self._read_values(watch, new_row, NEW, location)
             if not (values := new or old):
                 continue
             key = tuple(values[name] for name in watch.events.keys)
@@ -225,13 +230,15 @@ class Changes:
                     parents = (self._versions.follow(hop, row, version) for row in children)
                     reached[hops] = [row for row in parents if row is not None]
 
-    def _read_values(self, watch: Watch, row: Row, version: int) -> _Values | None:
+    def _read_values(
+        self, watch: Watch, row: Row, version: int, location: _Values
+    ) -> _Values | None:
         """Return a row's values by name, or ``None`` if it belongs to another class."""
         if watch.discriminator is not None:
             identity = self._read_value(watch.table, watch.discriminator, row, version)
             if identity not in watch.identities:
                 return None
-        values = {
+        values = location | {
             name: self._read_value(watch.table, source, row, version)
             for name, source in watch.sources.items()
         }

@@ -14,8 +14,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 
-_FIELD: Final = re.compile(r"\{(\w+(?:\.\w+)*)\}")
-_PLACEHOLDER: Final = re.compile(r"\{[\w.]*\}")
+# These fields name where a row is stored, and not one of its columns.
+SCHEMA: Final = "@schema"
+DATABASE: Final = "@database"
+
+_FIELD: Final = re.compile(rf"\{{(\w+(?:\.\w+)*|{SCHEMA}|{DATABASE})\}}")
+_PLACEHOLDER: Final = re.compile(rf"\{{(?:[\w.]*|{SCHEMA}|{DATABASE})\}}")
 _SEPARATOR: Final = re.compile(r"[:._~@|+=-]")
 _DIGEST: Final = re.compile(r"~[0-9a-f]{64}")
 # A percent sign is escaped only where it would read as an escape, so other values stay as they are.
@@ -29,6 +33,7 @@ def channel_name(template: str, /, *parts: Any) -> str:
 
         channel_name("notes", team, member)  # the same as "notes:{team}:{member}" in a template
         channel_name("user:{name}:billing", name)
+        channel_name("user:{@schema}:{owner_id}", schema, user.id)
 
     The PostgreSQL function ``tidegate_channel`` takes the same arguments.
 
@@ -91,6 +96,7 @@ class ChannelTemplate:
     Attributes:
         fields: the names in braces.
         literals: the text before, between and after them.
+        paths: the fields that lead to a column, which `SCHEMA` and `DATABASE` do not.
 
     Raises:
         ConfigError: the template is malformed.
@@ -100,12 +106,14 @@ class ChannelTemplate:
         if not isinstance(text, str) or not is_channel_name(_FIELD.sub("x", text)):
             raise ConfigError(
                 f"The channel template {text!r:.80} is invalid. Use A-Z a-z 0-9 . _ ~ : @ | + = - "
-                'and column names in braces, as in "user:{owner_id}".'
+                'and column names in braces, as in "user:{owner_id}". For tenants, there are also '
+                "{@schema} and, in Django, {@database}."
             )
         self.text = text
         pieces = _FIELD.split(text)
         self.literals: tuple[str, ...] = tuple(pieces[::2])
         self.fields: tuple[str, ...] = tuple(pieces[1::2])
+        self.paths = tuple(field for field in self.fields if field not in (SCHEMA, DATABASE))
 
     def fill(self, values: Mapping[str, Any]) -> str | None:
         """Return the name before `encode_channel`, or ``None`` if a field is null or empty."""

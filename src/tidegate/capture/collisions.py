@@ -55,7 +55,8 @@ def find_collisions(templates: Iterable[tuple[ChannelTemplate, Mapping[str, obje
 
 
 def _list_alphabets(template: ChannelTemplate, types: Mapping[str, object]) -> list[frozenset[str]]:
-    text = _TEXT - {":"} if len(template.fields) > 1 else _TEXT
+    may_have_colon = len(template.fields) == len(template.paths) == 1
+    text = _TEXT if may_have_colon else _TEXT - {":"}
     return [_ALPHABETS.get(types.get(field), text) for field in template.fields]
 
 

@@ -13,7 +13,6 @@ from datetime import date
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.capture.catalog import read_facts
 from tidegate.capture.graph import QUALIFIER
 from tidegate.capture.misses import Cause, report_miss
 
@@ -48,6 +47,10 @@ _LAST_INSERT_ID: Final = {
     ),
 }
 
+_SEARCH_SCHEMA: Final = """
+SELECT CAST(nspname AS text) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE c.oid = to_regclass(quote_ident(CAST(%s AS text)))"""
+
 _DATE_TYPES: Final = ("date", "timestamp with time zone", "timestamp without time zone")
 _OUT_OF_RANGE: Final = date(2, 2, 2)
 """Replaces a date that Python cannot represent, because decoding that would fail the write."""
@@ -63,6 +66,9 @@ class Database(ABC):
 
     errors: tuple[type[Exception], ...]
     """Those that the application must see. After one, its transaction may be unable to commit."""
+
+    alias: str | None = None
+    """Its name in Django's ``DATABASES``."""
 
     def __init__(self, vendor: str, catalog: Catalog, *, is_migrating: bool) -> None:
         self.vendor, self.catalog, self.is_migrating = vendor, catalog, is_migrating
@@ -86,8 +92,16 @@ class Database(ABC):
         """Return whether a plain read on MySQL may show older rows than a write would change."""
 
     def find_schema(self, table: Table) -> str | None:
-        """Return the schema in which the current statement finds a table."""
+        """Return the schema that the current statement names for a table, if any."""
         return table.schema
+
+    def search_schema(self, table: Table) -> str | None:
+        """Ask PostgreSQL or MySQL in which schema it finds a table whose name has none."""
+        # The application may choose its tenant in a hook that runs before each statement.
+        fetch = self.fetch if table.is_per_schema else self.fetch_unlogged
+        is_mysql = self.vendor == "mysql"
+        rows = fetch("SELECT DATABASE()") if is_mysql else fetch(_SEARCH_SCHEMA, [table.name])
+        return rows[0][0] if rows else None
 
     @cached_property
     def role(self) -> Row:
@@ -106,7 +120,7 @@ class Database(ABC):
 
     def read_facts(self, table: Table) -> Facts:
         """Like `get_facts`, but without the cache."""
-        self._facts[table] = read_facts(self, self.find_schema(table), table.name)
+        self._facts[table] = self.catalog.get_facts(self, table, fresh=True)
         return self._facts[table]
 
     def is_migrated(self, watch: Watch) -> bool:

@@ -8,6 +8,8 @@ from functools import cached_property
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tidegate.capture.channels import SCHEMA
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Set
 
@@ -51,7 +53,8 @@ class Table:
 
     Attributes:
         primary_key: empty if it has none, as is common for a many-to-many table.
-        reported: the causes of misses that have been logged. It outlives a rebuilt graph.
+        reported: the causes of misses and the templates that were logged.
+            It outlives a rebuilt graph.
         cascades: the foreign keys to it through which the database writes other tables.
     """
 
@@ -80,6 +83,17 @@ class Table:
     def key(self) -> Columns:
         """The first columns of a row, by which `changes` tells rows apart."""
         return self.primary_key or self.routing
+
+    @cached_property
+    def is_per_schema(self) -> bool:
+        """Whether its writes can reach a channel that is named after a schema."""
+        templates = (one for link in self.links for one in link.watch.events.templates)
+        return any(SCHEMA in template.fields for template in templates)
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether its changes publish. A table that is only on a path publishes only moves."""
+        return any(link.role is not Role.PATH for link in self.links)
 
     def pick(self, columns: Columns) -> Callable[[Row], Key]:
         """Return a function that takes these columns out of a row."""
@@ -132,6 +146,8 @@ class Watch:
         ignored: the columns whose changes publish nothing.
         discriminator: if the table also has rows of other classes, the value that tells them apart.
         identities: those of its values that belong to this model.
+        first_aliases: the Django database on which this process first wrote it, by schema and
+            (under ``None``) overall.
     """
 
     declaration: Any
@@ -142,6 +158,7 @@ class Watch:
     ignored: Set[tuple[Table, str]] = frozenset()
     discriminator: Source | None = None
     identities: Collection[Any] = ()
+    first_aliases: dict[str | None, str | None] = field(default_factory=dict)
 
     @cached_property
     def channel_sources(self) -> list[Source]:

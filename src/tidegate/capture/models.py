@@ -75,7 +75,7 @@ class ModelEvents:
         self.keys = tuple(keys)
         self.sent = tuple(dict.fromkeys([*keys, *_list_names(fields)]))
         self.ignored = _list_names(ignore)
-        self.channel_fields = tuple(dict.fromkeys(f for one in self.templates for f in one.fields))
+        self.channel_fields = tuple(dict.fromkeys(f for one in self.templates for f in one.paths))
         self.needed = tuple(dict.fromkeys([*self.sent, *self.channel_fields]))
         own_fields = [field for field in self.channel_fields if "." not in field]
         for field in *self.sent, *own_fields, *self.ignored:

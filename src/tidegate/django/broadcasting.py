@@ -41,7 +41,7 @@ def broadcasts(
     Args:
         channel: one or more templates, such as ``user:{borrower_id}`` or, through foreign keys,
             ``team:{board.team_id}``. A row that moves notifies both channels. A template with a
-            null field is skipped.
+            null field is skipped. ``{@schema}`` and ``{@database}`` name where the row is stored.
         fields: fields to send in addition to the primary key.
         name: the prefix of the event types; by default the class name in ``snake_case``.
         ignore: fields and many-to-many relations whose changes publish nothing.

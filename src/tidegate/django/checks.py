@@ -22,6 +22,8 @@ from tidegate.capture.django.warnings import (
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.mounts import list_mounts
+from tidegate.django.tenants import check_tenant_channels
+from tidegate.django.users import load_user_id_function
 from tidegate.errors import TidegateError
 
 if TYPE_CHECKING:
@@ -36,6 +38,7 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
     """Report what would keep events from reaching a page."""
     try:
         aliases = list_aliases()
+        load_user_id_function()
     except ImproperlyConfigured as error:
         return [checks.Error(str(error), id="tidegate.E001")]
     models = [one.model for one in list_declarations()]
@@ -55,6 +58,7 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
     inspected = [alias for alias in aliases if suspected or alias in (databases or ())]
     cascades = (text for alias in inspected for text in list_unseen_cascades(connections[alias]))
     found += [checks.Warning(text, id="tidegate.W005") for text in dict.fromkeys(cascades)]
+    found += check_tenant_channels([alias for alias in aliases if alias in (databases or ())])
     if _has_urls():
         found += _check_serving(connections[aliases[0]])
     elif models:

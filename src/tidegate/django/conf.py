@@ -18,6 +18,8 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
     options: dict[str, Any] = {}
     replica_lag: Annotated[float, msgspec.Meta(ge=0, le=3600)] | None = None
     runs: dict[str, Any] = {}
+    unwatched: list[str] = []
+    user_id: Any = None
 
 
 def read_settings() -> Settings:
@@ -27,5 +29,5 @@ def read_settings() -> Settings:
     except msgspec.ValidationError as error:
         raise ImproperlyConfigured(
             f"The TIDEGATE setting is invalid: {error}. "
-            "Use a dict with any of BROKER, DATABASES, MAX_AGE, OPTIONS, REPLICA_LAG and RUNS."
+            f"Use a dict with any of {', '.join(Settings.__struct_encode_fields__)}."
         ) from None

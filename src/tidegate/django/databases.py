@@ -13,6 +13,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 from tidegate.backends.sql import libpq
 from tidegate.capture.database import VENDORS
 from tidegate.django.conf import read_settings
+from tidegate.django.tenants import has_shared_outbox
 
 IN_MEMORY: Final = ":memory:"
 
@@ -46,7 +47,7 @@ def list_aliases() -> list[str]:
     aliases = read_settings().databases or [
         alias
         for alias in sorted(usable, key=lambda alias: alias != DEFAULT_DB_ALIAS)
-        if router.allow_migrate(alias, "tidegate")
+        if (has_shared_outbox(alias) or router.allow_migrate(alias, "tidegate"))
         and not connections[alias].settings_dict["TEST"]["MIRROR"]
     ]
     if not aliases or set(aliases) - set(usable):

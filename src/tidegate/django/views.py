@@ -16,6 +16,7 @@ from tidegate.django.conf import read_settings
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.sessions import leave_session_alone
 from tidegate.django.signing import read_lifetime, verify_channels
+from tidegate.django.users import identify_user
 
 _View = TypeVar("_View")
 
@@ -62,10 +63,10 @@ def serve_stream(request: Any, **_: object) -> Any:
 
 
 def _authorize(request: Any) -> tuple[object, list[str]]:
-    """Return the user's key and the channels whose signatures are valid."""
+    """Return the user's id and the channels whose signatures are valid."""
     signed = request.GET.getlist("signed")
     # Loading the user and the session discards a session that has ended.
-    user = getattr(getattr(request, "user", None), "pk", None)
+    user = identify_user(request)
     is_locked_out = "_auth_user_id" in getattr(request, "session", ()) and user is None
     try:
         channels = [] if is_locked_out else verify_channels(request, signed)

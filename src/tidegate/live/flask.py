@@ -15,6 +15,7 @@ from werkzeug.wrappers import Response
 from tidegate.errors import ConfigError
 from tidegate.live.blocks import REFRESH_HEADER, PageRequest
 from tidegate.live.flask_sessions import leave_session_alone
+from tidegate.live.flask_unwatched import check_refreshes
 from tidegate.live.grants import to_grant
 from tidegate.live.polling import build_denial, respond_to_poll
 
@@ -114,6 +115,7 @@ def add_routes(
         )
 
     leave_session_alone(poll)
+    check_refreshes()
     name = getattr(choose, "__name__", "live")
     app.add_url_rule(path, name, poll)
     app.add_url_rule(f"{path.rstrip('/')}/client.js", f"{name}_client", _serve_client)

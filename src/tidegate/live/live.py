@@ -20,7 +20,9 @@ from tidegate.capture.sqlalchemy.graph import Declaration, declare
 from tidegate.capture.sqlalchemy.internals import check_internals
 from tidegate.capture.sqlalchemy.statements import listen_to_statements
 from tidegate.capture.sqlalchemy.templates import follow_path
+from tidegate.capture.sqlalchemy.unwatched import allow_unwatched
 from tidegate.capture.sqlalchemy.warnings import warn_about_collisions
+from tidegate.capture.unwatched import parse_tables
 from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.binding import Binding
 from tidegate.live.routes import add_routes, find_router
@@ -60,6 +62,7 @@ class Live:
         schema: the PostgreSQL schema of those tables. By default that of the metadata.
         url: the URL for Tidegate's own connections. By default it is derived from the engine's URL
             and ``connect_args``.
+        unwatched: models or table names that Flask's debug log and ``assert_watched`` leave out.
         options: those of `LiveService`, such as ``max_age``, ``runs``, ``routes`` and the outbox's
             ``completed_ttl``, and any of `Gateway`.
 
@@ -75,11 +78,13 @@ class Live:
         metadata: sa.MetaData | None = None,
         schema: str | None = None,
         url: str | None = None,
+        unwatched: Sequence[Any] = (),
         **options: Any,
     ) -> None:
         given: Any = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._has_tables = self._in_use = False
         self._watches: list[Declaration] = []
+        self._unwatched = parse_tables(unwatched)
         options["broker"] = broker
         bind = partial(Binding, url=url, watches=self._watches, options=options)
         self._find_binding: Callable[[], Binding]
@@ -140,7 +145,7 @@ class Live:
             model: a mapped class. Its subclasses are watched too.
             channel: one or more templates such as ``user:{owner_id}``, or ``team:{board.team_id}``
                 over many-to-one relationships. A row notifies its old and its new channel. A
-                template with a null field is skipped.
+                template with a null field is skipped. ``{@schema}`` is the row's schema.
             fields: the columns to send in addition to the primary key.
             name: the prefix of the event types; by default the class name in snake case.
             ignore: columns whose changes publish nothing.
@@ -171,6 +176,7 @@ class Live:
         related = [one for field in events.channel_fields for one in follow_path(mapper, field)[0]]
         if not self._has_tables:
             self._add_tables(cast("sa.Table", mapper.tables[0]).metadata)
+        allow_unwatched(cast("sa.Table", mapper.tables[0]).metadata, self._unwatched)
         for one in mapper, *related:
             sessions.listen_to_assignments(one)
         watch = declare(Declaration(mapper, events, bulk))
@@ -291,6 +297,7 @@ class Live:
             self._schema = metadata.schema
             self._find_binding().use_schema(self._schema)
         add_tables(metadata, self._outbox, self._schema)
+        allow_unwatched(metadata, self._unwatched)
         self._has_tables = True
 
 

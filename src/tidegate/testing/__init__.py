@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from tidegate.testing.sinks import FaultySink, MessageFaults, RecordingSink
     from tidegate.testing.sse_client import SseClient, SseEvent, SseStream
     from tidegate.testing.transport import check_transport
+    from tidegate.testing.unwatched import assert_watched
     from tidegate.testing.watch import At, Resync, StreamWatch
 
 __all__ = [
@@ -48,6 +49,7 @@ __all__ = [
     "SseStream",
     "StoreFaults",
     "StreamWatch",
+    "assert_watched",
     "capture_published",
     "check_broker",
     "check_transport",
@@ -77,6 +79,7 @@ _MODULES: Final = {
     "SseStream": "tidegate.testing.sse_client",
     "StoreFaults": "tidegate.testing.faulty_store",
     "StreamWatch": "tidegate.testing.watch",
+    "assert_watched": "tidegate.testing.unwatched",
     "capture_published": "tidegate.capture.recording",
     "check_broker": "tidegate.testing.broker",
     "check_transport": "tidegate.testing.transport",

@@ -27,7 +27,7 @@ class DjangoDatabase(Database):
 
     def __init__(self, connection: Any, *, is_migrating: bool) -> None:
         super().__init__(connection.vendor, get_catalog(connection), is_migrating=is_migrating)
-        self.connection = connection
+        self.connection, self.alias = connection, connection.alias
 
     def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Run a query through the connection's wrappers, so that it is logged."""

@@ -62,6 +62,7 @@ class Declaration:
         self.model, self.concrete, self.bulk = model, model._meta.concrete_model, bulk
         meta = self.concrete._meta
         self.ignore = set(ignore)
+        self.first_aliases: dict[str | None, str | None] = {}  # outlives each rebuilt `Watch`
         relations = {one.name for one in meta.many_to_many}
         columns = [name for one in meta.concrete_fields for name in (one.name, one.attname)]
         while meta.pk in meta.parents.values():
@@ -171,6 +172,7 @@ class _Builder:
         watch = Watch(
             declaration, declaration.events, declaration.bulk, self._get_table(model), sources
         )
+        watch.first_aliases = declaration.first_aliases
         watch.ignored = {
             (self._get_table(field.model), _list_columns([field])[0].name)
             for field in model._meta.concrete_fields

@@ -10,9 +10,11 @@ from tidegate.capture.django.database import get_catalog
 from tidegate.capture.django.graph import get_graph
 from tidegate.capture.django.internals import find_origin
 from tidegate.capture.django.recording import AfterCommit
+from tidegate.capture.django.unwatched import DjangoModels
 from tidegate.capture.graph import Link, Role
 from tidegate.capture.misses import Cause, count_miss
 from tidegate.capture.raw_sql import find_written_tables, publishes_by_hand, warn_about_raw_write
+from tidegate.capture.reads import record_query, recorders
 from tidegate.capture.suppression import is_suppressed
 
 in_orm: Final = ContextVar("tidegate in ORM", default=False)
@@ -45,6 +47,8 @@ def notice_raw_sql(connection: Any, sql: Any) -> None:
     if not isinstance(sql, str):  # bytes, or composed with psycopg
         compose = getattr(sql, "as_string", None)
         sql = compose(connection.connection) if compose else str(sql)
+    if recorders:
+        record_query(sql, DjangoModels)
     is_query = sql.startswith("SELECT") and ";" not in sql
     if not is_query or "set_config" in sql:
         get_catalog(connection).notice_sql(sql)

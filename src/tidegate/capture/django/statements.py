@@ -11,6 +11,7 @@ from django.db.backends.signals import connection_created
 
 from tidegate.capture.cursors import HidingCursor, build_returning
 from tidegate.capture.database import VENDORS
+from tidegate.capture.django.database import get_catalog
 from tidegate.capture.django.graph import find_table
 from tidegate.capture.django.internals import (
     call_before_related_updates,
@@ -84,6 +85,10 @@ class _Run:
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
     """Execute a statement, as the outermost of a connection's ``execute_wrappers``."""
     connection, wrapper = context["connection"], context["cursor"]
+    if isinstance(sql, str) and sql.startswith("SET ") and in_orm.get():
+        # This is not the write. django-tenants sets the search path on each new cursor.
+        get_catalog(connection).notice_sql(sql)
+        return execute(sql, params, many, context)
     if (run := connection.tidegate_run) is None:
         if not in_orm.get() and (other := find_update_compiler(sql)) is not None:
             # The query chose its own compiler, as in django-postgres-extra. Ours only observes.

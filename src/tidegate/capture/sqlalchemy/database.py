@@ -41,7 +41,7 @@ class SqlalchemyDatabase(Database):
         vendor = DIALECTS[connection.dialect.name]
         super().__init__(vendor, get_catalog(connection.dialect), is_migrating=is_migrating)
         self.connection, self.dialect = connection, connection.dialect
-        self.schemas: Mapping[str | None, str | None] = options.get("schema_translate_map") or {}
+        self.schemas: Mapping[str | None, str | None] = read_schema_map(options)
         # The connection's own options may ask for a server-side cursor.
         self.options = {OWN_QUERY: True, "stream_results": False, "no_parameters": False}
 
@@ -74,7 +74,9 @@ class SqlalchemyDatabase(Database):
 
     def find_schema(self, table: Table) -> str | None:
         """Apply ``schema_translate_map``."""
-        return self.schemas.get(table.schema, table.schema)
+        if table.schema not in self.schemas:
+            return table.schema
+        return self.schemas[table.schema] or self.dialect.default_schema_name
 
     def format_for_driver(self, sql: str) -> str:
         """Convert SQL with ``%s`` and ``%%`` to the driver's style."""
@@ -92,6 +94,11 @@ class SqlalchemyDatabase(Database):
         if self.dialect.paramstyle == "named":
             return self.format_for_driver(sql), {f"p{n}": v for n, v in enumerate(parameters, 1)}
         return self.format_for_driver(sql), tuple(parameters)
+
+
+def read_schema_map(options: Mapping[str, Any]) -> dict[str | None, str | None]:
+    """Return a copy of ``schema_translate_map``, which the application may change in place."""
+    return dict(options.get("schema_translate_map") or {})
 
 
 def get_catalog(dialect: sa.Dialect) -> Catalog:

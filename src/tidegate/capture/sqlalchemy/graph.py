@@ -10,6 +10,7 @@ from weakref import WeakSet
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, RelationshipProperty
 
+from tidegate.capture.channels import DATABASE
 from tidegate.capture.graph import Cascade, Column, Role, Table, Watch, add_cascade, add_watch
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.sqlalchemy import internals
@@ -63,6 +64,14 @@ class Declaration:
     # Several if an application factory repeats the call. The connection decides between them.
     outboxes: list[Outbox] = field(default_factory=list)
     warned: bool = False  # about raw SQL
+
+    def __post_init__(self) -> None:
+        for template in self.events.templates:
+            if DATABASE in template.fields:
+                raise ConfigError(
+                    f"The channel template {template.text!r} has {{@database}}, which only Django "
+                    "knows. A Live has one database, so write its name out, or use {@schema}."
+                )
 
     def find_outbox(self, connection: sa.Connection) -> Outbox:
         """Return the outbox in the connection's database, or else the first."""

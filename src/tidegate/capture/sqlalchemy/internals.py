@@ -105,6 +105,11 @@ def has_secondary(relation: Any) -> bool:
     return relation._init_args.secondary.argument is not None
 
 
+def list_registries() -> set[Any]:
+    """Return the registries of all mapped classes in this process."""
+    return orm.mapperlib._all_registries()
+
+
 def has_class(registry: Any, name: str) -> bool:
     """Return whether a class of that name has been defined."""
     return name in registry._class_registry
@@ -146,6 +151,7 @@ def check_internals() -> None:
         state: ("_extra_froms", "_multi_parameters", "_dict_parameters"),
         mapper: ("_props",),
         orm.relationship(): ("_init_args",),
+        orm.mapperlib: ("_all_registries",),
         registry: ("_class_registry",),
         orm.Session(): ("_deleted", "_flushing"),
     }

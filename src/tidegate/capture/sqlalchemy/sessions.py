@@ -29,7 +29,7 @@ from tidegate.capture import suppression
 from tidegate.capture.changes import Changes
 from tidegate.capture.frames import LiveEvent, build_explicit_frame
 from tidegate.capture.sqlalchemy import internals
-from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase, is_autocommit
+from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase, is_autocommit, read_schema_map
 from tidegate.capture.sqlalchemy.paths import find_python_type
 from tidegate.capture.sqlalchemy.transactions import (
     Numbered,
@@ -75,16 +75,24 @@ class Operation:
     def __init__(self, flush: Any = None) -> None:
         self.flush = flush
         self.is_suppressed = self.is_quiet = is_suppressed()
-        self.changes: dict[sa.Connection, Changes] = {}
+        # By connection and schema map, because a hook may write another tenant's rows.
+        self.changes: dict[tuple[sa.Connection, object], Changes] = {}
+        # Those from before a change of the search path. A running statement may still add to one.
+        self.earlier: list[Changes] = []
 
     def get_changes(self, connection: sa.Connection, options: Mapping[str, Any]) -> Changes:
         """Return what collects its effects on a connection."""
-        if connection not in self.changes:
+        key = connection, frozenset(read_schema_map(options).items())
+        if key not in self.changes:
             database = SqlalchemyDatabase(
                 connection, options, is_migrating=is_migrating(connection)
             )
-            self.changes[connection] = Changes(database, summarizes=self.flush is None)
-        return self.changes[connection]
+            self.changes[key] = Changes(database, summarizes=self.flush is None)
+        return self.changes[key]
+
+    def take_changes(self, connection: sa.Connection) -> list[Changes]:
+        """Remove and return its effects on a connection so far."""
+        return [self.changes.pop(key) for key in list(self.changes) if key[0] is connection]
 
 
 @dataclass(slots=True)
@@ -230,6 +238,16 @@ def flush_earlier_changes(connection: sa.Connection) -> None:
             session.flush()
 
 
+def publish_flushed_so_far(connection: sa.Connection) -> None:
+    """Derive a running flush's events now, before one of its hooks changes the search path."""
+    for session in list(delayed.list_sessions(connection)):
+        state = _get_state(session)
+        if state.flush and _is_flushing(state):
+            for changes in state.flush.take_changes(connection):
+                state.flush.earlier.append(changes)
+                _add_flushed_events(changes, state.stamps)
+
+
 def _get_connection(changes: Changes) -> sa.Connection:
     return cast("SqlalchemyDatabase", changes.database).connection
 
@@ -346,7 +364,7 @@ def _after_flush(session: Session, _flush: object) -> None:
     state = _get_state(session)
     operation, stamps = state.flush, state.stamps
     state.flush, state.stamps, state.deleted, state.predates_suppress = None, {}, set(), False
-    for changes in operation.changes.values() if operation else ():
+    for changes in (*operation.earlier, *operation.changes.values()) if operation else ():
         _add_flushed_events(changes, stamps)
 
 
@@ -357,7 +375,7 @@ def _before_rollback(connection: sa.Connection) -> None:
         if has_failed and is_autocommit(connection):
             state = _get_state(session)
             with contextlib.suppress(sa.exc.SQLAlchemyError):  # the flush's own error is raised
-                if state.flush and (changes := state.flush.changes.pop(connection, None)):
+                for changes in state.flush.take_changes(connection) if state.flush else ():
                     _add_flushed_events(changes, state.stamps)
                 delayed.write_delayed(connection)
 

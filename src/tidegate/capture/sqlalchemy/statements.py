@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import sqlite3
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 from sqlalchemy.orm import ORMExecuteState, Session
 
 from tidegate.backends.sql.database import DIALECTS
+from tidegate.capture.catalog import may_change_search_path
 from tidegate.capture.cursors import HidingCursor, build_returning
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
 from tidegate.capture.raw_sql import find_written_tables, publishes_by_hand
+from tidegate.capture.reads import record_query, recorders
 from tidegate.capture.sqlalchemy import internals, sessions, transactions
 from tidegate.capture.sqlalchemy.database import OWN_QUERY, get_catalog
 from tidegate.capture.sqlalchemy.graph import declarations_by_table, find_table
+from tidegate.capture.sqlalchemy.unwatched import find_models
 from tidegate.capture.sqlalchemy.writes import SqlalchemyWrite, list_targets, remove_alias
 from tidegate.capture.suppression import is_suppressed
 from tidegate.events.transports.outbox.sessions import (
@@ -175,8 +178,12 @@ def _before_cursor_execute(
 ) -> tuple[str, Any]:
     if context is None or OWN_QUERY in context.execution_options:
         return sql, parameters
+    if recorders:
+        record_query(sql, partial(find_models, connection, context))
     if context.is_text or context.isddl or "set_config" in sql:
         get_catalog(connection.dialect).notice_sql(sql)
+        if may_change_search_path(sql):
+            sessions.publish_flushed_so_far(connection)
     if not context.isddl and publishes_by_hand(sql):
         transactions.note_function_call(connection)
         sessions.flush_earlier_changes(connection)

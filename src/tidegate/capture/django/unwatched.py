@@ -1,0 +1,87 @@
+"""Describes a project's models to `capture.unwatched`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from django import conf
+from django.apps import apps
+from django.db.models import ForeignKey
+
+from tidegate.capture.django.graph import get_graph, list_declarations
+from tidegate.capture.reads import strip_schema
+from tidegate.capture.unwatched import Model, Parent, parse_tables
+
+_ACCESS_APPS: Final = ("sessions", "contenttypes", "guardian")
+_ACCESS_MODELS: Final = ("auth.Permission", "auth.Group")
+
+
+@dataclass(frozen=True)
+class DjangoModels:
+    """The installed models."""
+
+    def map_tables(self) -> dict[str, Model]:
+        """Return the model to watch for each table."""
+        described = {one: _describe(one) for one in _list_models() if not one._meta.auto_created}
+        for cls, model in described.items():
+            for key in cls._meta.concrete_fields:
+                if isinstance(key, ForeignKey) and (
+                    parent := described.get(key.related_model._meta.concrete_model)
+                ):
+                    model.parents[key.name] = Parent(parent, key.null)
+        for declaration in list_declarations():
+            if declaration.concrete in described:
+                described[declaration.concrete].templates += declaration.events.templates
+        return {
+            strip_schema(one._meta.db_table): described[owner]
+            for one in _list_models()
+            if (owner := one._meta.auto_created or one) in described
+        }
+
+    def list_covered(self) -> set[str]:
+        """Return the tables that are watched, that control access, or that the user has listed."""
+        covered = parse_tables(getattr(conf.settings, "TIDEGATE", {}).get("UNWATCHED", ()))
+        covered |= {strip_schema(n) for n, table in get_graph().tables.items() if table.is_watched}
+        tables = [
+            one._meta.db_table
+            for one in _list_models()
+            if _controls_access(one) or (one._meta.auto_created or one)._meta.label_lower in covered
+        ]
+        tables += [
+            relation.remote_field.through._meta.db_table
+            for declaration in list_declarations()
+            for relation in declaration.concrete._meta.many_to_many
+            if relation.name in declaration.ignore
+        ]
+        return covered | set(map(strip_schema, tables))
+
+    def format_watch(self, model: Model, template: str) -> str:
+        """Return the decorator, and the model that needs it."""
+        return f'@broadcasts("{template}") on {model.label}'
+
+
+def _list_models() -> list[Any]:
+    return [one for one in apps.get_models(include_auto_created=True) if not one._meta.proxy]
+
+
+def _describe(model: Any) -> Model:
+    meta = model._meta
+    # A suggestion takes the first name of a column. Templates may also have the others.
+    fields = {one.attname: one for one in meta.concrete_fields}
+    fields |= {one.name: one for one in meta.concrete_fields} | {"pk": meta.pk}
+    columns = {name: _follow_keys(one) for name, one in fields.items()}
+    return Model(meta.label, columns, columns["pk"])
+
+
+def _follow_keys(field: Any) -> object:
+    while isinstance(field, ForeignKey):
+        field = field.target_field
+    return field
+
+
+def _controls_access(model: Any) -> bool:
+    meta = model._meta
+    if meta.auto_created:  # such as the groups of a user
+        return any(_controls_access(one.related_model) for one in meta.fields if one.is_relation)
+    return meta.app_label in _ACCESS_APPS or meta.label in _ACCESS_MODELS

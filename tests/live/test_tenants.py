@@ -1,0 +1,179 @@
+"""Channels of tenants that each have a schema, in SQLAlchemy."""
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from tests.live.helpers import async_url, collect_misses, item, on_postgres, on_sqlite, take_events
+from tidegate import Live, channel_name
+from tidegate.errors import ConfigError
+
+pytestmark = pytest.mark.slow
+
+TEMPLATE = "user:{@schema}:{owner_id}"
+
+
+@pytest.fixture
+def watch(engine, models):
+    """Watches `Item`, and returns the schemas of two tenants that have the users 1 and 2."""
+    prefix = engine.url.database if engine.dialect.name == "mysql" else ""
+    schemas = [f"{prefix}north", f"{prefix}South"]
+
+    def watch(template=TEMPLATE):
+        Live(engine).watch(models.Item, template)
+        own = [models.User.__table__, models.Item.__table__]
+        metadata = models.Base.metadata
+        metadata.create_all(engine, set(metadata.tables.values()) - set(own))
+        for schema in schemas:
+            with engine.begin() as connection:
+                is_sqlite = engine.dialect.name == "sqlite"
+                create = f"ATTACH ':memory:' AS {schema}"
+                connection.execute(sa.text(create) if is_sqlite else sa.schema.CreateSchema(schema))
+                translate(connection, schema)
+                for table in own:
+                    table.create(connection)
+                table = connection.dialect.identifier_preparer.quote(schema) + ".users"
+                connection.exec_driver_sql(f"INSERT INTO {table} VALUES (1), (2)")
+        return schemas
+
+    return watch
+
+
+def translate(connection, schema):
+    connection.execution_options(schema_translate_map={None: schema})
+
+
+def set_path(connection, schema):
+    connection.exec_driver_sql(f'SET LOCAL search_path = "{schema}"')
+
+
+def set_config(connection, schema):
+    connection.execute(sa.select(sa.func.set_config("search_path", f'"{schema}"', True)))
+
+
+def set_on_driver(connection, schema):
+    connection.connection.execute(f'SET LOCAL search_path = public, "{schema}"')
+
+
+def set_in_hook(connection, schema):
+    sa.event.listen(connection, "before_cursor_execute", lambda c, *_: set_on_driver(c, schema))
+
+
+def use(connection, schema):
+    connection.exec_driver_sql(f"USE {schema}")
+
+
+@pytest.mark.parametrize(
+    ("database_url", "switch"),
+    [
+        ("sqlite", translate),
+        *(("postgresql", f) for f in (translate, set_path, set_config, set_on_driver, set_in_hook)),
+        *(pytest.param("mariadb", f, marks=pytest.mark.backends) for f in (translate, use)),
+    ],
+    indirect=["database_url"],
+)
+def test_each_write_names_its_schema(engine, models, watch, switch, caplog):
+    schemas, expected = watch(), []
+    with Session(engine) as session, session.begin():
+        for schema in schemas:
+            switch(session.connection(), schema)
+            session.add(models.Item(id=1, owner_id=1))
+            session.flush()
+            session.execute(sa.update(models.Item).values(owner_id=2))
+            session.execute(sa.delete(models.Item))
+            session.execute(
+                sa.insert(models.Item), [{"id": n, "owner_id": 1} for n in range(2, 152)]
+            )
+            steps = ("created", 1), ("updated", 1), ("updated", 2), ("deleted", 2)
+            expected += [item(action, f"{schema}:{owner}") for action, owner in steps]
+            expected.append((channel_name(TEMPLATE, schema, 1), "item.changed", {"count": 150}))
+    if switch is use:
+        engine.dispose()
+    assert take_events(engine) == expected
+    assert not caplog.records
+
+
+@on_postgres
+@pytest.mark.anyio
+async def test_rolled_back_path_is_forgotten(database_url, engine, models, watch):
+    north, south = watch()
+    other = create_async_engine(async_url(database_url), poolclass=sa.NullPool)
+    async with AsyncSession(other) as session, session.begin():
+        await session.execute(sa.text(f"SET search_path = {north}"))
+        savepoint = await session.begin_nested()
+        await session.execute(sa.text(f'SET search_path = "{south}"'))
+        await session.execute(sa.insert(models.Item).values(owner_id=2))
+        await savepoint.rollback()
+        session.add(models.Item(owner_id=1))
+    assert take_events(engine) == [item("created", "north:1")]
+
+
+@on_postgres
+@pytest.mark.parametrize("switch", [translate, set_path, set_config])
+def test_flush_hook_writes_another_tenant(engine, models, watch, switch):
+    north, south = watch("user:{@schema}:{owner.id}")
+
+    @sa.event.listens_for(models.Item, "after_insert")
+    def copy(_mapper, connection, _item):
+        switch(connection, south)
+        connection.execute(models.Item.__table__.insert().values(id=1, owner_id=2))
+
+    with Session(engine) as session, session.begin():
+        switch(session.connection(), north)
+        session.add(models.Item(id=1, owner_id=1))
+    assert take_events(engine) == [item("created", "north:1"), item("created", "South:2")]
+
+
+@on_postgres
+def test_flushed_statement_that_calls_set_config_publishes(live, engine, models):
+    with Session(engine) as session, session.begin():
+        session.add(models.Item(owner_id=1, title=sa.func.set_config("app.title", "x", True)))
+    assert take_events(engine) == [item("created", 1)]
+
+
+@on_postgres
+@pytest.mark.parametrize("switch", [set_path, set_on_driver])
+def test_unmigrated_tenant_can_still_write(engine, models, watch, switch):
+    schemas = watch("user:{owner_id}")
+    with engine.begin() as connection, collect_misses() as misses:
+        connection.exec_driver_sql('ALTER TABLE "South".items DROP owner_id')
+        for schema in schemas:
+            switch(connection, schema)
+            connection.execute(sa.insert(models.Item).values(id=1))
+            assert connection.scalar(sa.select(models.Item.id)) == 1
+    assert misses == {("items", "permission")}
+
+
+def test_shared_channel_is_logged_once(engine, models, watch, caplog):
+    for schema in watch([TEMPLATE, "owner:{owner_id}"]) * 2:
+        with engine.begin() as connection:
+            translate(connection, schema)
+            connection.execute(sa.insert(models.Item).values(owner_id=1))
+        assert caplog.messages or engine.dialect.name != "postgresql"  # at the first write
+    (message,) = caplog.messages
+    assert 'Use "owner:{@schema}:{owner_id}"' in message
+
+
+@on_postgres
+def test_unrelated_table_of_the_same_name_is_no_tenant(live, engine, models, caplog):
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA other CREATE TABLE items (sku text)")
+        connection.execute(sa.insert(models.Item).values(owner_id=1))
+    assert take_events(engine) == [item("created", 1)]
+    assert not caplog.records
+
+
+def test_default_schema_has_its_name(engine, models):
+    Live(engine).watch(models.User, "{@schema}")
+    models.Base.metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(sa.insert(models.User).values(id=1))
+    assert take_events(engine) == [(engine.dialect.default_schema_name, "user.created", {"id": 1})]
+
+
+@on_sqlite
+@pytest.mark.parametrize("template", ["a:{@database}", "a:{@tenant}", "a:{owner.@schema}"])
+def test_unknown_location_is_rejected(engine, models, template):
+    with pytest.raises(ConfigError, match="@schema"):
+        Live(engine).watch(models.Item, template)
