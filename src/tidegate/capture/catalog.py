@@ -191,7 +191,8 @@ class Catalog:
 
 def may_change_search_path(sql: str) -> bool:
     """Return whether later statements may find their tables in another schema."""
-    return _PATH_CHANGE.search(sql) is not None
+    # The script that creates our own tables restores the path.
+    return _PATH_CHANGE.search(sql) is not None and "tidegate_broker_schema" not in sql
 
 
 def read_facts(database: _Connection, schema: str | None, name: str) -> Facts:
