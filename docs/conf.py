@@ -22,6 +22,7 @@ NAVIGATION = {
     """,
     "Live updates": """
         guides/watching guides/live-pages guides/browser-client guides/production guides/wsgi
+        guides/queries guides/tenants
         "FastAPI example </examples/fastapi_orders/README>"
         "Django example </examples/django_orders/README>"
     """,

@@ -16,6 +16,7 @@ from starlette.testclient import TestClient
 
 from tidegate import Live
 from tidegate.errors import ConfigError
+from tidegate.live.blocks import PageRequest, render_block
 
 BLOCK = "{% live %}<b>{{ text }}</b>{% endlive %}"
 
@@ -142,3 +143,9 @@ def test_block_in_an_imported_macro_has_the_script_in_each_response(app):
     app.jinja_env.loader = jinja2.DictLoader({"macros.html": macros})
     source = '{% from "macros.html" import m %}{{ m() }}{{ m() }}'
     assert [render(app, source).count("<script") for _ in range(2)] == [1, 1]
+
+
+def test_equal_blocks_differ_in_their_compressed_length():
+    request = PageRequest("GET", "/", "", {})
+    pages = [render_block(request, "tag", "<p>secret</p>").encode() for _ in range(200)]
+    assert len({len(zlib.compress(page)) for page in pages}) > 30

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import hashlib
 import html
 import re
+import secrets
 import zlib
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -16,6 +16,9 @@ REFRESH_HEADER: Final = "Tidegate-Refresh"
 
 _MAX_EVERY: Final = 7 * 86400
 """A browser's timer overflows after 24 days."""
+
+_MAX_PADDING: Final = 100
+"""In bytes. They are random too, because the response's compression would remove repeated ones."""
 
 _PUNCTUATION: Final = str.maketrans("0123456789abcdef", "()*+,/:;=[]^_`|~")
 """Stands for hex digits, so that a test's ``assertNotContains`` finds no word or number in them."""
@@ -73,7 +76,7 @@ def _pack_baseline(request: PageRequest, content: str) -> str:
     data = _BASELINE.sub("<!--tidegate-html-->", _BACKUP.sub("", content)).encode(errors="replace")
     packed = zlib.compress(data).hex().translate(_PUNCTUATION)
     # Like GZipMiddleware's padding, this blurs the length that a BREACH attack measures.
-    padding = "." * (hashlib.sha256(data).digest()[0] % 100)
+    padding = secrets.token_hex(secrets.randbelow(_MAX_PADDING)).translate(_PUNCTUATION)
     address = f"{request.path}?{request.query}"
     origin = f"{zlib.crc32(address.encode(errors='replace')):x}" if _is_page(request) else "partial"
     return f"tidegate-html {origin} {packed} {padding}"
