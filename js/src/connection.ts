@@ -20,9 +20,9 @@ const CATCH_UP_MS = 3000;
 const REST_MS = 1000;
 /** A stream that delivers no whole frame in this time is taken to be buffered by a proxy. */
 const BUFFERED_MS = 10_000;
-/** How long to ask for polls before a stream is tried again: after that, or for want of a slot. */
-const BUFFERED_POLLS_MS = 300_000;
-const SLOTLESS_POLLS_MS = 30_000;
+/** How long to ask for polls before a stream is tried again. */
+const POLLS_MS = 30_000;
+const MAX_POLLS_MS = 300_000;
 const LINE_FEED = 10;
 /** A stream that carries the results of a query has this channel. */
 export const QUERY_CHANNEL = "tidegate-idle:query";
@@ -66,6 +66,8 @@ export class Connection {
   #polled = false;
   /** Until then, requests ask the server to end the response after its replay. */
   #pollUntil = 0;
+  /** How many streams seemed buffered. At first, the server may only have been slow. */
+  #buffered = 0;
   /** Widened after a 406, which Django REST Framework sends for a type that it does not know. */
   #accept = "text/event-stream";
   /** When a poll last reported a new login. */
@@ -177,7 +179,7 @@ export class Connection {
     const { signal } = this.#slot;
     if ((await claimSlot(this.#url, this.#options.keepOpen, signal)) || signal.aborted) return;
     // Ending each stream at once would never leave a query the time to run.
-    if (this.#names.includes(QUERY_CHANNEL)) this.#pollUntil = Date.now() + SLOTLESS_POLLS_MS;
+    if (this.#names.includes(QUERY_CHANNEL)) this.#pollUntil = Date.now() + POLLS_MS;
     this.#resting = true;
     this.#interrupt.abort();
   }
@@ -189,7 +191,7 @@ export class Connection {
     const bufferTimer = setTimeout(() => {
       if (asksForPoll || !this.#options.avoidsBuffering) return;
       console.warn(`Tidegate polls, because a proxy seems to buffer ${this.#url.pathname}.`);
-      this.#pollUntil = Date.now() + BUFFERED_POLLS_MS;
+      this.#pollUntil = Date.now() + Math.min(POLLS_MS * 2 ** this.#buffered++, MAX_POLLS_MS);
       this.#interrupt.abort();
     }, BUFFERED_MS);
     // Also called on abort, because a slow consumer delays the `finally` block.

@@ -66,7 +66,7 @@ test("behind a buffering proxy it polls, and later tries a stream again", async 
   await wait(3000);
   assert.deepEqual([events, warn.mock.callCount()], [["1"], 1]);
   server.buffered = false;
-  await wait(305_000);
+  await wait(35_000);
   server.publish();
   await wait(10);
   assert.deepEqual([events, server.polls], [["1", "2"], false]);

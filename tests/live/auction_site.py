@@ -188,7 +188,7 @@ def build_django(framework, url, max_age):
 
     @query("auction:{auction}")
     async def list_lots_async(auction):
-        return [lot async for lot in list_lots(auction)]
+        return list_lots(auction)
 
     async def lots(request, number):
         return stream(request, [(list_lots_async if number else list_lots).bind(number)])

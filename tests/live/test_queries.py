@@ -9,13 +9,14 @@ from contextlib import ExitStack, contextmanager
 from decimal import Decimal
 from types import SimpleNamespace
 
+import flask
 import httpx
 import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI
 from sqlalchemy.orm import scoped_session, sessionmaker
 
-from tests.live.helpers import on_sqlite, read_stream
+from tests.live.helpers import on_postgres, on_sqlite, read_stream
 from tests.servers import open_stream, read_until, serve_app, wait_until
 from tidegate import Live, Namespace
 from tidegate.errors import ConfigError
@@ -119,25 +120,62 @@ def test_a_slow_client_skips_to_the_newest(engine, http):
         assert read_until(slow, b"newest").count(b"event: query_result") < 11
 
 
-@on_sqlite
-@pytest.mark.parametrize("is_async", [False, True])
-def test_nothing_of_a_caller_stays(engine, is_async):
+@on_postgres
+def test_nothing_of_a_caller_stays(engine):
     session, local = scoped_session(sessionmaker(engine)), threading.local()
 
     def read(key):
-        seen = [caller.get(), None if is_async else vars(local).get("tenant")]
+        seen = [caller.get(), vars(local).get("tenant")]
         caller.set(key)
         local.tenant = key
-        return seen, session.execute(sa.text("SELECT 1")).all()
+        return [*seen, switch_tenant(session)]
 
-    async def read_async(key):
+    def switch_tenant(connection):
+        path = connection.scalar(sa.text("SHOW search_path"))
+        connection.execute(sa.text("SET search_path = tenant"))
+        connection.commit()
+        connection.execute(sa.text("SELECT 1"))
+        return path
+
+    default = '"$user", public'
+    with serve(engine, read) as site:
+        for key in 1, 2:
+            with engine.connect() as connection:
+                assert switch_tenant(connection) == default
+            with read_stream(f"{site.url}/{key}") as frames:
+                assert receive(frames) == [None, None, default]
+                assert engine.pool.checkedout() == 0
+
+
+@on_sqlite
+@pytest.mark.parametrize("is_decorated", [False, True])
+def test_an_async_function_runs_in_the_servers_loop_and_spares_its_session(engine, is_decorated):
+    session = scoped_session(sessionmaker(engine))
+
+    async def read(key):
+        return caller.get(), id(asyncio.get_running_loop()), session.execute(sa.select(1)).all()
+
+    def decorated(key):
         return read(key)
 
-    with serve(engine, read_async if is_async else read) as site:
-        for key in 1, 2:
-            with read_stream(f"{site.url}/{key}") as frames:
-                assert receive(frames) == [[None, None], [[1]]]
-                assert engine.pool.checkedout() == 0
+    with (
+        serve(engine, decorated if is_decorated else read) as site,
+        read_stream(f"{site.url}/1") as frames,
+    ):
+        assert receive(frames) == [None, id(site.url.call(asyncio.get_running_loop)), [[1]]]
+        assert site.url.call(lambda: session().in_transaction())
+        site.url.call(session.remove)
+
+
+@on_sqlite
+def test_flask_applications_share_no_result(live):
+    query = live.query("news")(lambda: flask.current_app.name)
+    for name in "first", "second":
+        live.channels(app := flask.Flask(name))(query.bind)
+        get = app.test_client().get
+        wait_until(lambda get=get: "query_result" in get("/live").text, TIMEOUT)
+        assert f'"result":"{name}"' in get("/live").text
+    live.close()
 
 
 @on_sqlite
@@ -226,7 +264,7 @@ def test_polls_share_a_result_and_carry_it_once(engine):
 
 def test_arguments_are_compared_by_type_and_value(models):
     @Live.query("list:{key}")
-    def read(key, option=None):
+    def read(key, option=None, factory=dict):
         return key
 
     noon = dt.datetime(2026, 1, 1, 12, tzinfo=dt.UTC)

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from tests.live.helpers import next_event, on_sqlite, read_stream
 from tests.servers import serve_app, wait_until
 from tidegate import Live
+from tidegate.errors import ConfigError
 from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.gaps import encode_gap
 from tidegate.stream import DetachProtocol
@@ -96,6 +97,16 @@ def test_the_server_takes_over_from_an_operations_thread(live, engine, models):
             assert live.gateway.sync.disconnect(user=1) == 1
 
 
+@on_sqlite
+def test_a_script_does_not_take_the_place_of_the_only_server(engine, caplog):
+    gateway = Live(engine, broker="memory:").gateway
+    with pytest.raises(ConfigError, match="shared broker"):
+        gateway.sync.revoke(user=1)
+    assert asyncio.run(gateway.revoke(user=1)) == 0  # as before a server's start
+    assert gateway.revocations.is_revoked(Grant(user=1))
+    assert ("this process only" in caplog.text, gateway.is_running) == (True, False)
+
+
 def test_operations_work_in_tests_on_a_memory_database():
     gateway = Live(sa.create_engine("sqlite://")).gateway
     assert gateway.sync.publish("news", "said").channel == "news"
@@ -113,3 +124,10 @@ def test_a_gateway_stream_can_end_after_its_replay(http):
         url.call(lambda: gateway.publish("a", "said"))
         cursor = {"last-event-id": first.headers["last-event-id"]}
         assert httpx.get(address, headers=cursor, timeout=10).text.count("event: said") == 1
+
+
+@pytest.mark.parametrize(("pattern", "status"), [("room", 403), ("**", 200)])
+def test_only_a_backend_may_reauthorize_over_http(pattern, status):
+    event = {"channel": "room", "type": "said", "meta": {"tidegate-reauthorize": True}}
+    with serve_app(Gateway(authorize=lambda *_: Grant(publish=[pattern]))) as url:
+        assert httpx.post(f"{url}/v1/publish", json=event, timeout=60).status_code == status

@@ -4,11 +4,12 @@ import json
 import os
 import random
 import signal
+import socket
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import httpx
@@ -17,7 +18,7 @@ import pytest
 
 from tests.live.auction_site import serve_auctions
 from tests.live.helpers import on_postgres, read_stream
-from tests.servers import wait_until
+from tests.servers import read_until, wait_until
 
 pytestmark = [pytest.mark.slow, on_postgres, pytest.mark.timeout(240)]
 TIMEOUT = 90
@@ -120,6 +121,15 @@ def test_api_views_stream_behind_tokens(framework, database_url):
             wait_until(lambda: all(one["channels"] for one in read()), TIMEOUT)
             do(site, "say", 1)
             wait_until(lambda: all(one["events"] == ["said"] for one in read()), TIMEOUT)
+        if framework == "django":  # more at once than PostgreSQL has connections
+            request = b"GET /teams/1 HTTP/1.0\r\nAccept: text/event-stream\r\n\r\n"
+            address = "127.0.0.1", httpx.URL(site.url).port
+            with ExitStack() as stack:
+                crowd = [stack.enter_context(socket.create_connection(address)) for _ in range(200)]
+                for client in crowd:
+                    client.sendall(request)
+                assert do(site, "bid") == 1
+                assert all(b" 200 " in read_until(one, b"\r\n\r\n", TIMEOUT)[:20] for one in crowd)
         do(site, "revoke", 7)
         for url in urls[:3]:
             headers = accept | {"Authorization": "Token secret"}

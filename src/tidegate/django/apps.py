@@ -25,6 +25,7 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
 
     name = "tidegate.django"
     label = "tidegate"
+    serves_requests = False  # set by the first one; it stays false in commands and workers
 
     def ready(self) -> None:
         """Run before a test runner switches to the test databases."""
@@ -49,4 +50,5 @@ def _import_writer(**_: object) -> None:
     through different modules at once, Python could fail one import with a deadlock error.
     """
     import_module("tidegate.capture.frames")
+    TidegateConfig.serves_requests = True
     request_started.disconnect(_import_writer)

@@ -6,12 +6,13 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from django.apps import apps
 from django.core.signals import request_started, setting_changed
 from django.db import connections
 
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.service import ProjectService
-from tidegate.live.operations import submit_in_test, submit_to_runtime
+from tidegate.live.operations import check_broker_is_shared, submit_in_test, submit_to_runtime
 from tidegate.live.runtime import Runtime
 from tidegate.live.streams import note_request_start
 
@@ -63,6 +64,8 @@ def get_runtime(
 def _submit(operation: Operation[Any]) -> Future[Any]:
     if _is_test() and not get_service().gateway.is_running:
         return submit_in_test(ProjectService(broker="memory:").gateway, operation)
+    if not apps.get_app_config("tidegate").serves_requests:
+        check_broker_is_shared(get_service().gateway)
     return submit_to_runtime(lambda: get_runtime(None, for_clients=False), operation)
 
 

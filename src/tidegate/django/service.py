@@ -46,7 +46,7 @@ class ProjectService(LiveService):
         super().__init__(first, broker=broker or given.broker, max_age=given.max_age, **options)
         self._secondary = {url: alias for url, alias in urls.items() if url != first}
         self._supervisor: asyncio.Task[None] | None = None
-        self.results.scopes = Scopes(_close_connections, _use_own_thread)
+        self.results.scopes = Scopes(_close_connections, _use_own_thread, sync_to_async)
 
     async def start(self) -> None:
         """Start in this event loop; see `LiveService.start`."""
@@ -117,8 +117,18 @@ class ProjectService(LiveService):
             await asyncio.sleep(_RETRY_SECONDS)
 
 
+def _bypass_pools() -> None:
+    """Make this thread connect anew. A pooled connection keeps the settings of earlier requests."""
+    for connection in connections.all():
+        if "pool" in (options := connection.settings_dict["OPTIONS"]):
+            connection.settings_dict = connection.settings_dict | {
+                "OPTIONS": options | {"pool": False}
+            }
+
+
 @contextmanager
 def _close_connections() -> Iterator[None]:
+    _bypass_pools()
     try:
         yield
     finally:
@@ -129,6 +139,7 @@ def _close_connections() -> Iterator[None]:
 async def _use_own_thread() -> AsyncIterator[None]:
     """Without this, the ORM calls of all async queries would share one thread and connection."""
     async with ThreadSensitiveContext():
+        await sync_to_async(_bypass_pools)()
         try:
             yield
         finally:

@@ -7,14 +7,14 @@ is called from anywhere else is forwarded to that loop.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
 
-from tidegate.backends.sql.missing_tables import TablesMissing
-from tidegate.errors import BrokerUnavailable
+from tidegate.errors import BrokerUnavailable, TidegateError
 from tidegate.gateway.gateway import Gateway
 
 if TYPE_CHECKING:
@@ -33,14 +33,22 @@ _Method = Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]]
 Operation = Callable[["HostedGateway"], Coroutine[Any, Any, _T]]
 """Receives the gateway that is running, which is another object after a fork or a restart."""
 
+_LOG: Final = logging.getLogger("tidegate.live")
 _TIMEOUT: Final = 10.0
 _TIMED_OUT: Final = f"live updates did not respond within {_TIMEOUT:g} s; see the server's log"
 
 
-def _forwarded(method: _Method[_P, _T]) -> _Method[_P, _T]:
+def _forwarded(method: _Method[_P, _T], *, works_stopped: bool = False) -> _Method[_P, _T]:
     @wraps(method)
     async def call(self: HostedGateway, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        return await self.run(lambda gateway: method(gateway, *args, **kwargs))
+        try:
+            return await self.run(lambda gateway: method(gateway, *args, **kwargs))
+        except TidegateError as error:
+            if self.is_running or not works_stopped:
+                raise
+            # As in a lifespan that loads a ban list. The start stores those revocations.
+            _LOG.warning("%s() applies to this process only for now: %s", method.__name__, error)
+            return await method(self, *args, **kwargs)
 
     return call
 
@@ -88,8 +96,8 @@ class HostedGateway(Gateway):
         return await super().__aenter__()
 
     presence = _forwarded(Gateway.presence)
-    disconnect = _forwarded(Gateway.disconnect)
-    revoke = _forwarded(Gateway.revoke)
+    disconnect = _forwarded(Gateway.disconnect, works_stopped=True)
+    revoke = _forwarded(Gateway.revoke, works_stopped=True)
     unrevoke = _forwarded(Gateway.unrevoke)
     channel = _forwarded(Gateway.channel)
     history = _forwarded(Gateway.history)
@@ -130,8 +138,6 @@ class HostedGateway(Gateway):
             return await asyncio.wait_for(asyncio.wrap_future(future), _TIMEOUT)
         except TimeoutError:
             raise BrokerUnavailable(_TIMED_OUT) from None
-        except TablesMissing:  # no process serves clients yet, and a revocation is stored on start
-            return await operation(self)
 
     def run_blocking(self, operation: Operation[_T]) -> _T:
         """Wait for an operation in a thread."""

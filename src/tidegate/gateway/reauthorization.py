@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 if TYPE_CHECKING:
-    from tidegate.gateway.brokers.base import Publication
+    from tidegate.gateway.brokers.base import Publication, PublishRequest
 
 
 REAUTHORIZE: Final = "tidegate-reauthorize"
@@ -28,14 +28,14 @@ class _Payload(msgspec.Struct):
     meta: dict[str, Any] = msgspec.field(default={}, name="_meta")
 
 
-def read_meta(publication: Publication) -> dict[str, Any]:
+def read_meta(event: Publication | PublishRequest) -> dict[str, Any]:
     """Decode a stored event's metadata."""
     try:
-        return msgspec.json.decode(publication.payload, type=_Payload).meta
+        return msgspec.json.decode(event.payload, type=_Payload).meta
     except (ValueError, RecursionError):  # written by another program
         return {}
 
 
-def reauthorizes(publication: Publication) -> bool:
+def reauthorizes(event: Publication | PublishRequest) -> bool:
     """Return whether an event has the mark. The same text in its data does not count."""
-    return _ENCODED in publication.payload and read_meta(publication).get(REAUTHORIZE) is True
+    return _ENCODED in event.payload and read_meta(event).get(REAUTHORIZE) is True

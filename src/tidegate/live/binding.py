@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -10,7 +11,7 @@ from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import read_outbox_config
 from tidegate.live.engines import MEMORY, build_engine_url, describe_engine
-from tidegate.live.operations import submit_in_test, submit_to_runtime
+from tidegate.live.operations import check_broker_is_shared, submit_in_test, submit_to_runtime
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
 from tidegate.live.service import LiveService
@@ -86,6 +87,8 @@ class Binding:
     def _submit(self, operation: Operation[Any]) -> Future[Any]:
         if describe_engine(self._engine).database == MEMORY:
             return submit_in_test(self.service.gateway, operation)
+        if not ((flask := sys.modules.get("flask")) and flask.has_request_context()):
+            check_broker_is_shared(self.service.gateway)
         return submit_to_runtime(lambda: self.get_runtime(for_clients=False), operation)
 
     def _check_database(self, connection: sa.Connection) -> None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 import threading
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final
 
 import flask
 import sqlalchemy as sa
+from msgspec.structs import replace
 from werkzeug.routing import BuildError
 from werkzeug.wrappers import Response
 
@@ -19,14 +21,13 @@ from tidegate.live.flask_sessions import leave_session_alone
 from tidegate.live.flask_unwatched import check_refreshes
 from tidegate.live.grants import to_grant
 from tidegate.live.polling import build_denial, respond_to_poll
-from tidegate.queries.evaluation import Scopes, close_sessions
+from tidegate.queries.declaration import BoundQuery
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, MutableMapping
+    from collections.abc import Callable, MutableMapping
 
+    from tidegate.gateway import Grant
     from tidegate.live.binding import Binding
-    from tidegate.live.runtime import Runtime
-    from tidegate.live.service import LiveService
 
 
 _STANDBY_ADVICE: Final = (
@@ -103,20 +104,15 @@ def add_routes(
 ) -> None:
     """Serve polls of the channels that ``choose`` returns at ``path``."""
 
-    def get_runtime() -> Runtime[LiveService]:
-        runtime = get_binding().get_runtime()
-        runtime.service.results.scopes = Scopes(partial(_enter_app, flask.current_app.app_context))
-        return runtime
-
     def poll(**parameters: Any) -> Any:
         chosen = flask.current_app.ensure_sync(choose)(**parameters)
         if chosen is None:
             return build_denial(403, "access_denied", "no permission to read live updates")
         if _is_response(chosen):
             return chosen
-        grant = to_grant(chosen)
+        grant = _add_app_context(to_grant(chosen))
         return respond_to_poll(
-            get_runtime,
+            get_binding().get_runtime,
             flask.request.environ,
             grant,
             login=_describe_login() if grant.user is None else grant.user,
@@ -161,11 +157,12 @@ def keep_flashed_messages(template_globals: MutableMapping[str, Any]) -> None:
         template_globals["get_flashed_messages"] = get_flashed_messages
 
 
-@contextmanager
-def _enter_app(create_context: Callable[[], AbstractContextManager[object]]) -> Iterator[None]:
+def _add_app_context(grant: Grant) -> Grant:
     """Give a query what a command has: ``db.session``, templates, and an empty ``g``."""
-    with close_sessions(), create_context():
-        yield
+    given: tuple[Any, ...] = grant.subscribe
+    add = partial(dataclasses.replace, app_context=flask.current_app.app_context)
+    names = tuple(add(one) if isinstance(one, BoundQuery) else one for one in given)
+    return replace(grant, subscribe=names)
 
 
 def _is_response(result: object) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
 import tidegate.live.requirements  # noqa: F401 - names the extra to install
 
@@ -27,7 +27,8 @@ from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.binding import Binding
 from tidegate.live.routes import add_routes, find_router
 from tidegate.live.schema import add_tables, create_with_any_metadata
-from tidegate.queries.declaration import query
+from tidegate.queries.declaration import Query, query
+from tidegate.queries.sqlalchemy import listen_to_connections
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
     from tidegate.runs import Runs
 
 
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
 _Function = TypeVar("_Function", bound="Callable[..., Any]")
 
 
@@ -190,7 +193,25 @@ class Live:
             self._watches.append(watch)
             warn_about_collisions(self._watches)
 
-    query = staticmethod(query)
+    @staticmethod
+    def query(
+        channel: str | Sequence[str], *more: str
+    ) -> Callable[[Callable[_P, _R]], Query[_P, _R]]:
+        """Decorate a function whose result all viewers with equal arguments share.
+
+        The function of `channels` returns ``function.bind(...)`` in place of a channel's name. The
+        query runs again after each event on its channels, outside of any request. It may be async.
+
+        Args:
+            channel: one or more templates with the function's parameters in braces, such as
+                ``auction:{auction_id}``.
+            more: further templates.
+
+        Raises:
+            ConfigError: a template is malformed, or names no parameter of the function.
+        """
+        listen_to_connections()
+        return query(channel, *more)
 
     def suppress(self) -> AbstractContextManager[None]:
         """Return a context in which changes to watched models publish nothing, as for an import.

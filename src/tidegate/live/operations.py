@@ -24,6 +24,15 @@ _RELAY_SECONDS: Final = 1.0
 """On SQLite, the relay cannot start while the caller's own transaction holds the write lock."""
 
 
+def check_broker_is_shared(gateway: HostedGateway) -> None:
+    """Raise `ConfigError` if a process that serves no requests would take the server's place."""
+    if not gateway.node.broker.capabilities.shared:
+        raise ConfigError(
+            "This process cannot reach the clients, because the broker belongs to one process. "
+            "Make this call in a request, or configure a shared broker such as Redis."
+        )
+
+
 def submit_to_runtime(
     get_runtime: Callable[[], Runtime[Any]], operation: Operation[_T]
 ) -> Future[_T]:

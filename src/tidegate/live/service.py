@@ -37,8 +37,9 @@ from tidegate.live.outbox import MIGRATION_ADVICE
 from tidegate.live.responder import Responder
 from tidegate.live.shares import StreamShares
 from tidegate.namespace import Namespace
-from tidegate.queries.evaluation import Scopes, close_async_sessions, close_sessions
+from tidegate.queries.evaluation import Scopes
 from tidegate.queries.results import QueryLimits, Results
+from tidegate.queries.sqlalchemy import close_async_sessions, close_sessions
 from tidegate.web import build_client_routes
 
 if TYPE_CHECKING:
@@ -126,7 +127,7 @@ class LiveService:
             broker, start_host=self.start, host_readings=misses.read_metrics, **options
         )
         self.gateway.namespaces.reserve(IDLE_NAMESPACE, Namespace())
-        scopes = Scopes(close_sessions, close_async_sessions)
+        scopes = Scopes(close_sessions, close_async_sessions, None)
         self.results = Results(self.gateway.node, _read_query_limits(queries or {}), scopes)
         self.responder = Responder(self.gateway, self.results, StreamShares())
         self.spare_runtime: Runtime[Any] | None = None

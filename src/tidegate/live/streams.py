@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
-from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
@@ -31,12 +29,9 @@ STARTED: Final = "tidegate.started"
 """In a request's ASGI scope or WSGI environment: a monotonic time before its authorization."""
 
 _OPEN_SECONDS: Final = 8.0
-_MAX_CHECKED_CHANNELS: Final = 8
 _MAX_CHECKED_EVENTS: Final = 256
 _MAX_CLOCK_SKEW_MS: Final = 1000
 """An event further in the future is ignored, because it would end every attempt until then."""
-
-_VALUES: Final = re.compile(r"[^:.]*\d[^:.]*|[^:.]*$")
 
 
 def note_request_start(
@@ -99,20 +94,15 @@ class AuthorizedSource(StreamSubscription):
     async def _is_outdated(self, channels: Iterable[FollowerSource], cursor: str) -> bool:
         if (authorized_at := self._authorized_at) is None:
             return False
-        # A client that knows a channel's head has sent its request after that event.
-        doubtful = [
-            one.name
-            for one in channels
-            if one.unchanged_access_since >= authorized_at
-            and one.chain.head
-            and one.head_location().text.decode() not in cursor
-        ]
-        # Each costs a read. A user's own channel comes before a hundred that are named alike.
-        alike = Counter(_VALUES.sub("", name) for name in doubtful)
-        doubtful.sort(key=lambda name: alike[_VALUES.sub("", name)])
         since_ms = self._node.now_ms() - 1000 * (time.monotonic() - authorized_at)
-        for name in doubtful[:_MAX_CHECKED_CHANNELS]:
-            if await self._has_mark(name, since_ms):
+        for channel in channels:
+            if channel.reauthorized_at > authorized_at:
+                return True
+            if channel.ready_at < authorized_at or not channel.chain.head:
+                continue
+            # A client that knows the head has sent its request after that event.
+            knows_head = channel.head_location().text.decode() in cursor
+            if not knows_head and await self._has_mark(channel.name, since_ms):
                 return True
         return False
 

@@ -35,12 +35,14 @@ class BoundQuery:
         arguments: a comparable form of its arguments.
         call: calls the function with them.
         channels: the gateway's names of the channels whose events change the result.
+        app_context: under Flask, that of the application whose client follows the query.
     """
 
     function: Callable[..., Any]
     arguments: Hashable = field(repr=False)
     call: Callable[[], Any] = field(compare=False, repr=False)
     channels: tuple[str, ...]
+    app_context: Callable[[], Any] | None = None
 
     @property
     def name(self) -> str:
@@ -121,7 +123,12 @@ def _bind(
 ) -> BoundQuery:
     bound = signature.bind(*args, **kwargs)
     bound.apply_defaults()
-    given = bound.args, *sorted(bound.kwargs.items())
+    given = tuple(
+        (name, tuple(sorted(value.items())) if parameter.kind is parameter.VAR_KEYWORD else value)
+        for name, parameter in signature.parameters.items()
+        # A default is the same for all viewers, so it may be any object.
+        if (value := bound.arguments[name]) is not parameter.default or _is_comparable(value)
+    )
     arguments = _freeze(given)
     if len(repr(given)) > _MAX_ARGUMENT_CHARS:
         raise ValueError(
@@ -136,6 +143,12 @@ def _bind(
         )
     channels = tuple(dict.fromkeys(map(encode_channel, names)))
     return BoundQuery(function, arguments, partial(function, *args, **kwargs), channels)
+
+
+def _is_comparable(value: object) -> bool:
+    if isinstance(value, tuple):
+        return all(map(_is_comparable, value))
+    return isinstance(value, (Enum, *_SCALARS))
 
 
 def _freeze(value: object) -> tuple[object, ...]:

@@ -47,6 +47,7 @@ from tidegate.gateway.http.payloads import (
 from tidegate.gateway.http.relay_routes import RelayRoutes
 from tidegate.gateway.names import checked_name
 from tidegate.gateway.publishing import encode_event, encode_request
+from tidegate.gateway.reauthorization import REAUTHORIZE, reauthorizes
 from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.opening import OpeningDenied
 from tidegate.stream.requests import BadInput, BodyError, body_error_response, read_body
@@ -250,6 +251,9 @@ class GatewayRoutes:
         requests = self._encode(items)
         if EVERYTHING in grant.publish:
             results = await gateway.publish_encoded(requests)
+        elif any(map(reauthorizes, requests)):  # a chat's members must not end each other's streams
+            problem = f"{REAUTHORIZE} in meta needs permission to publish to {EVERYTHING}"
+            raise AccessDenied(403, "access_denied", problem)
         else:
             results = await self._publish_granted(grant, requests)
         if (

@@ -119,8 +119,8 @@ class LocalChannel:
         audience: the size that its streams were last sent; see `round_audience`.
         chain: the ring buffer of recent events. Its head is this node's position.
         sharing: additional streams that share a follower through a socket group.
-        unchanged_access_since: the monotonic time since which this node has seen every event, and
-            none that asks for reauthorization.
+        ready_at: the monotonic time since which this node receives the channel's events.
+        reauthorized_at: the monotonic time at which it last ended the clients' streams.
         verified: the monotonic time at which the head last matched the broker's.
         vacated_at: the monotonic time at which the last stream left.
     """
@@ -148,8 +148,9 @@ class LocalChannel:
         "name",
         "options",
         "phase",
+        "ready_at",
+        "reauthorized_at",
         "sharing",
-        "unchanged_access_since",
         "vacated_at",
         "verified",
     )
@@ -165,7 +166,7 @@ class LocalChannel:
         self.phase = Phase.SUBSCRIBING
         self.sharing = 0
         self.audience = 0
-        self.verified = self.unchanged_access_since = 0.0
+        self.verified = self.ready_at = self.reauthorized_at = 0.0
         self.vacated_at = 0.0
         self._host = host
         self._monotonic = monotonic
@@ -317,7 +318,7 @@ class LocalChannel:
     def ready(self, head: Head) -> None:
         """Record the head of a confirmed broker subscription and start the waiting followers."""
         self.phase = Phase.READY
-        self.verified = self.unchanged_access_since = self._monotonic()
+        self.verified = self.ready_at = self._monotonic()
         self.chain.reset(head)
         self._pages = None
         if self._unlinked:
@@ -421,7 +422,7 @@ class LocalChannel:
 
     def _reauthorize(self) -> None:
         """End the clients' streams. One that is behind receives the event when it resumes."""
-        self.unchanged_access_since = self._monotonic()
+        self.reauthorized_at = self._monotonic()
         for follower in tuple(self._followers):
             follower.subscription.reauthorize()
 

@@ -109,7 +109,8 @@ class FollowerSource(Protocol):
     options: Namespace
     chain: Chain[EventFrame]
     audience: int
-    unchanged_access_since: float
+    ready_at: float
+    reauthorized_at: float
 
     @property
     def counts(self) -> NodeCounts: ...

@@ -1,0 +1,81 @@
+"""Keeps a query's SQLAlchemy sessions and connections apart from those of requests.
+
+Both use the application's pool. A connection on which one of them has changed a setting, such as
+the search path, is replaced before the other gets it. All other connections are reused as they are.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
+
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import async_session
+from sqlalchemy.orm import Session
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
+
+
+_sessions: Final[ContextVar[WeakSet[Session] | None]] = ContextVar("tidegate query", default=None)
+"""The sessions that the current evaluation has begun. The set also identifies that evaluation."""
+
+_CHANGED_BY: Final = "tidegate.changed_by"
+_SETTING: Final = re.compile(
+    r"\s*(/\*.*?\*/\s*)?(SET\s+(?!LOCAL|TRANSACTION|CONSTRAINTS)\S|USE\s|CREATE\s+TEMP"
+    r"|SELECT\s+(pg_catalog\.)?set_config\b(?!.*,\s*true\s*\)))",
+    re.IGNORECASE | re.DOTALL,
+)
+
+
+@contextmanager
+def close_sessions() -> Iterator[None]:
+    """Close the sessions that a thread leaves open, because no request removes a scoped one."""
+    _sessions.set(used := WeakSet[Session]())
+    try:
+        yield
+    finally:
+        for session in list(used):
+            if async_session(session) is None:
+                session.close()
+
+
+@asynccontextmanager
+async def close_async_sessions() -> AsyncIterator[None]:
+    """Likewise in the event loop. A sync session there may be in use by a request or a thread."""
+    _sessions.set(used := WeakSet[Session]())
+    try:
+        yield
+    finally:
+        for session in filter(None, [*map(async_session, used)]):
+            await session.close()
+
+
+@cache
+def listen_to_connections() -> None:
+    """Start the tracking. Call it when a query is declared, so that it sees every request."""
+    sa.event.listen(Session, "after_begin", _note_session)
+    sa.event.listen(sa.Engine, "before_cursor_execute", _note_setting)
+    sa.event.listen(sa.Pool, "checkout", _check_settings)
+
+
+def _note_session(session: Session, *_: object) -> None:
+    if (used := _sessions.get()) is not None:
+        used.add(session)
+
+
+def _note_setting(connection: sa.Connection, _: object, statement: object, *__: object) -> None:
+    # SQLite has no such settings, and replacing a connection would delete a database in memory.
+    is_server = connection.dialect.name != "sqlite"
+    if is_server and isinstance(statement, str) and _SETTING.match(statement):
+        connection.info[_CHANGED_BY] = _sessions.get()
+
+
+def _check_settings(_: object, record: Any, __: object) -> None:
+    user = _sessions.get()
+    if record.info.get(_CHANGED_BY, user) is not user:
+        raise sa.exc.DisconnectionError("it has another caller's settings")  # the pool reconnects
