@@ -27,9 +27,9 @@ SELECT (SELECT count(*) FROM pg_proc WHERE starts_with(proname, 'tidegate_'))
     + (SELECT count(*) FROM pg_class WHERE starts_with(relname, 'tidegate_') AND relkind = 'c')""")
 
 
-def generate(engine, metadata):
+def generate(engine, metadata, **options):
     with engine.connect() as connection:
-        script = produce_migrations(MigrationContext.configure(connection), metadata)
+        script = produce_migrations(MigrationContext.configure(connection, opts=options), metadata)
     return render_python_code(script.upgrade_ops), render_python_code(script.downgrade_ops)
 
 
@@ -252,3 +252,83 @@ with sa.create_engine(sys.argv[1]).connect() as connection:
 """
     command = sys.executable, "-c", script, engine.url.render_as_string(hide_password=False)
     assert subprocess.check_output(command, text=True, timeout=100) == "remove_table obsolete\n"
+
+
+def merge(metadata):
+    merged = sa.MetaData()
+    for table in metadata.tables.values():
+        table.to_metadata(merged)
+    return merged
+
+
+def reject_tidegate(_object, name, *_):
+    return not str(name).startswith("tidegate_")
+
+
+@on_postgres
+@pytest.mark.parametrize("schema", [None, "public", "Zoë's new"])
+@pytest.mark.parametrize(
+    ("combine", "options"),
+    [
+        (merge, {}),
+        (lambda one: [sa.MetaData(), one], {"include_schemas": True}),
+        (lambda one: one, {"include_object": reject_tidegate}),
+    ],
+    ids=["merged", "listed", "filtered"],
+)
+def test_the_migration_is_complete(engine, models, schema, combine, options):
+    metadata = combine(watch_items(engine, models, schema=schema))
+    up, down = generate(engine, metadata, **options)
+    migrate(engine, up)
+    assert {"tidegate_outbox", "tidegate_broker_event"} < {*list_leftovers(engine, schema)[0]}
+    assert compare(engine, metadata, **options) == []
+    migrate(engine, down)
+    assert list_leftovers(engine) == (["items", "users"], 0)
+
+
+@on_postgres
+def test_the_migration_follows_schema_translation(engine):
+    translating = engine.execution_options(schema_translate_map={"alias": "actual"})
+    metadata = sa.MetaData(schema="alias")
+    Live(translating, metadata=metadata)
+    up, down = generate(translating, metadata)
+    migrate(translating, up)
+    assert {"tidegate_outbox", "tidegate_broker_event"} < {*list_leftovers(engine, "actual")[0]}
+    assert compare(translating, metadata) == []
+    migrate(translating, down)
+    assert list_leftovers(engine, "actual") == ([], 0)
+
+
+@on_postgres
+def test_create_all_and_drop_all_of_merged_metadata(engine, models):
+    merged = merge(watch_items(engine, models))
+    merged.create_all(engine)
+    assert "tidegate_broker_event" in list_leftovers(engine)[0]
+    merged.drop_all(engine)
+    assert list_leftovers(engine) == ([], 0)
+
+
+@on_postgres
+def test_a_function_of_a_later_release_is_added_by_its_owner(live, engine, models):
+    metadata, complete = models.Base.metadata, list_leftovers(engine)
+    with engine.begin() as connection:
+        connection.exec_driver_sql("DROP FUNCTION tidegate_broker_store")
+        connection.exec_driver_sql("SET LOCAL ROLE pg_monitor")
+        assert compare_metadata(MigrationContext.configure(connection), metadata) == []
+    for code in generate(engine, metadata):  # the downgrade must keep the broker's history
+        migrate(engine, code)
+        assert list_leftovers(engine) == complete
+
+
+def test_the_models_may_be_imported_before_alembic():
+    """`make test-minimum` runs this on an Alembic without plugins."""
+    script = """
+import sqlalchemy as sa, tidegate
+engine, metadata = sa.create_engine("sqlite://"), sa.MetaData()
+tidegate.Live(engine, metadata=metadata)
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+print(compare_metadata(MigrationContext.configure(engine.connect()), metadata))
+"""
+    output = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=100)
+    assert output == "[('upgrade_tidegate', None)]\n"

@@ -7,7 +7,6 @@ arguments and results must not change.
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
@@ -17,11 +16,12 @@ from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.migrations import (
     build_drop_statements,
     build_postgres_drop,
+    build_postgres_schema,
     build_postgres_scripts,
     create_missing_tables,
 )
 from tidegate.events.sql.tables import Tables
-from tidegate.live.alembic_plugin import MIGRATION_VERSION, OUTBOX_TABLE, register
+from tidegate.live.alembic_plugin import LIVE_OUTBOX, MIGRATION_VERSION, find_outboxes, register
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -42,6 +42,8 @@ def upgrade(op: Any, *, version: int, schema: str | None = None) -> None:
     """
     _check_version(version, MIGRATION_VERSION)
     tables = Tables(sa.MetaData(schema=schema))
+    if op.get_context().dialect.name == "postgresql" and (actual := _translate(op, schema)):
+        op.execute(build_postgres_schema(actual))
     if op.get_context().as_sql:  # `alembic upgrade --sql` has no database to inspect
         for table in tables.metadata.sorted_tables:
             op.execute(sa.schema.CreateTable(table))
@@ -59,38 +61,50 @@ def downgrade(op: Any, *, version: int, schema: str | None = None) -> None:
         SchemaMismatch: this release does not know the version.
     """
     _check_version(version, 0)
-    for statement in build_drop_statements(op.get_context().dialect.name, schema):
+    for statement in build_drop_statements(op.get_context().dialect.name, _translate(op, schema)):
         op.execute(statement)
 
 
 def install(op: Any, schema: str | None = None) -> None:
     """In an Alembic migration on PostgreSQL, create the broker's tables and the functions."""
     if op.get_context().dialect.name == "postgresql":
-        for script in build_postgres_scripts(schema):
+        for script in build_postgres_scripts(_translate(op, schema)):
             op.execute(script)
 
 
 def uninstall(op: Any, schema: str | None = None) -> None:
     """In an Alembic migration, drop what `install` created."""
     if op.get_context().dialect.name == "postgresql":
-        op.execute(build_postgres_drop(schema))
+        op.execute(build_postgres_drop(_translate(op, schema)))
 
 
 def add_tables(metadata: sa.MetaData, outbox: Outbox, schema: str | None) -> None:
     """Make ``create_all``, ``drop_all`` and Alembic's autogenerate cover Tidegate."""
     _without_metadata.pop(outbox, None)
-    table = metadata.info.get(OUTBOX_TABLE)
-    if table is None or table.key not in metadata.tables:  # `MetaData.clear` keeps the info
+    if not find_outboxes(metadata):
         _define_tables(metadata, schema)
-    if "alembic" in sys.modules:  # before 1.18, it loads no plugins
-        register()
+    _add_hooks()
 
 
 def create_with_any_metadata(outbox: Outbox, schema: str | None) -> None:
     """Until `add_tables`, let every ``create_all`` on the outbox's database create the tables."""
     _without_metadata[outbox] = schema
-    if not sa.event.contains(sa.MetaData, "after_create", _create_for_outboxes):
-        sa.event.listen(sa.MetaData, "after_create", _create_for_outboxes)
+    _add_hooks()
+
+
+def _add_hooks() -> None:
+    register()
+    # On all metadata, because applications merge theirs by copying the tables.
+    if not sa.event.contains(sa.MetaData, "after_create", _after_create):
+        sa.event.listen(sa.MetaData, "after_create", _after_create)
+        sa.event.listen(sa.MetaData, "before_drop", _before_drop)
+
+
+def _translate(op: Any, schema: str | None) -> str | None:
+    """Apply the connection's ``schema_translate_map``, which SQLAlchemy does only for tables."""
+    options = {} if op.get_context().as_sql else op.get_bind().get_execution_options()
+    renamed: dict[str | None, str | None] = options.get("schema_translate_map") or {}
+    return renamed.get(schema, schema)
 
 
 def _define_tables(metadata: sa.MetaData, schema: str | None) -> None:
@@ -100,40 +114,38 @@ def _define_tables(metadata: sa.MetaData, schema: str | None) -> None:
         tables = Tables(sa.MetaData(schema=schema))
         copies = {one: one.to_metadata(metadata) for one in tables.metadata.sorted_tables}
         table = copies[tables.outbox]
-    metadata.info[OUTBOX_TABLE] = table
-    sa.event.listen(metadata, "after_create", _after_create)
-    sa.event.listen(metadata, "before_drop", _before_drop)
-
-
-def _create_for_outboxes(created: sa.MetaData, connection: object, **_: object) -> None:
-    if OUTBOX_TABLE not in created.info and isinstance(connection, sa.Connection):
-        for outbox, schema in list(_without_metadata.items()):
-            if outbox.is_reached_by(connection):
-                metadata = sa.MetaData()
-                _define_tables(metadata, schema)
-                metadata.create_all(connection)
+    table.info[LIVE_OUTBOX] = True
 
 
 def _after_create(metadata: sa.MetaData, connection: object, **_: object) -> None:
-    if isinstance(connection, sa.Connection) and connection.dialect.name == "postgresql":
-        table = metadata.info[OUTBOX_TABLE]
-        schema = connection.schema_for_object(table)
-        if sa.inspect(connection).has_table(table.name, schema):
-            connection.execute(_LOCK)
-            for script in build_postgres_scripts(schema):
-                connection.execute(script)
+    if not isinstance(connection, sa.Connection):  # a mock engine's
+        return
+    if not (outboxes := find_outboxes(metadata)):
+        _create_without_metadata(connection)
+    elif connection.dialect.name == "postgresql":
+        for table in outboxes:
+            schema = connection.schema_for_object(table)
+            if sa.inspect(connection).has_table(table.name, schema):
+                connection.execute(_LOCK)
+                for script in build_postgres_scripts(schema):
+                    connection.execute(script)
+
+
+def _create_without_metadata(connection: sa.Connection) -> None:
+    for outbox, schema in list(_without_metadata.items()):
+        if outbox.is_reached_by(connection):
+            metadata = sa.MetaData()
+            _define_tables(metadata, schema)
+            metadata.create_all(connection)
 
 
 def _before_drop(
-    metadata: sa.MetaData, connection: object, *, tables: Sequence[sa.Table], **_: object
+    _metadata: sa.MetaData, connection: object, *, tables: Sequence[sa.Table] = (), **_: object
 ) -> None:
-    table = metadata.info[OUTBOX_TABLE]
-    if (
-        isinstance(connection, sa.Connection)
-        and connection.dialect.name == "postgresql"
-        and table in tables
-    ):
-        connection.execute(build_postgres_drop(connection.schema_for_object(table)))
+    if isinstance(connection, sa.Connection) and connection.dialect.name == "postgresql":
+        for table in tables:
+            if LIVE_OUTBOX in table.info:
+                connection.execute(build_postgres_drop(connection.schema_for_object(table)))
 
 
 def _check_version(version: int, supported: int) -> None:

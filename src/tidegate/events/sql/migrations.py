@@ -136,6 +136,15 @@ def build_postgres_drop(schema: str | None, *, with_outbox: bool = False) -> sa.
     return _do(block)
 
 
+def build_postgres_schema(schema: str) -> sa.DDL:
+    """Return a ``CREATE SCHEMA IF NOT EXISTS`` that needs no permission if the schema exists."""
+    name = quote_name(schema)
+    literal = name.replace("'", "''")
+    return _do(
+        f"BEGIN IF to_regnamespace('{literal}') IS NULL THEN CREATE SCHEMA {name}; END IF; END"
+    )
+
+
 def create_missing_tables(connection: sa.Connection, tables: Tables) -> None:
     """Create those of `Tables` and their indexes that do not exist."""
     for table in tables.metadata.sorted_tables:
